@@ -1,4 +1,8 @@
-"""Long messages: brought into the queue in chunks, each an entry of the log, and tied together by the last."""
+"""Long messages: brought into the queue in chunks, each an entry of the log, and tied together by the last.
+
+The log has one order, so other mail waits behind the chunks that are under way. Their size follows the line between the
+nodes: it begins small, grows while chunks commit about as quickly as the quickest one did, and shrinks when they queue.
+"""
 
 from __future__ import annotations
 
@@ -6,6 +10,7 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator, Sequence
+from math import inf
 from typing import Final
 
 from smtpraft.errors import NotReplicated, OutcomeUnknown, Stopped
@@ -18,8 +23,25 @@ log = logging.getLogger(__name__)
 Replicate = Callable[[bytes, float], Awaitable[object]]
 """`Node.replicate`, of a command and its deadline in seconds."""
 
-UPLOAD_WINDOW: Final = 4  # chunks of one message under way at a time: about 4 MiB
+UPLOAD_WINDOW: Final = 4  # chunks of one message under way at a time: 4 MiB at most
+CHUNK_BYTES_MIN: Final = 32 * 1024  # a window of these takes 0.1 s at 10 Mbit/s
+QUEUE_S: Final = 0.05  # what a chunk may take beyond twice the time of the quickest one
 FORGET_DEADLINE_S: Final = 10.0
+
+
+class ChunkSize:
+    """The size of the next chunk of one message."""
+
+    def __init__(self) -> None:
+        self.size_bytes = min(CHUNK_BYTES_MIN, CHUNK_BYTES)
+        self._quickest_s = inf
+
+    def committed(self, size_bytes: int, took_s: float) -> None:
+        """A chunk of `size_bytes` took so long: choose the size that would have taken the time allowed."""
+        self._quickest_s = min(self._quickest_s, took_s)
+        allowed_s = 2 * self._quickest_s + QUEUE_S
+        fitting = int(size_bytes * allowed_s / max(took_s, 0.001))  # a loop's clock may count milliseconds
+        self.size_bytes = min(max(fitting, CHUNK_BYTES_MIN), CHUNK_BYTES)
 
 
 class Uploads:
@@ -39,14 +61,18 @@ class Uploads:
         takes its time, and to refuse it would only have it sent again.
         """
         upload = self._random_bits(62) | 1
-        chunks = _chunks(content)
+        size, now = ChunkSize(), asyncio.get_running_loop().time
+        chunks = _chunks(content, size)
         body = next(chunks)
         chunk_count = chunk_bytes = 0
         under_way: deque[asyncio.Task[object]] = deque()
 
         async def send(number: int, part: list[memoryview], before: int) -> object:
             command = commands.encode_chunk(upload, number, part)
-            return await self._replicate(command, deadline_s * (1 + before))
+            began = now()
+            answer = await self._replicate(command, deadline_s * (1 + before))
+            size.committed(len(command), now() - began)
+            return answer
 
         async def begin(part: list[memoryview]) -> None:
             nonlocal chunk_count, chunk_bytes
@@ -99,16 +125,16 @@ class Uploads:
         task.add_done_callback(self._tasks.discard)
 
 
-def _chunks(content: Sequence[bytes]) -> Iterator[list[memoryview]]:
-    """Yield the content in lists of pieces, each list CHUNK_BYTES long but the last; at least one list."""
+def _chunks(content: Sequence[bytes], size: ChunkSize) -> Iterator[list[memoryview]]:
+    """Yield the content in lists of pieces, each but the last as long as `size` says then; at least one list."""
     gathered: list[memoryview] = []
-    room = CHUNK_BYTES
+    room = size.size_bytes
     for data in content:
         piece = memoryview(data)
         while piece:
             if room == 0:
                 yield gathered
-                gathered, room = [], CHUNK_BYTES
+                gathered, room = [], size.size_bytes
             gathered.append(piece[:room])
             piece, taken = piece[room:], len(piece[:room])
             room -= taken

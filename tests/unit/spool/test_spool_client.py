@@ -62,6 +62,28 @@ async def test_an_accepted_message_can_be_read_back(client: SpoolClient) -> None
     assert client.counts()["queued"] == 1
 
 
+@pytest.fixture
+def full_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Chunks have their largest size, however long they take."""
+    monkeypatch.setattr(uploads, "CHUNK_BYTES_MIN", CHUNK_BYTES)
+
+
+@pytest.mark.parametrize(("bytes_per_s", "round_trip_s"), [(1.25e6, 0.02), (12.5e6, 0.08), (125e6, 0.001)])
+def test_chunks_fill_the_line_and_leave_no_long_queue(bytes_per_s: float, round_trip_s: float) -> None:
+    size, now, free_at, sent, under_way, waits = uploads.ChunkSize(), 0.0, 0.0, 0, [], []
+    while sent < 50e6:
+        if len(under_way) == uploads.UPLOAD_WINDOW:
+            count, began, now = under_way.pop(0)
+            size.committed(count, now - began)
+        free_at = max(free_at, now) + size.size_bytes / bytes_per_s
+        under_way.append((size.size_bytes, now, free_at + round_trip_s))
+        waits.append(free_at - now)
+        sent += size.size_bytes
+    assert max(waits) < 0.25, "what a small message waits behind the chunks"
+    assert sent / free_at > 0.9 * bytes_per_s
+
+
+@pytest.mark.usefixtures("full_chunks")
 async def test_a_long_message_travels_in_parts(client: SpoolClient, bench: Bench) -> None:
     content = [bytes([number % 251]) * 100_003 for number in range(40)]
     message = await client.accept(ENVELOPE, content, deadline_s=5)
@@ -72,6 +94,7 @@ async def test_a_long_message_travels_in_parts(client: SpoolClient, bench: Bench
     assert [len(part) for part in parts] == [CHUNK_BYTES] * 4 + [40 * 100_003 - 4 * CHUNK_BYTES]
 
 
+@pytest.mark.usefixtures("full_chunks")
 async def test_no_entry_comes_near_a_mebibyte_whatever_the_envelope(client: SpoolClient, bench: Bench) -> None:
     crowd = Envelope("a@example.org", tuple("r" * 240 + f"{number}@example.net" for number in range(1000)))
     for size in (CHUNK_BYTES - 1000, CHUNK_BYTES, 2 * CHUNK_BYTES - 1000):
@@ -111,6 +134,7 @@ async def test_parts_go_a_few_at_a_time(client: SpoolClient, node: Single, monke
     assert b"".join(await client.body(message)) == b"x" * 195
 
 
+@pytest.mark.usefixtures("full_chunks")
 async def test_a_long_message_has_its_deadline_for_each_part(client: SpoolClient, node: Single) -> None:
     """Over a slow link the whole takes longer than one part may, and would take as long the next time."""
     replicate, waits = node.replicate, []
