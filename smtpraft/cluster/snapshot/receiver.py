@@ -33,7 +33,7 @@ log = logging.getLogger("smtpraft.cluster.snapshot_receiver")
 
 T = TypeVar("T")
 
-QUEUED_BYTES_MAX: Final = 4 * CHUNK_BYTES_MAX  # a sender that respects our answers has an eighth of it under way
+QUEUED_BYTES_MAX: Final = 4 * CHUNK_BYTES_MAX  # a sender's window and one chunk
 
 
 class SnapshotReceiver:

@@ -24,7 +24,9 @@ from smtpraft.types import NodeId
 
 log = logging.getLogger("smtpraft.cluster.snapshot_sender")
 
-WINDOW_CHUNKS: Final = 8
+WINDOW_BYTES: Final = 12 * 1024 * 1024
+"""Sent and not acknowledged: the default rate for 190 ms. Receivers of every release take 16 MiB."""
+BURST_S: Final = 0.02  # the rate makes up for so much time that reading, or a late timer, has taken
 STALL_S: Final = 10.0  # without an answer; the receiver syncs 8 MiB at a time, and hashes nothing anew
 PAUSE_FIRST_S: Final = 0.1
 PAUSE_MAX_S: Final = 5.0
@@ -64,7 +66,7 @@ class SendingRate:
         if not self._bytes_per_s:
             return
         now = self._clock()
-        self._free_at = max(self._free_at, now) + size_bytes / self._bytes_per_s
+        self._free_at = max(self._free_at, now - BURST_S) + size_bytes / self._bytes_per_s
         if self._free_at > now:
             await asyncio.sleep(self._free_at - now)
 
@@ -228,8 +230,7 @@ class SnapshotSender:
                     position = have.offset
                     log.info("sending a snapshot peer=%s index=%d from_byte=%d of=%d", peer, info.index, position,
                              info.size_bytes)  # fmt: skip
-                window = WINDOW_CHUNKS * info.chunk_bytes
-                while position < info.size_bytes and position - transfer.acknowledged < window:
+                while position < info.size_bytes and position - transfer.acknowledged < WINDOW_BYTES:
                     size = min(info.chunk_bytes, info.size_bytes - position)
                     await self._pace.wait(size)
                     chunk = await loop.run_in_executor(self._reader, os.pread, file, size, position)
