@@ -18,6 +18,7 @@ from cpython.buffer cimport PyBUF_SIMPLE, PyBuffer_Release, PyObject_GetBuffer
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
 from libc.stdint cimport uint8_t, uint64_t
 
+from smtpraft.consensus.follower cimport commit_synced
 from smtpraft.consensus.messages cimport EntryRange, Message, new_message
 from smtpraft.consensus.raft cimport Raft
 from smtpraft.consensus.raftlog cimport RaftLog
@@ -262,6 +263,7 @@ cdef class Round:
                     driver._send(answer)
             if write.term == self.raft.term:
                 self.raftlog.stable_to(write.last, write.last_term)
+                commit_synced(self.raft)
         except Exception as error:
             driver.fail(error)
         driver._do_now()

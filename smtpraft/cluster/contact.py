@@ -40,6 +40,7 @@ class Contact:
         self._window_s = options.contact_window_s
         self._fresh_s = options.election_timeout_ms / 1000
         self._read_lease_s = options.read_lease_ms / 1000
+        self._leader_gone_at = -inf
         self.leader_started_index = 0
         """Of the first entry of this node's own leadership."""
         self.leader_lost = ""
@@ -77,6 +78,12 @@ class Contact:
             return now - self._heartbeats.quorum_contact_at(now)
         return now - self._heartbeats.leader_contact_at if self._core.leader_id != NO_NODE else inf
 
+    def gone(self, peer: NodeId) -> None:
+        """The process of `peer` has ended: if it led, do not wait for its heartbeats."""
+        if peer == self._core.leader_id:
+            self._leader_gone_at = self._clock()
+            self._core.report_gone(peer)
+
     def lost(self, leader: NodeId, term: int, now: float) -> None:
         """Take note that `leader` leads no more, which it did in `term`, and why."""
         silence_s = now - self._heartbeats.leader_contact_at
@@ -84,6 +91,8 @@ class Contact:
             why = "handed over"
         elif leader == self._core.id:
             why = "reached no majority" if self._core.term == term else "was replaced: others did not hear of it"
+        elif self._leader_gone_at >= self._heartbeats.leader_contact_at:
+            why = "closed its connections and refuses new ones"
         elif silence_s >= self._fresh_s:
             why = f"was silent for {silence_s * 1000:.0f} ms"
         else:

@@ -48,15 +48,7 @@ from smtpraft.cluster.timekeeping import Timekeeper
 from smtpraft.cluster.upkeep.abstention import note_loss, open_machine, where_to_begin
 from smtpraft.cluster.upkeep.disk_health import DiskHealth
 from smtpraft.cluster.upkeep.housekeeping import Housekeeping
-from smtpraft.consensus import (
-    InvalidMessage,
-    LocalMessage,
-    Message,
-    MessageType,
-    PeerNotFound,
-    ProposalDropped,
-    Role,
-)
+from smtpraft.consensus import InvalidMessage, LocalMessage, Message, MessageType, PeerNotFound, ProposalDropped, Role
 from smtpraft.consensus.messages import APPEND_THREAD, APPLY_THREAD
 from smtpraft.errors import Removed, Stopped
 from smtpraft.storage import HardState, Identity, Wal
@@ -106,7 +98,7 @@ class Driver:
             clock=runtime.now,
         )
         self._commit_replies = CommitReplies(self.id, self.proposals)
-        self.reads = Reads(runtime.random_bytes(8))
+        self.reads = Reads(runtime.random_bytes(8), options.contact_window_s)
         self._loop = asyncio.get_running_loop()
         self._running = self._turning = self._turn_wanted = False
         self.clock = Timekeeper(
@@ -170,9 +162,7 @@ class Driver:
             clock=self.now,
         )
         self.transport = runtime.connections(options, identity, self, self.fail)
-        self._acknowledging = Acknowledging(
-            self.transport, self.writer, lambda: self.reads.waiting or self.proposals.waiting, self.fail
-        )
+        self._acknowledging = Acknowledging(self.transport, self.writer, self._waits_for_disk, self.fail)
         self.membership = OwnMembership(
             options,
             identity,
@@ -233,7 +223,7 @@ class Driver:
         self._outbound.close()
         self._acknowledging.close()
         await self.snapshots.close()
-        self.membership.requests.close()
+        self.membership.close()
         await self.transport.close()
         await asyncio.to_thread(self.applier.close)
         await asyncio.to_thread(self.writer.close)
@@ -290,6 +280,8 @@ class Driver:
             raise
         except Exception as error:
             self.fail(error)
+        if self.core.synced_index > self.core.commit_index:
+            self.writer.be_quiet(False)
         self.writer.catch_up()
         if self._proposing.has_forwarded:
             self.want_turn()
@@ -308,6 +300,11 @@ class Driver:
         self.membership.lost(peer)
         if self._running:
             self.guard(lambda: self.core.report_unreachable(peer))
+
+    def peer_gone(self, peer: NodeId) -> None:
+        """The process of `peer` has ended."""
+        if self._running:
+            self.guard(lambda: self.contact.gone(peer))
 
     # ---- one turn ---------------------------------------------------------------------------------------------------
 
@@ -349,7 +346,8 @@ class Driver:
         try:
             self.core.stamp = self.clock.now_ms()
             self._proposing.turn(self.leader_since)
-            self._ask_reads()
+            if self.reads.has_some:
+                self.reads.ask_core(self.core, self.now())
             self._do_ready()
         except Exception as error:
             self.fail(error)
@@ -390,11 +388,9 @@ class Driver:
         """Answer whoever waits here for no more than a commit."""
         self._commit_replies.look(self.entries, self.core.commit_index)
 
-    def _ask_reads(self) -> None:
-        if self.reads.has_some and self.reads.has_work(now := self.now()):
-            for context in self.reads.contexts(now):
-                with contextlib.suppress(ProposalDropped):  # no leader now: the round is repeated
-                    self.core.read_index(context)
+    def _waits_for_disk(self) -> bool:
+        """True if somebody here waits for what follows a sync of this node's log: an apply, or its own commit."""
+        return self.reads.waiting or self.proposals.waiting or self.core.synced_index > self.core.commit_index
 
     def _store(self, message: Message, must_sync: bool) -> None:
         """Hand a STORAGE_APPEND to the WAL thread. Its responses leave when it, and all before it, is durable."""
@@ -563,6 +559,7 @@ class Driver:
                 log.info("leader=%s term=%d", self._leader, core.term)
                 self.heartbeats.leader_contact_at = now
                 self.proposals.retry_all()
+                self.reads.retry_all()
 
     # ---- failing ----------------------------------------------------------------------------------------------------
 

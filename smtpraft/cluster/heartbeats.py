@@ -23,6 +23,9 @@ from smtpraft.types import NodeId
 NO_ROOM_BIT: Final = 1 << 63
 """In the age of a disk's writes, milliseconds: no mail is taken there. To an older release it is a very slow disk."""
 
+NEAR_S: Final = 0.001
+"""A peer that has answered a heartbeat so quickly is at the same site: a frame more costs it what a round trip does."""
+
 _ALWAYS_US: Final = 1 << 62  # this node has heard of itself just now, whenever that is
 
 
@@ -60,6 +63,8 @@ class Heartbeats:
         self.short_of_room: set[NodeId] = set()
         self.applied: dict[NodeId, int] = {}
         self.round_trip_s: dict[NodeId, float] = {}
+        self.near: set[NodeId] = set()
+        """As leader: the peers that have answered within `NEAR_S` in this term."""
         self._sent_us: dict[NodeId, int] = {}
         self.leader_contact_at = 0.0
 
@@ -80,6 +85,7 @@ class Heartbeats:
         self._contact_at.clear()
         self._contact()
         self.applied.clear()
+        self.near.clear()
         self.disk_lag_ms.clear()
         self.short_of_room.clear()
 
@@ -172,6 +178,8 @@ class Heartbeats:
             self.granter.asked(sender, nonce)
             sent_at = sent_us / 1e6
             self.round_trip_s[sender] = now - sent_at
+            if now - sent_at < NEAR_S:
+                self.near.add(sender)
             if (trips := self.round_trips.get(sender)) is None:
                 trips = self.round_trips[sender] = Durations(ROUND_TRIP_BUCKETS_S)
             trips.add(now - sent_at)

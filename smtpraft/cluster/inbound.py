@@ -72,7 +72,7 @@ class Inbound:
                     self._proposing.forwarded(peer, message.payloads)
                     continue
                 if message.type is MessageType.READ_INDEX:
-                    self._outbound.hurry(peer, core.commit_index)
+                    self._outbound.hurry(peer, max(core.commit_index, core.synced_index))
                 step(message)
                 if message.type is MessageType.APP and core.leader_id == peer:
                     heartbeats.leader_contact_at = self._clock()

@@ -32,7 +32,7 @@ LEVEL: Final = 2
 1   the first release, commit 4d336be
 2   the next one: a delivery counts that is reported late (`spool/queue.py`); what notifications a sender asks for is
     kept with a message, and he may be told of a delivery or a delay; forwarded mail may have a sender of ours
-    (`spool/commands.py`); records (`spool/records.py`)
+    (`spool/commands.py`); records (`spool/records.py`); the frame SYNCED (`network/wire.py`)
 """
 
 UPGRADE: Final = "upgrade this node"

@@ -7,10 +7,12 @@ that far. A lost round is repeated. Loop thread only.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
 from dataclasses import dataclass, field
 from typing import Final
 
+from smtpraft.consensus import ProposalDropped, RawNode
 from smtpraft.consensus.messages import ReadState
 
 ROUND_RETRY_S: Final = 0.3
@@ -26,7 +28,9 @@ class _Round:
 class Reads:
     """The reads of one node that are not answered yet."""
 
-    def __init__(self, incarnation: bytes) -> None:
+    def __init__(self, incarnation: bytes, retry_s: float = ROUND_RETRY_S) -> None:
+        """`retry_s` must be longer than a round takes: two round trips at a follower."""
+        self._retry_s = max(retry_s, ROUND_RETRY_S)
         self._prefix = incarnation[:8]
         self._numbers = itertools.count(1)
         self._new: list[asyncio.Future[int]] = []
@@ -38,6 +42,18 @@ class Reads:
         future: asyncio.Future[int] = loop.create_future()
         self._new.append(future)
         return future
+
+    def ask_core(self, core: RawNode, now: float) -> None:
+        """Have the core confirm the rounds that are due."""
+        if self.has_work(now):
+            for context in self.contexts(now):
+                with contextlib.suppress(ProposalDropped):  # no leader now: the round is repeated
+                    core.read_index(context)
+
+    def retry_all(self) -> None:
+        """There is another leader: repeat the open rounds with the next turn."""
+        for read in self._rounds.values():
+            read.retry_at = 0.0
 
     def contexts(self, now: float) -> list[bytes]:
         """Return the contexts to ask the core for now: one for all new readers and all that met silence."""
@@ -52,7 +68,7 @@ class Reads:
                 del self._rounds[read.context]
         if self._new:
             context = self._prefix + next(self._numbers).to_bytes(8, "big")
-            self._rounds[context] = _Round(context, now + ROUND_RETRY_S, self._new)
+            self._rounds[context] = _Round(context, now + self._retry_s, self._new)
             self._new = []
             contexts.append(context)
         return contexts

@@ -47,7 +47,7 @@ class Config:
     disable_conf_change_validation: bool = False
     election: str = ELECTION_RAFT
     as_reference: bool = False
-    """Do message for message what the reference implementation does, for scenario files. Else four things differ:
+    """Do message for message what the reference implementation does, for scenario files. Else five things differ:
 
     - A candidate does not lead before its own vote is on disk, even if others' votes suffice: after a crash it could
       win the same term again, with another log, and there would be two different entries of one index and term.
@@ -55,7 +55,13 @@ class Config:
       candidate does not know that its change is committed; those who know, and have the longer log, may not lead.
     - What one turn has for one peer is joined: appends that continue each other, acknowledgements that include others.
     - Lease reads look at a lease. The reference trusts any leader: one that was paused, one that has just handed over.
+    - Of two pre-candidates whose requests cross, one withdraws: both would win the pre-vote, and split the vote.
     """
+
+    @property
+    def priority_ticks(self) -> int:
+        """How much longer than a node of the highest priority this one waits before it campaigns."""
+        return self.election_ticks * (100 - self.priority) // 100
 
     def __post_init__(self) -> None:
         """Check what can be checked.

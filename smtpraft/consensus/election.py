@@ -100,6 +100,8 @@ class VoteElection:
         context = committed_context(raft)
         current = log_is_current(raft, message)
         raft.needed = raft.needed or not (current or raft.leader_id)
+        if not real and raft.role is Role.PRE_CANDIDATE and message.term > raft.term and not raft.as_reference:
+            self._meet_rival(raft, message)
         if not may_vote or raft.abstains or not current:
             raft.send_after_append(Message(response, message.sender, term=raft.term, reject=True, context=context))
             return
@@ -108,6 +110,18 @@ class VoteElection:
         if real:
             raft.vote = message.sender
             raft.election_elapsed = 0
+
+    def _meet_rival(self, raft: Raft, message: Message) -> None:
+        """Two pre-candidates would grant each other's request and split the vote: let only one of them go on.
+
+        That is the one with the newer log, and of equal logs the one with the lower id.
+        """
+        own, other = (raft.log.last_term, raft.log.last_index), (message.log_term, message.index)
+        if other > own or (other == own and node_order(message.sender) < node_order(raft.id)):
+            raft.become_follower(raft.term, NO_NODE)
+        elif other < own and message.sender not in raft.tracker.votes:
+            # The rival may have ignored our request while it still believed in its leader.
+            raft.send(Message(PRE_VOTE, message.sender, term=raft.term + 1, log_term=own[0], index=own[1]))
 
     def count(self, raft: Raft, message: Message) -> None:
         """Count an answer to the running election; those to an earlier one do not matter."""

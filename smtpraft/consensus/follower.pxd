@@ -14,3 +14,5 @@ cdef unsigned long long _store(Raft raft, Message message) except? 0
 cdef _append_block(Raft raft, object block, unsigned long long first)
 cpdef _on_heartbeat(Raft raft, Message message)
 cpdef handle_heartbeat(Raft raft, Message message)
+@cython.locals(raftlog=RaftLog, index="unsigned long long")
+cpdef commit_synced(Raft raft)

@@ -15,6 +15,7 @@ from smtpraft.consensus.messages import (
     MessageType,
     ProposalDropped,
     ReadState,
+    Role,
     SnapshotMeta,
 )
 from smtpraft.consensus.raft import Raft
@@ -123,6 +124,24 @@ def _append_block(raft: Raft, block: bytes, first: int) -> None:
         raise InvalidMessage(f"entries that do not fit: {error}") from error
 
 
+def _on_synced(raft: Raft, message: Message) -> None:
+    raft.synced_index = max(raft.synced_index, message.index)
+    commit_synced(raft)
+
+
+def commit_synced(raft: Raft) -> None:
+    """Commit what both the leader's disk and this node's have: the leader has said that they are a majority.
+
+    Only an entry of this term counts (Raft §5.4.2). Its term also proves that it is the leader's (§5.3).
+    """
+    raftlog = raft.raftlog
+    if raft.synced_index <= raftlog.commit_index or raft.role is not Role.FOLLOWER:
+        return
+    index = min(raft.synced_index, raftlog.stable_index)
+    if index > raftlog.commit_index and raft.log.term(index) == raft.term:
+        raftlog.commit_to(index)
+
+
 # Heartbeats.
 
 
@@ -210,6 +229,22 @@ def _on_forget_leader(raft: Raft, _message: Message) -> None:
         raft.leader_id = NO_NODE
 
 
+def leader_gone(raft: Raft) -> None:
+    """The leader's process has ended: campaign without the election timeout, later only by a lower priority.
+
+    A false alarm costs nothing: the others still hear the leader, and ignore the pre-vote. With lease reads this node
+    has promised to wait.
+    """
+    config = raft.config
+    if raft.role is not Role.FOLLOWER or config.lease_reads or not (config.pre_vote and config.check_quorum):
+        return
+    raft.leader_id = NO_NODE
+    if config.priority_ticks:
+        raft.election_elapsed = max(raft.election_elapsed, raft.timeout_ticks - config.priority_ticks)
+    else:
+        raft.campaign()
+
+
 def _on_timeout_now(raft: Raft, _message: Message) -> None:
     """The leader hands over. No pre-vote: nobody is coming back from a partition here."""
     raft.campaign(transfer=True)
@@ -223,6 +258,7 @@ HANDLERS: Final[dict[MessageType, Callable[[Raft, Message], None]]] = {
     MessageType.READ_INDEX: _pass_on,
     MessageType.READ_INDEX_RESP: _on_read_index_response,
     MessageType.SNAP: _on_snapshot,
+    MessageType.SYNCED: _on_synced,
     MessageType.TIMEOUT_NOW: _on_timeout_now,
     MessageType.TRANSFER_LEADER: _pass_on,
 }

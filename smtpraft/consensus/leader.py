@@ -228,7 +228,31 @@ def maybe_commit(raft: Raft) -> bool:
     if index <= raft.raftlog.commit_index or index > raft.log.last_index or raft.log.term(index) != raft.term:
         return False
     raft.raftlog.commit_to(index)
+    if raft.confirmed_reads:
+        confirmed, raft.confirmed_reads = raft.confirmed_reads, []
+        for read in confirmed:
+            _answer_read(raft, read)
     return True
+
+
+def _tell_synced(raft: Raft, index: int) -> None:
+    """This leader's disk has `index`: tell the followers that wait for it, if their own disk completes a majority.
+
+    Such a follower commits half a round trip before this leader does. The leader alone judges who is a majority: a
+    follower may not have applied the newest membership. `docs/design.md` has the argument why this is safe.
+    """
+    membership = raft.tracker.membership
+    if membership.is_joint or raft.pending_conf_index > raft.raftlog.applied_index:
+        return
+    voters = membership.incoming
+    if len(voters) > 3 or raft.id not in voters:
+        return
+    for node, awaited in list(raft.awaited.items()):
+        if node in voters and min(awaited, index) > raft.raftlog.commit_index:
+            raft.synced_index = index
+            raft.send(Message(MessageType.SYNCED, to=node, index=index))
+        if awaited <= index:
+            del raft.awaited[node]
 
 
 def _confirms_probe(raft: Raft, progress: Progress, index: int) -> bool:
@@ -281,6 +305,8 @@ def on_append_response(raft: Raft, message: Message) -> None:
     elif not own and progress.can_bump_commit(raft.raftlog.commit_index):
         maybe_send_append(raft, progress, if_empty=True)
     if own:
+        if raft.awaited:
+            _tell_synced(raft, index)
         return
     while progress.next_index <= raft.raftlog.last_index and maybe_send_append(raft, progress, if_empty=False):
         pass
@@ -362,7 +388,8 @@ def _on_read_index(raft: Raft, message: Message) -> None:
     if raft.log.term(raft.raftlog.commit_index) != raft.term:
         raft.postponed_reads.append(message)
         return
-    read = PendingRead(message.sender, message.context, raft.raftlog.commit_index)
+    # A follower may have committed all that it was told is synced, and answered its clients.
+    read = PendingRead(message.sender, message.context, max(raft.raftlog.commit_index, raft.synced_index))
     alone = raft.tracker.is_singleton and raft.id in raft.tracker.membership.incoming
     if alone or _lease_stands(raft):
         _answer_read(raft, read)
@@ -385,7 +412,10 @@ def _confirm_reads(raft: Raft) -> None:
 
 
 def _answer_read(raft: Raft, read: PendingRead) -> None:
-    if read.node in {raft.id, NO_NODE}:
+    if read.index > raft.raftlog.commit_index:
+        # That entry may never commit, and a reader would wait for its index for ever.
+        raft.confirmed_reads.append(read)
+    elif read.node in {raft.id, NO_NODE}:
         raft.read_states.append(ReadState(read.index, read.context))
     else:
         raft.send(Message(MessageType.READ_INDEX_RESP, to=read.node, index=read.index, context=read.context))

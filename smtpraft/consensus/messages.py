@@ -18,7 +18,7 @@ from smtpraft.types import NO_NODE, NodeId
 
 
 class MessageType(enum.IntEnum):
-    """The message types of the reference implementation, with its numbers."""
+    """The message types of the reference implementation, with its numbers; from 100 on, our own."""
 
     HUP = 0
     BEAT = 1
@@ -44,6 +44,8 @@ class MessageType(enum.IntEnum):
     STORAGE_APPLY = 21
     STORAGE_APPLY_RESP = 22
     FORGET_LEADER = 23
+    SYNCED = 100
+    """The leader's disk has the log up to `index`, and makes a majority with the recipient's."""
 
 
 LOCAL_TYPES: Final = frozenset(
@@ -79,6 +81,7 @@ TERM_TYPES: Final = frozenset(
         MessageType.HEARTBEAT_RESP,
         MessageType.SNAP,
         MessageType.TIMEOUT_NOW,
+        MessageType.SYNCED,
     }
 )
 """What is nothing without a term."""

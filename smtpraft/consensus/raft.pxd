@@ -36,6 +36,9 @@ cdef class Raft:
     cdef public long long uncommitted_bytes
     cdef public object reads
     cdef public list postponed_reads
+    cdef public list confirmed_reads
+    cdef public dict awaited
+    cdef public unsigned long long synced_index
     cdef public bint reads_to_confirm
     cdef public long long election_elapsed
     cdef public long long heartbeat_elapsed

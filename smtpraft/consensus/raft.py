@@ -23,7 +23,7 @@ from smtpraft.consensus.messages import (
     new_message,
 )
 from smtpraft.consensus.raftlog import RaftLog
-from smtpraft.consensus.readonly import ReadOnly
+from smtpraft.consensus.readonly import PendingRead, ReadOnly
 from smtpraft.consensus.tracker import Tracker
 from smtpraft.fastlog import ENTRY_NORMAL, Log, NotCached
 from smtpraft.types import NO_NODE, NodeId
@@ -119,6 +119,12 @@ class Raft:
         self.reads = ReadOnly()
         self.postponed_reads: list[Message] = []
         """Reads that came before the leader had committed in its term."""
+        self.confirmed_reads: list[PendingRead] = []
+        """Reads that wait until this leader has committed what a follower may have committed already."""
+        self.awaited: dict[NodeId, int] = {}
+        """As leader: followers that are sent SYNCED, each until it has heard of this index."""
+        self.synced_index = 0
+        """The highest index in a SYNCED of this term: sent as leader, or received as follower."""
         self.reads_to_confirm = False
         """A read came since the last heartbeats, or they are late: the next output sends a round."""
         self.election_elapsed = 0
@@ -242,7 +248,7 @@ class Raft:
         self.heartbeat_elapsed = 0
         self.quorum_missed = False
         ticks = self.config.election_ticks
-        self.timeout_ticks = ticks + ticks * (100 - self.config.priority) // 100 + self.random.randrange(ticks)
+        self.timeout_ticks = ticks + self.config.priority_ticks + self.random.randrange(ticks)
         self.transferee = NO_NODE
         self.handed_over = False
         self.needed = False
@@ -250,6 +256,9 @@ class Raft:
         self.uncommitted_bytes = 0
         self.reads = ReadOnly()
         self.postponed_reads.clear()
+        self.confirmed_reads.clear()
+        self.awaited.clear()
+        self.synced_index = 0
         self.reads_to_confirm = False
         self.tracker.reset(self.log.last_index)
 

@@ -20,9 +20,9 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from random import Random
 
-from smtpraft.consensus import leader, step
+from smtpraft.consensus import follower, leader, step
 from smtpraft.consensus.confchange import ConfChangeV2, Membership, encode_conf_change
-from smtpraft.consensus.config import Config
+from smtpraft.consensus.config import ELECTION_RAFT, Config
 from smtpraft.consensus.lowest_id import election_rule
 from smtpraft.consensus.messages import (
     APPEND_THREAD,
@@ -213,6 +213,11 @@ class RawNode:
         return self.raft.raftlog.commit_index
 
     @property
+    def synced_index(self) -> int:
+        """The last index that a follower may commit by its own disk in this term; see `MessageType.SYNCED`."""
+        return self.raft.synced_index
+
+    @property
     def applied_index(self) -> int:
         """The last index that the state machine has reported."""
         return self.raft.raftlog.applied_index
@@ -401,6 +406,15 @@ class RawNode:
     def forget_leader(self) -> None:
         """The leader is known to be gone: let others win an election at once."""
         step.step(self.raft, Message(MessageType.FORGET_LEADER, sender=self.id))
+
+    def report_gone(self, peer: NodeId) -> None:
+        """The process of `peer` has ended. If it led, campaign without waiting for the election timeout."""
+        if peer == self.raft.leader_id and self.raft.config.election == ELECTION_RAFT:
+            follower.leader_gone(self.raft)
+
+    def await_commit(self, peer: NodeId) -> None:
+        """As leader: a client of `peer` waits for the last entry; let `peer` commit it by itself, where it can."""
+        self.raft.awaited[peer] = self.raft.raftlog.last_index
 
     def report_unreachable(self, peer: NodeId) -> None:
         """What was sent to `peer` has probably not arrived."""

@@ -108,6 +108,7 @@ def stored(raft: Raft, message: Message) -> None:
     """
     if message.index and message.term == raft.term:
         raft.raftlog.stable_to(message.index, message.log_term)
+        follower.commit_synced(raft)
     if message.snapshot is not None:
         raft.raftlog.snapshot_stored(message.snapshot.index)
         if raft.raftlog.snapshot is None:

@@ -17,7 +17,9 @@ from smtpraft.simulator.internet import Internet
 from smtpraft.simulator.judges import facts
 from smtpraft.simulator.judges.clocks import Clocks
 from smtpraft.simulator.judges.invariants import Invariants
+from smtpraft.simulator.judges.leases import Leases
 from smtpraft.simulator.judges.reference import Reference
+from smtpraft.simulator.judges.snapshots import SnapshotJudge
 from smtpraft.simulator.loop import VirtualLoop
 from smtpraft.simulator.mail.judge import MailJudge
 from smtpraft.simulator.network import Frame, Network
@@ -51,6 +53,8 @@ class Cluster:
         self.invariants = Invariants(self.hosts)
         self.reference = Reference(directory, self.invariants)
         self.clocks = Clocks(plan)
+        self.leases = Leases(plan, lambda: self.timeline.now)
+        self.snapshots = SnapshotJudge()
         self._opened: dict[NodeId, tuple[bytes, int]] = {}
         """Each node's open session: what it was opened with, and its number."""
         self.mail_judge = MailJudge(lambda: self.timeline.now) if plan.has("mail") else None

@@ -19,7 +19,7 @@ from smtpraft.types import NodeId
 AIMED: Final = frozenset({"crash-persist", "crash-send", "crash-apply", "crash-recovery", "crash-cut", "crash-install"})
 STANDING: Final = frozenset(
     {"delay", "loss", "repeat", "reorder", "slow", "drift", "snapshot", "crawl", "late-mail", "again", "mail"}
-)
+) | {"drills", "exile"}
 """What is there all day, and not an event."""
 
 
@@ -530,8 +530,8 @@ class Faults:
         hosts = list(world.hosts.values())
         random.shuffle(hosts)
         core = hosts[: len(hosts) // 2 + 1 + random.randrange(len(hosts) - len(hosts) // 2)]
-        if world.plan.has("membership") or world.plan.has("wipe"):
-            core = hosts  # Which majority is asked for may be changing right now.
+        if world.plan.has("membership") or world.plan.has("wipe") or world.plan.has("drills"):
+            core = hosts  # Which majority is asked for may be changing right now; a drill breaks one more thing.
         if world.plan.has("damage") or world.plan.has("rot"):
             core = [host for host in hosts if not host.refused]  # Who lost something elects nobody yet.
         if not world.plan.faults:

@@ -501,6 +501,8 @@ class Host:
 
     def compacting(self, to_index: int) -> None:
         """The log is about to be cut at `to_index`."""
+        if to_index > self.mirror.applied_durable:
+            raise Violation("D8", f"{self.id} cuts its log at {to_index}, its spool has {self.mirror.applied_durable}")
         # A snapshot that is about to be installed has taken the place of the log in memory, not yet of that on disk.
         mark = self.mirror.log.get(to_index) or self.mirror.durable.get(to_index)
         if mark is not None:

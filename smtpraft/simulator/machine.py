@@ -10,6 +10,8 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any, Final, TypeVar
 
+import apsw
+
 from smtpraft.cluster.applier import APPLY_BATCH_BYTES, LAZY_BYTES_MAX, Applier, Batch
 from smtpraft.cluster.snapshot.files import READY, SnapshotFiles
 from smtpraft.cluster.snapshot.format import SnapshotInfo
@@ -232,6 +234,11 @@ class ObservedMachine(SpoolMachine):
         self.host.checkpointed(self, safe)
         return safe
 
+    def _sync(self) -> None:
+        if self.host.disk.capacity_bytes is not None:
+            raise apsw.FullError("the simulated disk is full")
+        super()._sync()
+
 
 class Files(SnapshotFiles):
     """Snapshots on their way in are on the simulated disk. What the machine reads or writes itself are real files."""
@@ -261,5 +268,6 @@ class Files(SnapshotFiles):
         self.remove(f"{SNAPSHOTS}/{READY}")
 
     def mark(self, info: SnapshotInfo, hard_state: HardState) -> None:
+        self._host.world.snapshots.installs(self._host.id, self._host.mirror.hard_state, hard_state)
         self._host.mirror.installing = (info.index, info.term, hard_state)
         super().mark(info, hard_state)

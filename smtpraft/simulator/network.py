@@ -111,6 +111,10 @@ class Network:
         """Can they speak, both ways?"""
         return (one, other) not in self.cut and (other, one) not in self.cut
 
+    def round_trip_us(self, one: NodeId, other: NodeId) -> int:
+        """Return the time there and back, without jitter."""
+        return 2 * self.delay_us + self.late_us.get(one, 0) + self.late_us.get(other, 0)
+
     def separate(self, ones: Iterable[NodeId], others: Iterable[NodeId], *, both_ways: bool = True) -> None:
         """Let nothing through from `ones` to `others`, nor back if `both_ways`."""
         self.version += 1

@@ -38,6 +38,8 @@ class Wanted:
     """What the machine will answer, given the index of the entry; as `spool.client` says it."""
     patient: bool = False
     """Is whoever wants it content with the commit, and in no hurry for the answer? As `spool.reports` is."""
+    undelivered: MessageId | None = None
+    """The message of a result that is no delivery: it counts only if the node that accepted the message reports it."""
 
 
 @dataclass(slots=True)
@@ -68,7 +70,7 @@ def _want(number: int, known: Knowledge, random: Random) -> Wanted:
     if draw < 0.65:
         return _key(number, known, random)
     if draw < 0.85:
-        return Wanted(_outcome(number, known, random))
+        return _outcome(number, known, random)
     if draw < 0.95:
         return Wanted(_operate(number, known, random))
     known.uploads += 1
@@ -94,7 +96,7 @@ def _key(number: int, known: Knowledge, random: Random) -> Wanted:
     return Wanted(commands.encode_key(commands.KEY_PUT, key, expected, value), key, value, expected)
 
 
-def _outcome(number: int, known: Knowledge, random: Random) -> bytes:
+def _outcome(number: int, known: Knowledge, random: Random) -> Wanted:
     message = random.choice(known.messages[-20:])
     attempt = known.attempts.get(message, 0) + 1
     known.attempts[message] = attempt
@@ -103,7 +105,8 @@ def _outcome(number: int, known: Knowledge, random: Random) -> bytes:
     results = (Result(0, attempt, state, random.choice((0, 1000)), "4.0.0", reply),)
     bounce = b"Subject: it failed\r\n\r\n" if state is RecipientState.FAILED and random.random() < 0.7 else b""
     outcome = Outcome(message, index_of(message), results, bounce)
-    return commands.encode_outcomes([commands.outcome_header(outcome)], [bounce] if bounce else [])
+    command = commands.encode_outcomes([commands.outcome_header(outcome)], [bounce] if bounce else [])
+    return Wanted(command, undelivered=None if state is RecipientState.DELIVERED else message)
 
 
 def _operate(number: int, known: Knowledge, random: Random) -> bytes:

@@ -19,6 +19,8 @@ from smtpraft.simulator.internet import Internet
 from smtpraft.simulator.judges import facts
 from smtpraft.simulator.judges.clocks import Clocks
 from smtpraft.simulator.judges.invariants import Invariants
+from smtpraft.simulator.judges.leases import Leases
+from smtpraft.simulator.judges.snapshots import SnapshotJudge
 from smtpraft.simulator.loop import VirtualLoop
 from smtpraft.simulator.mail.judge import MailJudge
 from smtpraft.simulator.network import Frame, Network
@@ -62,6 +64,8 @@ class Cluster(Protocol):
     internet: Internet
     invariants: Invariants
     clocks: Clocks
+    leases: Leases
+    snapshots: SnapshotJudge
     mail_judge: MailJudge | None
     cluster_id: bytes
     calm: bool

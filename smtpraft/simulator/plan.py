@@ -54,6 +54,8 @@ LATE: Final = (
     "crash-cut",
     "crash-install",
     "mail",
+    "drills",
+    "exile",
 )
 """Drawn apart: all else on a day without them is as it would be if they did not exist."""
 
@@ -131,6 +133,8 @@ _DAMAGED: Final[Choices] = {
     "vouch_us": (5_000,),
     "rounds": (4,),
 }
+_FAR: Final[Choices] = {"delay_us": (5_000, 10_000), "jitter_us": (5_000, 20_000), "disk_us": (2_000, 10_000)}
+"""Followers commit before their leader does."""
 _AIMED: Final[Choices] = {"aimed_ppm": (50_000,), "nodes": (3, 4, 5)}
 
 SHARP: Final[tuple[tuple[str, Choices], ...]] = (
@@ -159,6 +163,11 @@ SHARP: Final[tuple[tuple[str, Choices], ...]] = (
     ("wipe crash isolate-leader", {"nodes": (3, 5)}),
     ("pause", {"nodes": (3,), "fault_every_us": (500_000,)}),
     ("pause mail", {"nodes": (3,), "fault_every_us": (500_000,)}),
+    ("drills crash bridge", {"nodes": (3, 3, 5), "lease_reads": (0, 0, 0, 1), "rounds": (1,)}),
+    ("isolate-leader usurp power crash", {"nodes": (3,), **_FAR}),
+    ("membership isolate-leader", {"nodes": (3,), **_FAR}),
+    ("exile mail", {"nodes": (3,), "rounds": (1,), "mail_every_us": (200_000,)}),
+    ("membership snapshot stall", {"nodes": (3,), "fault_every_us": (200_000,), "keep_entries": (3, 20)}),
 )
 """What opens one window, and what the day is like besides: its values, of which one is drawn. The narrowest stand
 here twice."""

@@ -40,15 +40,15 @@ from smtpraft.consensus import (
 )
 from smtpraft.errors import SmtpRaftError
 from smtpraft.simulator import records
-from smtpraft.simulator.hanging import HangingLeader
 from smtpraft.simulator.judges.facts import Batch, Before
+from smtpraft.simulator.judges.hanging import HangingLeader
+from smtpraft.simulator.judges.specification_node import SpecifiedNode
 from smtpraft.simulator.loop import ENDS, Threads, VirtualLoop
 from smtpraft.simulator.machine import Files, VirtualApplier, VirtualWriter
 from smtpraft.simulator.mail.judge import Speaker
 from smtpraft.simulator.mail.node import MailSide
 from smtpraft.simulator.network import Frame
 from smtpraft.simulator.parts import Host
-from smtpraft.simulator.specification_node import SpecifiedNode
 from smtpraft.simulator.transport import VirtualTransport
 from smtpraft.simulator.violation import Violation
 from smtpraft.storage.room import Room
@@ -198,6 +198,10 @@ class Process(Driver):
         if entries:
             spans = self.log.spans(entries.first, entries.last)
             judge.handed_out(self, Batch(None, entries.first, [mark for _, mark in records.marks(spans)]))
+            if self.leads:
+                for entry in records.committed(spans):
+                    if entry.kind == fastlog.ENTRY_NORMAL and entry.payload[:1] == bytes((envelope.DOWN,)):
+                        self.world.leases.ends(entry.mark.term, envelope.decode_down(entry.payload)[0])
             if self.plan.has("membership"):
                 for index in records.changes(spans):
                     judge.change_handed_out(self, index)
@@ -211,6 +215,8 @@ class Process(Driver):
 
     def _send(self, message: Message) -> None:
         self.world.invariants.sent(self, message)
+        if message.snapshot is not None:
+            self.world.snapshots.sent(self.id, message.to, message.snapshot)
         self.host.aim("crash-send")
         super()._send(message)
 
@@ -234,9 +240,12 @@ class Process(Driver):
         self.forgets = result.overtaken is not None
         super()._take_result(result)
         self.forgets = False
-        for changed in result.changes:
-            if isinstance(changed, Changed):
-                self.host.members_are(changed.index, changed.conf_state, changed.members)
+        changes = [changed for changed in result.changes if isinstance(changed, Changed)]
+        for changed in changes:
+            self.host.members_are(changed.index, changed.conf_state, changed.members)
+            self.world.snapshots.members_are(changed.index, changed.conf_state)
+        if changes and not self.core.pending_snapshot_index and self.core.conf_state != changes[-1].conf_state:
+            raise Violation("R15", f"{self.id} has applied change {changes[-1].index}, and counts the former voters")
 
     def _role_changed(self) -> None:
         role, core = self._role, self.core
@@ -250,6 +259,8 @@ class Process(Driver):
         self.ticks += 1
         self.wires.look()
         super()._tick()
+        if self.leads:
+            self.world.leases.leads(self)
         session = self.proposals.session
         if session in self.world.clocks.ended_sessions:
             self.world.clocks.works(self.id, session, self.contact.lease_expires_in_s(self.leads))
@@ -280,6 +291,7 @@ class Process(Driver):
             directory=host.directory,
             random=Random(f"mail {self.plan.seed} {self.loop.number}"),
             wall=host.wall_s,
+            patient=self.plan.has("exile"),
             on_failure=self.fail,
         )
 
@@ -289,7 +301,7 @@ class Process(Driver):
             await self.mail.start()
 
     def _introduce(self) -> Speaker:
-        return Speaker(self.id, self.loop.number, self.proposals.session)
+        return Speaker(self.id, self.loop.number, self.proposals.session, self.node.lease_valid())
 
     def hear_removed(self, index: int) -> None:
         """A member says that this node is none any more."""
@@ -304,7 +316,10 @@ class Process(Driver):
         """A frame has come."""
         if self.wires.lets_in(peer, *frame.directories):
             self._puts_off = self._is_lazy()
+            expires_at = self.heartbeats.holder.expires_at
             self.frames_received(peer, [(frame.kind, frame.head, frame.tail)])
+            if frame.kind == fastlog.FRAME_HEARTBEAT:
+                self.world.leases.heartbeat_heard(self, peer, expires_at)
             if self._puts_off:
                 self._puts_off = False
                 self._wait_for_more()
@@ -315,6 +330,8 @@ class Process(Driver):
             self._wait_for_more()
 
     def _is_lazy(self) -> bool:
+        if self.world.calm:
+            return False  # The next event may be a tick away: no sound machine is so slow.
         return bool(self.plan.lazy_ppm) and self.world.random.random() * 1_000_000 < self.plan.lazy_ppm
 
     def _wait_for_more(self) -> None:

@@ -6,14 +6,17 @@ Who is let in is what the handshake lets in (`cluster.handshake`, `cluster.link`
 from __future__ import annotations
 
 import asyncio
+import functools
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Final
 
 from smtpraft import fastlog
+from smtpraft.cluster.driver import Driver
 from smtpraft.cluster.level import LEVEL
 from smtpraft.cluster.network.addresses import Peer
 from smtpraft.cluster.network.handshake import Channel, Established
-from smtpraft.cluster.network.link import Link, PeerStats, Receiver
+from smtpraft.cluster.network.link import Link, PeerStats
 from smtpraft.simulator.network import Frame
 from smtpraft.simulator.parts import Host, Wires
 from smtpraft.simulator.timeline import S
@@ -25,7 +28,7 @@ _KIND_AT: Final = 6  # of a frame: after its length and the length of its head
 class VirtualTransport:
     """All connections of one node."""
 
-    def __init__(self, host: Host, *, receiver: Receiver, directory: int, takes_part: bool, **_: object) -> None:
+    def __init__(self, host: Host, *, receiver: Driver, directory: int, takes_part: bool, **_: object) -> None:
         self._host = host
         self._world = host.world
         self._network = host.world.network
@@ -118,7 +121,10 @@ class VirtualTransport:
 
     def send_control(self, peer: NodeId, frame: bytes) -> bool:
         """As `send`, for a frame that is whole."""
-        return self.send(peer, frame[_KIND_AT], frame[fastlog.FRAME_HEADER_BYTES :])
+        kind, head = frame[_KIND_AT], frame[fastlog.FRAME_HEADER_BYTES :]
+        if kind == fastlog.FRAME_HEARTBEAT:
+            self._world.leases.heartbeat_sent(self._receiver, peer, head)
+        return self.send(peer, kind, head)
 
     def backlog_bytes(self, peer: NodeId) -> int:
         """Nothing ever waits here."""
@@ -149,6 +155,13 @@ class VirtualTransport:
                 self._up.discard(peer)
                 self._known_by.discard(peer)
                 self._receiver.peer_lost(peer, self._other(peer) is None)
+                if self._is_refused(peer):
+                    self._receiver.peer_gone(peer)
+
+    def _is_refused(self, peer: NodeId) -> bool:
+        """True if a new connection is refused: by the machine of a dead process, or by a firewall on a cut link."""
+        dead = self._network.connected(self._host.id, peer)
+        return self._world.calm or self._host.random.random() < (0.5 if dead else 0.2)
 
     def _other(self, peer: NodeId) -> Wires | None:
         process = self._world.hosts[peer].process
@@ -159,8 +172,14 @@ class VirtualTransport:
         return self._links[peer].stats()
 
     def traffic(self) -> dict[NodeId, PeerStats]:
-        """Nobody measures distances here."""
-        return {}
+        """Return the round trip to each peer that is connected: the quickest that a ping could find now."""
+        me, round_trip_us = self._host.id, self._network.round_trip_us
+        return {peer: _with_round_trip(round_trip_us(me, peer)) for peer in self._links if peer in self._up}
+
+
+@functools.lru_cache(maxsize=256)
+def _with_round_trip(round_trip_us: int) -> PeerStats:
+    return replace(Link(Peer(NodeId("any"), "", 0)).stats(), round_trips_s=(round_trip_us / S,))
 
 
 class Pipe:

@@ -73,6 +73,7 @@ class Workload:
         self._known = Knowledge(has_mail=world.plan.has("mail"))
         self._history: list[Operation[KeyValueCall]] = []
         self._open: Counter[NodeId] = Counter()
+        self._accepted_by: dict[MessageId, NodeId] = {}
         self._seen_index = 0
         """The highest index that a client has seen the effect of: later reads must see it too."""
         self._on: list[Host] = list(world.hosts.values())
@@ -149,10 +150,13 @@ class Workload:
         wanted, proposals = write.wanted, process.proposals
         done = partial(self._written, process, write)
         committed = partial(self._certain, process, write) if wanted.patient else None
+        now, foreseen = process.host.monotonic_s(), wanted.foreseen
         try:
-            proposals.propose(
-                wanted.command, done, process.host.monotonic_s() + deadline_s, 1.0, wanted.foreseen, committed
-            )
+            # Every second message takes the lane, so that it and `Proposals` have open numbers at the same time.
+            if not (
+                foreseen and write.number % 2 and proposals.lane.submit(wanted.command, done, foreseen, now, deadline_s)
+            ):
+                proposals.propose(wanted.command, done, now + deadline_s, 1.0, foreseen, committed)
         except NotReplicated:
             write.outcome = "refused"
             return
@@ -173,6 +177,7 @@ class Workload:
         write.certain_at, write.certain_by = self.world.timeline.now, commit
         self._seen_index = max(self._seen_index, commit)
         self.world.invariants.answered_at(process, commit)
+        self._read_at_leader(process)
         self.world.mix(254, write.number, commit, len(self._known.messages))
 
     def _written(self, process: Process, write: Write, answer: object, error: Exception | None) -> None:
@@ -190,8 +195,13 @@ class Workload:
                     process.look()
                     message = MessageId(write.answer)
                     self._known.messages.append(message)
+                    self._accepted_by[message] = write.node
                     self._seen_index = max(self._seen_index, index_of(message))
                     self.world.invariants.answered_at(process, index_of(message))
+                    self._read_at_leader(process)
+                reported = write.wanted.undelivered
+                if reported is not None and answer == (True,) and self._accepted_by[reported] != write.node:
+                    raise Violation("M4", f"a result of {write.node} counts for {reported}, which is not its message")
             case NotReplicated() | Stopped():
                 write.outcome = "refused"
             case OutcomeUnknown():
@@ -201,6 +211,12 @@ class Workload:
         if write.wanted.key and write.outcome != "refused":
             self._changed(write)
         self.world.mix(255, write.number, len(write.outcome), len(self._known.messages))
+
+    def _read_at_leader(self, process: Process) -> None:
+        """A follower has answered a write that its leader has not committed: a read there must see it all the same."""
+        leader = self.world.hosts.get(process.core.leader_id)
+        if leader is not None and leader.process is not None and leader.process.core.commit_index < self._seen_index:
+            self.world.timeline.after(0, self._ask_one, leader)
 
     def _changed(self, write: Write) -> None:
         wanted, answer = write.wanted, write.answer

@@ -11,6 +11,7 @@ from smtpraft.cluster.sessions import Sessions
 from smtpraft.consensus import Role
 from smtpraft.fastlog import ENTRY_NORMAL
 from smtpraft.simulator.cluster import Cluster
+from smtpraft.simulator.drills import Drills
 from smtpraft.simulator.faults import Faults
 from smtpraft.simulator.host import Host
 from smtpraft.simulator.mail.post import Post
@@ -58,6 +59,8 @@ class World(Cluster):
             for host in core:
                 if host.process is not None:
                     self.reference.compare(host.id, host.process.machine, host.applied)
+        if self.plan.has("drills"):
+            Drills(self, self.workload).run()
         commands = self._commands()
         self.workload.judge(core, commands)
         if self.post is not None:

@@ -155,7 +155,7 @@ class MailHandler:
         if self._full():
             return FULL  # RFC 5321 §4.2.3: 452 says that storage is short, and that the client may try again later
         if not self._ready():
-            return "451 4.3.0 Error: no majority of the cluster is in reach, try again later"
+            return "451 4.3.0 Error: this node reaches no leader that has a majority, try again later"
         return ""
 
     def take_recipient(self, session: Client, envelope: Transaction, address: str) -> str:

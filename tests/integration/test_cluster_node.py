@@ -169,6 +169,23 @@ async def test_the_others_go_on_when_the_leader_leaves(tmp_path: Path) -> None:
     await cluster.stop_all()
 
 
+@pytest.mark.parametrize("closes", [True, False])
+async def test_members_are_listed_by_the_successor_of_a_leader_that_has_just_died(tmp_path: Path, closes: bool) -> None:
+    cluster = Cluster(tmp_path, 3)
+    await cluster.start_all()
+    try:
+        dead = await cluster.leader()
+        asked = next(node for node in cluster.nodes.values() if node is not dead)
+        await wait_until(lambda: asked.leader_id == dead.id)
+        dead._driver.fail(OSError("its disk is gone"))
+        if closes:
+            await dead._driver.transport.close()
+        rows = await asked.change_members("list")
+        assert [row["id"] == dead.id for row in rows if row["leader"]] == [False]
+    finally:
+        await cluster.stop_all()
+
+
 async def test_every_node_says_why_the_leader_before_was_lost(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path, 3)
     await cluster.start_all()

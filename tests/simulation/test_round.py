@@ -22,10 +22,10 @@ from smtpraft.cluster.network.outbound import Outbound
 from smtpraft.consensus.messages import EntryRange
 from smtpraft.simulator import records
 from smtpraft.simulator.judges.facts import Batch
+from smtpraft.simulator.judges.specification_node import SpecifiedNode
 from smtpraft.simulator.plan import Plan
 from smtpraft.simulator.process import Process
 from smtpraft.simulator.run import Day, live
-from smtpraft.simulator.specification_node import SpecifiedNode
 from smtpraft.storage import HardState
 from smtpraft.types import NodeId
 

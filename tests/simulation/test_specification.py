@@ -9,9 +9,9 @@ from typing import Final
 import pytest
 
 from smtpraft.consensus import ConfState, EntryRange, Membership, Message, MessageType, Role, SnapshotMeta
-from smtpraft.simulator import specification
 from smtpraft.simulator.campaign import Order, live_order
-from smtpraft.simulator.specification import ADDITIONS, State, Taken, Unexplained
+from smtpraft.simulator.judges import specification
+from smtpraft.simulator.judges.specification import ADDITIONS, State, Taken, Unexplained
 from smtpraft.types import NO_NODE, NodeId
 
 N1, N2, N3, N4 = (NodeId(name) for name in ("n1", "n2", "n3", "n4"))

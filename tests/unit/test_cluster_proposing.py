@@ -31,7 +31,7 @@ class Bench:
             propose=self.proposed.append,
             log=SimpleNamespace(last_index=9),
         )
-        beats: Any = SimpleNamespace(quorum_contact_at=lambda now: now)
+        beats: Any = SimpleNamespace(quorum_contact_at=lambda now: now, near={N2})
         self.sent: list[Any] = []
         self.outbound: Any = SimpleNamespace(
             hurry=lambda node, index: None, send=self.sent.append, has_room=lambda peer: True
@@ -118,3 +118,12 @@ def test_a_follower_hands_out_no_more_than_its_link_takes(bench: Bench) -> None:
     assert bench.sent == []
     bench.proposals.sweep(111.0)
     assert [type(error) for error in answers] == [NotReplicated]
+
+
+@pytest.mark.parametrize(("sender", "knows", "told"), [(N2, True, False), ("far", False, False), ("far", True, True)])
+def test_only_a_far_follower_of_a_release_that_knows_how_commits_by_itself(bench, sender, knows, told) -> None:
+    awaiting = []
+    bench.core.await_commit, bench.outbound.knows_synced = awaiting.append, lambda peer: knows
+    bench.proposing.forwarded(sender, [(ENTRY_NORMAL, b"mail")])
+    bench.proposing.turn(100.0)
+    assert awaiting == ([sender] if told else [])

@@ -43,6 +43,10 @@ EXAMPLES: dict[str, Message] = {
 }
 
 
+SYNCED = Message(MessageType.SYNCED, term=7, index=44)
+"""From version 2 on."""
+
+
 def replace(message: Message, **changes: object) -> Message:
     return Message(**{name: getattr(message, name) for name in FIELDS} | changes)
 
@@ -77,6 +81,10 @@ def test_the_bytes_of_version_1_stay_what_they_are(name: str) -> None:
     assert written.keys() < EXAMPLES.keys()
 
 
+def test_the_bytes_of_version_2_stay_what_they_are() -> None:
+    assert encode(SYNCED) == (15, bytes.fromhex("0000000000000007 000000000000002c"), b"")
+
+
 @given(U64, U64, U64, U64, U64, st.booleans(), st.binary(max_size=64))
 def test_every_number_that_fits_travels(
     term: int, log_term: int, index: int, commit: int, hint: int, reject: bool, context: bytes
@@ -99,6 +107,7 @@ def test_every_number_that_fits_travels(
         Message(MessageType.READ_INDEX, term=term, context=context),
         Message(MessageType.READ_INDEX_RESP, term=term, index=index, context=context),
         Message(MessageType.TIMEOUT_NOW, term=term),
+        Message(MessageType.SYNCED, term=term, index=index),
         Message(MessageType.TRANSFER_LEADER, term=term, sender=THIRD),
     ):
         assert decode(encode(message)) == replace(message, sender=message.sender or PEER, to=ME)
@@ -123,7 +132,8 @@ def test_entries_travel_as_they_are_in_the_log() -> None:
 
 
 @pytest.mark.parametrize(
-    "type", [kind for kind in MessageType if kind.name not in {message.type.name for message in EXAMPLES.values()}]
+    "type",
+    [kind for kind in MessageType if kind.name not in {message.type.name for message in (*EXAMPLES.values(), SYNCED)}],
 )
 def test_what_does_not_travel_is_not_encoded(type: MessageType) -> None:
     """Local messages, heartbeats (fastlog's) and snapshots (a connection of their own)."""
@@ -131,7 +141,7 @@ def test_what_does_not_travel_is_not_encoded(type: MessageType) -> None:
         wire.encode_message(Message(type))
 
 
-@pytest.mark.parametrize("type", [0, wire.FRAME_HEARTBEAT, wire.FRAME_HEARTBEAT_RESP, wire.FRAME_SNAP, 15, 32, 255])
+@pytest.mark.parametrize("type", [0, wire.FRAME_HEARTBEAT, wire.FRAME_HEARTBEAT_RESP, wire.FRAME_SNAP, 16, 32, 255])
 def test_a_frame_of_another_type_is_no_message(type: int) -> None:
     with pytest.raises(CorruptFrame, match=str(type)):
         wire.decode_message(type, b"\0" * 32, b"", sender=PEER, to=ME)

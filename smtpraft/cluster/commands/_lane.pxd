@@ -23,7 +23,6 @@ cdef class Lane:
     cdef bint _closed
     cdef public object want_turn
     cdef readonly Py_ssize_t pending_bytes
-    cdef readonly uint64_t answered_count
 
     cdef bint propose(self, LaneProposal proposal) except -1
 

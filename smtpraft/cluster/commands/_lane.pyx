@@ -4,7 +4,7 @@
 
 A command comes here with its payload complete but for session, number and `done_below`, which `Lane` writes into it.
 `committed` reads committed entries once, and answers those of the lane. Everything else is for `Proposals`, which is
-given back what is not usual any more: see `lane.py`, whose `Lane` has the same face.
+given back what is not usual any more: see `lane.py`, whose `PlainLane` is the specification.
 """
 
 from __future__ import annotations
@@ -72,6 +72,20 @@ cdef class LaneProposal:
         raise NotImplementedError
 
 
+cdef class _Submitted(LaneProposal):
+    """A command of Python's."""
+
+    cdef object done, foreseen
+
+    cdef object commit(self, uint64_t index):
+        answer = self.foreseen(index)
+        self.done(answer, None)
+        return answer
+
+    def waiter(self):
+        return self.done, self.foreseen
+
+
 cdef class Lane:
     """The lane of one node."""
 
@@ -125,6 +139,18 @@ cdef class Lane:
         if not self._outbox:
             self.want_turn()
         self._outbox.append(proposal)
+        return True
+
+    def submit(self, bytes command, done, foreseen, double began, double deadline_s):
+        """As `propose`, for Python."""
+        cdef _Submitted proposal = _Submitted.__new__(_Submitted)
+        proposal.payload = bytes(COMMAND_BYTES) + command
+        proposal.deadline_s = deadline_s
+        proposal.done = done
+        proposal.foreseen = foreseen
+        if not self.propose(proposal):
+            return False
+        proposal.began = began
         return True
 
     def hand_out(self, uint64_t session, uint64_t done_below, double now, Py_ssize_t bytes_max):
@@ -193,7 +219,6 @@ cdef class Lane:
                     if now == 0:
                         now = passed_s()
                     self.pending_bytes -= PyBytes_GET_SIZE(proposal.payload)
-                    self.answered_count += 1
                     self._foreseen[seq] = (index, proposal.commit(index))
                     self._times.add(now - proposal.began)
             p = end

@@ -19,7 +19,6 @@ of what is committed in the meantime. Loop thread only.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final
 
 from smtpraft import fastlog
 from smtpraft.cluster.commands import envelope
@@ -80,7 +79,7 @@ class CommitReplies:
                         proposals.withdrawn(number)
                     continue
                 more = True
-                if number == fastlog.ENTRY_NORMAL and payload and payload[0] in _OF_SESSIONS:
+                if number == fastlog.ENTRY_NORMAL and payload and payload[0] in envelope.OF_SESSIONS:
                     self._session_entry(payload[0], index, payload)
                     counts = self._counts(session)
         return more
@@ -124,6 +123,3 @@ class CommitReplies:
                     self._reopened_at = index
         except ValueError:
             pass  # no release writes it; the machine skips it
-
-
-_OF_SESSIONS: Final = frozenset((envelope.OPEN, envelope.CANCEL, envelope.DOWN))

@@ -31,6 +31,9 @@ FOUND: Final = 4
 RAISE: Final = 5
 KINDS: Final = 6  # below it, a kind is known here
 
+OF_SESSIONS: Final = frozenset((OPEN, CANCEL, DOWN))
+"""The kinds that decide whether a later command counts."""
+
 NONCE_BYTES: Final = 16
 
 _COMMAND: Final = struct.Struct(">BQQQ")

@@ -106,6 +106,8 @@ class Proposing:
                 return False
         for node in self._senders:
             self._outbound.hurry(node, core.log.last_index)
+            if node not in self._heartbeats.near and self._outbound.knows_synced(node):
+                core.await_commit(node)
         return True
 
     def _follow(self) -> None:

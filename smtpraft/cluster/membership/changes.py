@@ -59,8 +59,19 @@ class MembershipChanges:
         """
         if not isinstance(operation, str):
             raise TypeError(f"a change of the members is named by text, not {type(operation).__name__}")
-        core = self._driver.core
-        if not await wait_until(self._driver, lambda: bool(core.leader_id), LEADER_S):
+        if operation == "list":  # It changes nothing, so it is repeated while leadership moves.
+            driver = self._driver
+            until = driver.now() + LEADER_S
+            while driver.now() < until and driver.running:
+                with contextlib.suppress(Declined, OutcomeUnknown):
+                    return await self._request(operation, arguments, driver.options.contact_window_s)
+                await asyncio.sleep(driver.options.heartbeat_interval_ms / 1000)
+        return await self._request(operation, arguments, timeout_s)
+
+    async def _request(self, operation: str, arguments: Arguments, timeout_s: float) -> object:
+        core, connected = self._driver.core, self._driver.transport.connected
+        # A leader that has just died is still believed in: wait for its successor.
+        if not await wait_until(self._driver, lambda: core.role is Role.LEADER or connected(core.leader_id), LEADER_S):
             raise NotReplicated("no leader is known: no majority, or this node is no member yet")
         if core.role is Role.LEADER:
             return await self.carry_out(operation, arguments)
@@ -150,6 +161,8 @@ class MembershipChanges:
         chosen = priority.weigh(arguments, own, led_for_s, driver.membership.leader_duties.lags(node, now))
         if isinstance(chosen, int):
             return chosen
+        if missed := await driver.membership.placement.missed_by(node):
+            raise Declined(f"{node} does not reach {', '.join(missed)}")
         log.info("handing over to a preferred node to=%s priority=%s own=%d", node, arguments.get("priority"), own)
         return await hand_over(driver, chosen)
 

@@ -12,10 +12,11 @@ from smtpraft.cluster.membership.admission import Admission
 from smtpraft.cluster.membership.founding import FRAME_FOUNDING
 from smtpraft.cluster.membership.leader_duties import LeaderDuties
 from smtpraft.cluster.membership.members import Changed, KnownMembers, Member, Members
+from smtpraft.cluster.membership.placement import PLACEMENT_QUESTIONS, Placement
 from smtpraft.cluster.membership.roster import Roster
 from smtpraft.cluster.network.distance import Distances
 from smtpraft.cluster.network.requests import FRAMES as REQUEST_FRAMES
-from smtpraft.cluster.network.requests import Handler, Requests
+from smtpraft.cluster.network.requests import Arguments, Handler, Requests
 from smtpraft.cluster.network.transport import Transport
 from smtpraft.cluster.settings import NodeOptions
 from smtpraft.consensus import RawNode
@@ -53,6 +54,7 @@ class OwnMembership:
         self._on_joined = on_joined
         self._on_failure = on_failure
         self._identity = identity
+        self._carry_out = carry_out
         self._removed = False
         self._transport = transport
         self.roster = Roster(
@@ -81,7 +83,10 @@ class OwnMembership:
             clock=clock,
         )
         self.distances = Distances(options.election_timeout_ms, transport.traffic)
-        self.requests = Requests(transport, carry_out)
+        self.requests = Requests(transport, self._answer)
+        self.placement = Placement(
+            options, core, heartbeats, self.requests, self.distances, self.leader_duties.lags, clock
+        )
         transport.on_removed = self._was_removed
         transport.need(applied.known.level.cluster)
 
@@ -119,11 +124,22 @@ class OwnMembership:
         """Do what is due by the clock; to be called several times a second."""
         self.leader_duties.sweep(now)
         self.distances.sweep(now)
+        self.placement.sweep(now)
+
+    def close(self) -> None:
+        """Ask and answer nothing more."""
+        self.placement.close()
+        self.requests.close()
 
     def lost(self, peer: NodeId) -> None:
         """`peer` cannot be reached."""
         self.admission.lost(peer)
         self.requests.lost(peer)
+
+    async def _answer(self, operation: str, arguments: Arguments) -> object:
+        if operation in PLACEMENT_QUESTIONS:
+            return await self.placement.answer(operation)
+        return await self._carry_out(operation, arguments)
 
     def _was_removed(self, index: int) -> None:
         """This node is no member any more: never to take part again."""

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Mapping, Sequence
+from math import inf
 from statistics import median
 from typing import Final
 
@@ -41,6 +42,11 @@ class Distances:
         stats = self._traffic().get(peer)
         return median(stats.round_trips_s) if stats is not None and stats.round_trips_s else None
 
+    def least_s(self, peer: NodeId) -> float:
+        """Return the shortest of the last round trips, the one with the least waiting in it; infinite without any."""
+        stats = self._traffic().get(peer)
+        return min(stats.round_trips_s if stats is not None else (), default=inf)
+
     def sweep(self, now: float) -> None:
         """Look at all peers, now and then."""
         if now >= self._look_at:
@@ -60,7 +66,7 @@ class Distances:
             log.warning(
                 "peer answers too late for the election timeout peer=%s round_trip_ms=%.1f election_timeout_ms=%d: "
                 "expect elections without need, or no leader at all; set cluster.election_timeout_ms to %d or more "
-                "on all nodes, %d round trips (and cluster.lease_ms above twice that)",
+                "on all nodes, %d round trips (and cluster.lease_ms to three times that or more)",
                 peer,
                 usual_ms,
                 self._election_timeout_ms,

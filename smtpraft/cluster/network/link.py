@@ -6,6 +6,8 @@ Bookkeeping for `transport`, which makes and ends what is kept here.
 from __future__ import annotations
 
 import asyncio
+import ipaddress
+import socket
 from collections.abc import Container
 from dataclasses import dataclass, field
 from typing import Final, Protocol
@@ -15,6 +17,7 @@ from smtpraft.cluster.network.connection import Connection
 from smtpraft.cluster.network.handshake import KEPT_CHANNELS, Channel, too_old
 from smtpraft.types import NodeId
 
+RESOLVE_TIMEOUT_S: Final = 5.0
 LOG_INTERVAL_S: Final = 30.0
 _LOG_KEYS_MAX: Final = 256
 
@@ -38,6 +41,9 @@ class Receiver(Protocol):
         `reset`: the other side's kernel said so, that is, its process closed it or died. Otherwise it fell silent, or
         we closed it.
         """
+
+    def peer_gone(self, peer: NodeId) -> None:
+        """No connection to or from `peer` is left, and its machine refused a new one; once for each such attempt."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,6 +110,25 @@ class Link:
         """Bytes for the bulk connection that the kernel has not taken yet."""
         bulk = self.outgoing.get(Channel.BULK)
         return bulk.buffered_bytes if bulk is not None else 0
+
+    async def resolve(self) -> list[tuple[int, str]]:
+        """Return (family, address) of the peer in the resolver's order; the last known while the resolver fails."""
+        host = self.peer.host
+        try:
+            version = ipaddress.ip_address(host.partition("%")[0]).version
+        except ValueError:
+            pass
+        else:
+            return [(socket.AF_INET6 if version == 6 else socket.AF_INET, host)]
+        try:
+            async with asyncio.timeout(RESOLVE_TIMEOUT_S):
+                infos = await asyncio.get_running_loop().getaddrinfo(host, self.peer.port, type=socket.SOCK_STREAM)
+        except OSError:
+            if not self.addresses:
+                raise
+        else:
+            self.addresses = list(dict.fromkeys((int(info[0]), str(info[4][0])) for info in infos))
+        return self.addresses
 
     def send_on(self, connection: Connection) -> None:
         """Send on `connection`, which was dialled, what its channel is for."""

@@ -15,6 +15,7 @@ from typing import Final, Protocol
 
 from smtpraft import fastlog
 from smtpraft.cluster.network import wire
+from smtpraft.cluster.network.handshake import Established
 from smtpraft.consensus.messages import Message, MessageType
 from smtpraft.errors import Stopped
 from smtpraft.types import NodeId
@@ -44,6 +45,8 @@ class Sender(Protocol):
     def send_control(self, peer: NodeId, frame: bytes) -> bool: ...
 
     def backlog_bytes(self, peer: NodeId) -> int: ...
+
+    def who(self, peer: NodeId) -> Established | None: ...
 
 
 class Outbound:
@@ -121,6 +124,11 @@ class Outbound:
     def has_room(self, peer: NodeId) -> bool:
         """Return whether `peer` keeps up with what is sent to it: what is not sent can be taken back."""
         return self._transport.backlog_bytes(peer) < BACKLOG_BYTES_MAX
+
+    def knows_synced(self, peer: NodeId) -> bool:
+        """True if the release that `peer` runs can read a SYNCED."""
+        who = self._transport.who(peer)
+        return who is not None and who.version >= wire.SYNCED_VERSION_MIN
 
     def hurry(self, peer: NodeId, index: int) -> None:
         """Somebody at `peer` waits until `index` is committed: tell it that much without delay."""

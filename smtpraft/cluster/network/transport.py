@@ -15,10 +15,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import ipaddress
 import logging
 import random
-import socket
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Final
@@ -48,7 +46,6 @@ BUFFERED_BYTES_MAX: Final = 64 * 1024 * 1024
 SILENCE_LIMIT_S: Final = 3.0  # many elections long: only for connections that nothing else ends
 CONNECT_TIMEOUT_S: Final = 2.0  # the kernel repeats a lost SYN after 1 s
 STALE_ATTEMPT_S: Final = 0.1  # longer than any round trip over which an election would work
-RESOLVE_TIMEOUT_S: Final = 5.0
 RETRY_FIRST_S: Final = 0.02
 RETRY_LAST_S: Final = 1.0
 STEADY_S: Final = 1.0  # a connection that lived this long starts the back-off anew
@@ -329,6 +326,8 @@ class Transport:
                 await connection.closed.wait()
                 if self._loop.time() - connection.established_at >= STEADY_S:
                     wait_s = RETRY_FIRST_S
+                    if connection.by_peer:
+                        continue  # at once: a refusal tells that the peer's process has ended
                 # What has woken us meanwhile is no news, and nothing may make two nodes spin on a connection that
                 # always fails right after its handshake.
                 wake.clear()
@@ -346,10 +345,11 @@ class Transport:
     async def _dial(self, link: Link, channel: Channel) -> Connection | None:
         """Try all addresses of the peer once; return the connection when its handshake is done."""
         try:
-            addresses = await self._resolve(link)
+            addresses = await link.resolve()
         except OSError as error:
             self._dial_failed(link, channel, f"cannot resolve {link.peer.host}: {str(error) or 'timed out'}")
             return None
+        refusals = 0
         for family, host in addresses:
             dialled = format_address(link.peer.host, link.peer.port)
             dialler = Dialler(self._identity, link.peer.id, channel, wanted=link.directory, dialled=dialled)
@@ -367,6 +367,7 @@ class Transport:
                 self._dial_failed(link, channel, f"no answer from {format_address(host, link.peer.port)}")
                 continue
             except OSError as error:
+                refusals += isinstance(error, ConnectionRefusedError)
                 self._dial_failed(link, channel, str(error))
                 continue
             finally:
@@ -379,26 +380,9 @@ class Transport:
             if connection.who is not None:
                 return connection
             self._dial_failed(link, channel, connection.failure)
+        if refusals == len(addresses) and not link.connections() and not self._stopping:
+            self._receiver.peer_gone(link.peer.id)
         return None
-
-    async def _resolve(self, link: Link) -> list[tuple[int, str]]:
-        """Return (family, address) of the peer in the resolver's order; the last known while the resolver fails."""
-        host = link.peer.host
-        try:
-            version = ipaddress.ip_address(host.partition("%")[0]).version
-        except ValueError:
-            pass
-        else:
-            return [(socket.AF_INET6 if version == 6 else socket.AF_INET, host)]
-        try:
-            async with asyncio.timeout(RESOLVE_TIMEOUT_S):
-                infos = await self._loop.getaddrinfo(host, link.peer.port, type=socket.SOCK_STREAM)
-        except OSError:
-            if not link.addresses:
-                raise
-        else:
-            link.addresses = list(dict.fromkeys((int(info[0]), str(info[4][0])) for info in infos))
-        return link.addresses
 
     def _dial_failed(self, link: Link, channel: Channel, error: str) -> None:
         link.failures += 1

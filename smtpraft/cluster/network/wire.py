@@ -16,6 +16,7 @@ ends of the connection and do not travel, but where a message speaks for another
     12 TIMEOUT_NOW           term u64
     13 TRANSFER_LEADER       term u64 | origin (the node that shall lead)
     14 SNAP                  reserved
+    15 SYNCED                term u64 | index u64; from version 2 of the protocol on
     32 to 127              the driver's own
     240 to 255             the transport's own
 
@@ -49,6 +50,8 @@ FRAME_READ_INDEX_RESP: Final = 11
 FRAME_TIMEOUT_NOW: Final = 12
 FRAME_TRANSFER_LEADER: Final = 13
 FRAME_SNAP: Final = 14
+FRAME_SYNCED: Final = 15
+SYNCED_VERSION_MIN: Final = 2
 
 FRAME_DRIVER_FIRST: Final = 32
 FRAME_DRIVER_LAST: Final = 127
@@ -60,6 +63,7 @@ _RECORD_INDEX_OFFSET: Final = 16
 _U64: Final = struct.Struct(">Q")
 _APP: Final = struct.Struct(">QQQQ")
 _APP_RESP: Final = struct.Struct(">QQQQQB")
+_SYNCED: Final = struct.Struct(">QQ")
 _VOTE: Final = struct.Struct(">QQQH")
 _VOTE_RESP: Final = struct.Struct(">QBH")
 _PROP: Final = struct.Struct(">QII")
@@ -135,6 +139,17 @@ def _decode_app_resp(head: bytes, tail: bytes) -> Message:
         reject=_flag("APP_RESP", reject),
         reject_hint=reject_hint,
     )
+
+
+def _encode_synced(message: Message) -> tuple[int, bytes, Sequence[bytes]]:
+    return FRAME_SYNCED, _SYNCED.pack(message.term, message.index), ()
+
+
+def _decode_synced(head: bytes, tail: bytes) -> Message:
+    if len(head) != _SYNCED.size or tail:
+        raise _wrong_size("SYNCED", head, tail)
+    term, index = _SYNCED.unpack(head)
+    return Message(MessageType.SYNCED, term=term, index=index)
 
 
 # --- electing ---------------------------------------------------------------------------------------------------
@@ -309,6 +324,7 @@ def _wrong_size(what: str, head: bytes, tail: bytes = b"") -> CorruptFrame:
 _ENCODERS: Final[dict[MessageType, Callable[[Message], tuple[int, bytes, Sequence[bytes]]]]] = {
     MessageType.APP: _encode_app,
     MessageType.APP_RESP: _encode_app_resp,
+    MessageType.SYNCED: _encode_synced,
     MessageType.VOTE: _encode_vote,
     MessageType.VOTE_RESP: _encode_vote_resp,
     MessageType.PRE_VOTE: _encode_vote,
@@ -323,6 +339,7 @@ _ENCODERS: Final[dict[MessageType, Callable[[Message], tuple[int, bytes, Sequenc
 _DECODERS: Final[dict[int, Callable[[bytes, bytes], Message]]] = {
     FRAME_APP: _decode_app,
     FRAME_APP_RESP: _decode_app_resp,
+    FRAME_SYNCED: _decode_synced,
     FRAME_VOTE: _vote_decoder(MessageType.VOTE),
     FRAME_VOTE_RESP: _vote_resp_decoder(MessageType.VOTE_RESP),
     FRAME_PRE_VOTE: _vote_decoder(MessageType.PRE_VOTE),

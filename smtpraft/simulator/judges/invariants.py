@@ -51,6 +51,8 @@ class Invariants:
         """The term of the leader that committed each index."""
         self._changes: set[tuple[int, int]] = set()
         """Index and term of every entry that changes the members."""
+        self._told: dict[tuple[int, NodeId], list[tuple[int, Membership]]] = {}
+        """By term and follower: each index that the leader called synced, with the leader's membership of then."""
         self._applied: dict[int, Committed] = {}
         self._digests: dict[int, int] = {}
         self.votes: dict[tuple[int, NodeId, int], NodeId] = {}
@@ -304,6 +306,9 @@ class Invariants:
             self.voted(process, message.to, message.term)
         elif kind is VOTE or kind is PRE_VOTE:
             self._campaigns(process)
+        elif kind is MessageType.SYNCED:
+            told = self._told.setdefault((message.term, message.to), [])
+            told.append((message.index, process.core.raft.tracker.membership))
 
     def _acknowledged(self, process: Process, message: Message) -> None:
         mirror, index = process.host.mirror, message.index
@@ -438,14 +443,27 @@ class Invariants:
         mark = process.host.mirror.log.get(index)
         if mark is None:
             raise Violation("R9", f"{process.id} commits {index}, which it has handed to no disk")
+        term, membership = process.core.term, process.core.raft.tracker.membership
         if not leading:
-            raise Violation("R9", f"{process.id} knows {index} committed before any leader does")
-        membership = process.core.raft.tracker.membership
+            term, membership = self._commits_for_leader(process, index, mark)
         if lacking := self._lacking(index, mark, membership):
             raise Violation("R9", f"{process.id} commits {index}, {lacking}")
         self._committed_by.append(membership)
         self.committed.append(mark)
-        self._committed_in.append(process.core.term)
+        self._committed_in.append(term)
+
+    def _commits_for_leader(self, process: Process, index: int, mark: Mark) -> tuple[int, Membership]:
+        """R9: a follower is the first to commit only what its leader has called synced, and no change of members.
+
+        Return term and membership of that leader.
+        """
+        if (index, mark.term) in self._changes:
+            raise Violation("R9", f"{process.id} commits the change of members {index} before its leader does")
+        term = process.core.log.term(process.core.commit_index)
+        for told_index, membership in self._told.get((term, process.id), ()):
+            if told_index >= index:
+                return term, membership
+        raise Violation("R9", f"{process.id} knows {index} committed before any leader does")
 
     # The state machine.
 

@@ -19,14 +19,16 @@ SOON, NEVER_AGAIN = b"451 4.3.0 not now\r\n", b"550 5.1.1 never\r\n"
 
 
 class Destination:
-    """One server. `calm` says whether it is to fail no more; `hold_up` may make a node stand still in mid-letter."""
+    """One server. `calm` says whether it is to fail no more; `hold_up` may trouble a node in mid-letter,
+    and returns the microseconds that the `354` is to be late.
+    """
 
     def __init__(
         self,
         random: Random,
         judge: MailJudge,
         calm: Callable[[], bool],
-        hold_up: Callable[[str], None],
+        hold_up: Callable[[str], int],
         *,
         pipelining: bool,
     ) -> None:
@@ -100,9 +102,8 @@ class _Session(Party):
             case b"DATA":
                 if not self._recipients:
                     self._say(b"554 5.5.1 nobody is to have it\r\n")
-                elif self._answer(b"354 go on\r\n", 0.02):
+                elif self._answer(b"354 go on\r\n", 0.02, self._destination.hold_up(self._speaker.node)):
                     self._in_content = True
-                    self._destination.hold_up(self._speaker.node)
             case b"RSET":
                 self._recipients.clear()
                 self._say(b"250 2.0.0 Ok\r\n")
@@ -156,10 +157,10 @@ class _Session(Party):
             return [self._judge.returned(self._speaker, notification[1].decode(), failed)]
         return [self._judge.arrived(self._speaker, recipient, content) for recipient in self._recipients]
 
-    def _answer(self, reply: bytes, trouble: float) -> bool:
+    def _answer(self, reply: bytes, trouble: float, late_us: int = 0) -> bool:
         """Say that all is well; or, in this share of cases, something else, or nothing. Return whether it did."""
         if not self._destination.fails(trouble):
-            self._say(reply)
+            self._say(reply, late_us=late_us)
             return True
         match self._random.randrange(4):
             case 0 | 1:
@@ -170,9 +171,9 @@ class _Session(Party):
                 self._silent = True
         return False
 
-    def _say(self, reply: bytes, was_read: Callable[[], object] | None = None) -> None:
+    def _say(self, reply: bytes, was_read: Callable[[], object] | None = None, late_us: int = 0) -> None:
         slow = self._destination.fails(0.02)
-        self.line.say(reply, self._random.randrange(300 * MS) if slow else 0, was_read)
+        self.line.say(reply, self._random.randrange(300 * MS) if slow else late_us, was_read)
 
     def _hang_up(self) -> None:
         self._silent = True

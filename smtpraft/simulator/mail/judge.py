@@ -30,6 +30,7 @@ class Speaker(NamedTuple):
     process: int
     session: int
     """0: none, it has lost the cluster."""
+    leased: bool = True
 
 
 @dataclass(slots=True)
@@ -143,6 +144,8 @@ class MailJudge:
             raise Violation("M5", f"{recipient} gets letter {letter.number} from {speaker.node}: {said}")
         if not content.endswith(letter.content):
             raise Violation("M6", f"letter {letter.number} comes to {recipient} as {content!r}, not {letter.content!r}")
+        if not speaker.leased:
+            raise Violation("M4", f"{speaker.node} ends letter {letter.number} without a lease")
         self._worked_in_time(speaker, recipient)
         self.arrivals.setdefault(recipient, []).append(arrival)
         self._owed.pop(recipient, None)

@@ -7,10 +7,15 @@ from collections.abc import Callable
 from random import Random
 from typing import Final
 
+from msgspec.structs import replace
+
 from smtpraft.cluster.node import Node
 from smtpraft.config import DeliverySettings, RouteSettings, SmtpSettings
 from smtpraft.delivery import Delivery
+from smtpraft.delivery.destination import DestinationQueue
+from smtpraft.delivery.schedule import Job
 from smtpraft.simulator.mail.client import DOMAINS
+from smtpraft.simulator.violation import Violation
 from smtpraft.smtp import SmtpServer
 from smtpraft.spool import SpoolClient
 from smtpraft.spool.machine import SpoolMachine
@@ -28,6 +33,8 @@ DELIVERY: Final = DeliverySettings(
     tls="off",
 )
 """As a patient node's, but for the times: a day is short."""
+PATIENT: Final = replace(DELIVERY, command_timeout_s=8.0, idle_timeout_s=8.0)
+"""A reply may come after the node has lost its lease and got another."""
 
 
 def smtp_address(number: int) -> tuple[str, int]:
@@ -44,6 +51,16 @@ class _LeaseHolder:
         self.in_contact = node.in_contact
 
 
+class _JudgedDelivery(Delivery):
+    """M4: a node begins no delivery without a lease."""
+
+    def take(self, queue: DestinationQueue) -> Job | None:
+        job = super().take(queue)
+        if job is not None and not self._node.lease_valid():
+            raise Violation("M4", f"{self._node.node_id} begins to deliver {job.item.info.id} without a lease")
+        return job
+
+
 class MailSide:
     """What a node has besides `cluster`; `start` comes after the node's own."""
 
@@ -56,6 +73,7 @@ class MailSide:
         directory: str,
         random: Random,
         wall: Callable[[], float],
+        patient: bool,
         on_failure: Callable[[BaseException], None],
     ) -> None:
         self._client = SpoolClient(node, machine, random_bits=random.getrandbits)
@@ -73,8 +91,8 @@ class MailSide:
             clock=wall,
             instance=node.id,
         )
-        self._delivery = Delivery(
-            DELIVERY,
+        self._delivery = _JudgedDelivery(
+            PATIENT if patient else DELIVERY,
             client=self._client,
             node=_LeaseHolder(node),
             hostname=f"{node.id}.example",

@@ -34,12 +34,28 @@ class Post:
             )
             world.internet.answer(address, destination.called)
 
-    def _hold_up(self, node: str) -> None:
-        """A node stands still when a destination waits for its letter: it wakes when others have taken that over."""
-        world = self._world
-        if world.plan.has("pause") and not world.calm and self._random.random() < 0.02:
-            world.hosts[NodeId(node)].paused_until = world.timeline.now + 3 * S
+    def _hold_up(self, name: str) -> int:
+        """Trouble a node whose letter a destination waits for, until others have taken that letter over.
+
+        It stands still; or it is cut off from the cluster, and the `354` comes meanwhile or when it is back. Return how
+        late that is.
+        """
+        world, node = self._world, NodeId(name)
+        if world.calm:
+            return 0
+        if world.plan.has("pause") and self._random.random() < 0.02:
+            world.hosts[node].paused_until = world.timeline.now + 3 * S
             world.fault(node, "pause", "before a letter")
+        if world.plan.has("exile") and not world.network.cut and self._random.random() < 0.15:
+            world.network.separate([node], list(world.hosts), both_ways=self._random.random() < 0.5)
+            world.timeline.after(self._random.choice((3, 3, 8)) * S, self._recall, node)
+            world.fault(node, "exile", "before a letter")
+            return self._random.randrange(2 * S, 6 * S)
+        return 0
+
+    def _recall(self, node: NodeId) -> None:
+        if not self._world.calm:
+            self._world.network.mend(node)
 
     def start(self) -> None:
         """Let clients come."""

@@ -40,6 +40,7 @@ class Driver:
     def __init__(self) -> None:
         self.frames: list[tuple[NodeId, int, bytes, bytes]] = []
         self.events: list[tuple[str, NodeId] | tuple[str, NodeId, bool]] = []
+        self.gone: set[NodeId] = set()
         self.refuse: Exception | None = None
         self.failures: list[Exception] = []
 
@@ -53,6 +54,9 @@ class Driver:
 
     def peer_lost(self, peer: NodeId, reset: bool) -> None:
         self.events.append(("lost", peer, reset))
+
+    def peer_gone(self, peer: NodeId) -> None:
+        self.gone.add(peer)
 
 
 class Cluster:

@@ -215,6 +215,7 @@ class Driver:
     def frames_received(self, peer, frames): pass
     def peer_connected(self, peer): print("connected", flush=True)
     def peer_lost(self, peer, reset): pass
+    def peer_gone(self, peer): pass
 async def main(own, other):
     transport = Transport(node_id="node-2", cluster_id=b"a cluster's id..", secret=b"a secret of 24 bytes ...",
         listen=("127.0.0.1", own), peers=[Peer("node-1", "127.0.0.1", other)], receiver=Driver(), incarnation=7)
@@ -246,11 +247,31 @@ def test_a_killed_peer_is_known_to_be_dead_at_once(run: Run, ports: Iterator[lis
             await until(lambda: first.connected(TWO) and first.stats(TWO).incoming == 2)
             assert first.stats(TWO).incarnation == 7
             loop = asyncio.get_running_loop()
+            one.gone.clear()
             killed_at = loop.time()
             process.kill()
             await until(lambda: ("lost", TWO, True) in one.events)
             assert loop.time() - killed_at < 0.1
             await until(lambda: one.events.count(("lost", TWO, True)) == 4)
+            await until(lambda: TWO in one.gone)
+
+    run(test())
+
+
+def test_resets_and_refusals_do_not_make_a_peer_dead_that_is_still_heard(run: Run, ports: Iterator[list[int]]) -> None:
+    """As behind a firewall that lets connections pass one way only."""
+
+    async def test() -> None:
+        async with cluster_of(ports) as cluster:
+            first, one, second, _ = await pair(cluster)
+            await until(lambda: first.stats(TWO).incoming == second.stats(ONE).incoming == 2)
+            one.gone.clear()
+            failures = first.stats(TWO).failures
+            second._server.close()
+            for connection in list(second.links[ONE].incoming.values()):
+                connection.abort("a firewall", tell=False)
+            await until(lambda: first.stats(TWO).failures >= failures + 4)
+            assert one.gone == set()
 
     run(test())
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import Final
 
 from .bank_cluster import CLUSTER
+from .bank_distance import DISTANCE
 from .bug import Bug
 
 BANK: Final = (
@@ -205,6 +206,7 @@ BANK: Final = (
         "                if not self.config.as_reference:\n                    continue\n",
         "                if not self.config.as_reference:\n                    kept.append(message)\n"
         "                    continue\n",
+        needs="usurp",
     ),
     Bug(
         "leader without a quorum leads on",
@@ -245,6 +247,7 @@ BANK: Final = (
         "consensus/leader.py",
         "    if alone or _lease_stands(raft):",
         "    if True:",
+        needs="lag",
     ),
     Bug(
         "read before the leader has committed in its term",
@@ -257,6 +260,7 @@ BANK: Final = (
         "consensus/leader.py",
         "    if message.context and raft.reads.acknowledge(message.sender, message.context):",
         "    if raft.reads.acknowledge(message.sender, raft.reads.heartbeat_context()):",
+        needs="lag",
     ),
     Bug(
         "lease read without a look at the lease",
@@ -301,48 +305,56 @@ BANK: Final = (
         "consensus/tracker.py",
         "if node in membership.incoming)",
         "if node in membership.incoming | membership.learners)",
+        needs="membership",
     ),
     Bug(
         "the old voters are not asked to commit",
         "consensus/tracker.py",
         "        if self._outgoing:\n            index = min(index",
         "        if False:\n            index = min(index",
+        needs="membership",
     ),
     Bug(
         "the old voters are not asked to elect",
         "consensus/tracker.py",
         "    if first is second:\n        return first\n",
         "    if first is not VoteResult.PENDING:\n        return first\n",
+        needs="membership",
     ),
     Bug(
         "campaign with a change that is committed and not applied",
         "consensus/raft.py",
         "        if self.conf_change_unapplied():\n            return\n        self.election.campaign",
         "        self.election.campaign",
+        needs="membership",
     ),
     Bug(
         "a change before the one before it is applied",
         "consensus/leader.py",
         "admissible = pending <= raft.raftlog.applied_index and leaves",
         "admissible = leaves",
+        needs="membership",
     ),
     Bug(
         "a new leader forgets that changes may be under way",
         "consensus/raft.py",
         "        self.pending_conf_index = self.log.last_index\n",
         "",
+        needs="membership",
     ),
     Bug(
         "a removed leader stops at the answer of its own disk",
         "consensus/rawnode.py",
         "            if message.sender == self.id and not self.raft.as_reference:\n                return",
         "            if False:\n                return",
+        needs="membership",
     ),
     Bug(
         "who lost its disk stands for election under its old name",
         "consensus/raft.py",
         "        return not self.barred and not self.abstains and not self.stranger",
         "        return not self.barred and not self.abstains",
+        needs="wipe",
     ),
     # What is stored in which order.
     Bug(
@@ -362,6 +374,7 @@ BANK: Final = (
         "cluster/appends.py",
         "        return Write(spans, entries.first, entries.last, hard_state, sync=True)",
         "        return Write(spans, entries.first, entries.last, hard_state, sync=bool(entries))",
+        needs="power",
     ),
     Bug(
         "a truncation within a batch",
@@ -384,55 +397,67 @@ BANK: Final = (
     ),
     # The log on disk.
     Bug(
-        "write without sync", "storage/wal.py", "            if sync:\n                self._sync()", "            pass"
+        "write without sync",
+        "storage/wal.py",
+        "            if sync:\n                self._sync()",
+        "            pass",
+        needs="power",
     ),
     Bug(
         "a failed sync passed over",
         "storage/wal.py",
         '            raise self._fail("sync", segment.file.path, error) from error',
         "            pass",
+        needs="eio",
     ),
     Bug(
         "a batch vouches for itself: a torn tail is taken for corruption",
         "storage/wal.py",
         "segment.header.salt, number, self._durable, self._floor",
         "segment.header.salt, number, number, self._floor",
+        needs="power",
     ),
     Bug(
         "corruption taken for a torn tail",
         "storage/recovery.py",
         "    if vouched > state.number:",
         "    if False:",
+        needs="damage",
     ),
     Bug(
         "a torn tail is left in place",
         "storage/recovery.py",
         "    segment.file.pwritev([bytes(torn_bytes)], segment.end_offset)\n",
         "",
+        needs="power",
     ),
     Bug(
         "the directory is not synced after a rename",
         "storage/segments/segment.py",
         "    disk.sync_directory(directory)  # A new segment's name lives there, not in the file.\n",
         "",
+        needs="power",
     ),
     Bug(
         "a segment's header is not synced before it gets its name",
         "storage/segments/segment.py",
         "        file.pwritev([encode_segment_header(header)], 0)\n        file.sync()\n",
         "        file.pwritev([encode_segment_header(header)], 0)\n",
+        needs="power",
     ),
     Bug(
         "segments are recycled before it is written down which still count",
         "storage/wal.py",
         "            self._sync()\n            self._marked = self._number\n",
         "            self._marked = self._number\n",
+        needs="crash-cut",
     ),
     Bug(
         "recovery believes what is in memory only",
         "storage/recovery.py",
         "        last.file.sync()\n        last.file.drop_cache()\n",
         "",
+        needs="again",
     ),
     Bug(
         "recovery passes over a batch whose entries are torn",
@@ -441,6 +466,7 @@ BANK: Final = (
         "                _end(state, segment, header, following, until)\n"
         "                return\n",
         "",
+        needs="power",
     ),
     # Sessions and proposals.
     Bug(
@@ -455,6 +481,7 @@ BANK: Final = (
         "cluster/sessions.py",
         "        if session is not None and seq >= session.done_below:\n            session.done.add(seq)",
         "        del session",
+        needs="late-mail",
     ),
     Bug(
         "refused without withdrawing what is on its way",
@@ -480,6 +507,7 @@ BANK: Final = (
         "cluster/commands/proposals.py",
         "            proposal.foreseen = proposal.committed = None",
         "            proposal.foreseen = None",
+        needs="late-mail",
     ),
     Bug(
         "what is said after the end of its session is called committed",
@@ -527,6 +555,7 @@ BANK: Final = (
         "spool/machine.py",
         "        self._store.sync()\n        self._synced_index",
         "        self._synced_index",
+        needs="power",
     ),
     Bug(
         "bodies are not copied before the log forgets them",
@@ -540,18 +569,22 @@ BANK: Final = (
         "consensus/follower.py",
         "        raft.acknowledge(message.sender, raft.log.last_index)\n    else:\n",
         "        raft.send(Message(APP_RESP, message.sender, index=raft.log.last_index))\n    else:\n",
+        needs="snapshot",
     ),
     Bug(
         "a snapshot older than what is committed here is restored from",
         "consensus/follower.py",
         "    if snapshot.index <= raftlog.commit_index:\n        return False\n    state",
         "    state",
+        needs="outrun",
     ),
     Bug(
         "an install is taken for complete before the log begins behind it",
         "cluster/snapshot/snapshots.py",
         "    wal.restart(info.index, info.term, hard_state)\n    files.unmark()\n",
         "    files.unmark()\n    wal.restart(info.index, info.term, hard_state)\n",
+        needs="crash-install",
     ),
     *CLUSTER,
+    *DISTANCE,
 )

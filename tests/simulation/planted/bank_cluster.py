@@ -86,6 +86,20 @@ CLUSTER: Final = (
         "        self._set(changed.members",
         needs="membership",
     ),
+    Bug(
+        "a new data directory is never admitted",
+        "cluster/membership/admission.py",
+        "        if not self.taking_part and self._transport.knows_us(peer):",
+        "        if False:",
+        needs="membership",
+    ),
+    Bug(
+        "an admission is not written down",
+        "cluster/membership/admission.py",
+        "            self._begin(Standing.ADMITTED, ConfState())",
+        "            self._begin(None, ConfState())",
+        needs="wipe",
+    ),
     # Sessions and proposals.
     Bug(
         "commands count after the end of their session",
@@ -122,8 +136,27 @@ CLUSTER: Final = (
     Bug(
         "what is in the log is taken for committed",
         "cluster/driver.py",
-        "        self._commit_replies.look(self.entries, self.core.commit_index)\n\n    def _ask_reads",
-        "        self._commit_replies.look(self.entries, self.entries.last_index)\n\n    def _ask_reads",
+        "        self._commit_replies.look(self.entries, self.core.commit_index)",
+        "        self._commit_replies.look(self.entries, self.entries.last_index)",
+    ),
+    # The lane.
+    Bug(
+        "done_below forgets what is open in the lane",
+        "cluster/commands/proposals.py",
+        "self.lane.first_open or self._next_seq)",
+        "self._next_seq)",
+    ),
+    Bug(
+        "done_below forgets what is open beside the lane",
+        "cluster/commands/proposals.py",
+        "min(next(iter(self._by_seq), self._next_seq), ",
+        "min(self._next_seq, ",
+    ),
+    Bug(
+        "what the lane gives back was never handed out",
+        "cluster/commands/proposals.py",
+        "            proposal.handed_out = handed_out_at > 0.0\n",
+        "",
     ),
     # Compaction and snapshots.
     Bug(
@@ -131,6 +164,7 @@ CLUSTER: Final = (
         "cluster/upkeep/compaction.py",
         "min(to_index, future.result())",
         "to_index",
+        needs="full",
     ),
     Bug(
         "the log is cut under a snapshot that is on its way",
@@ -144,20 +178,21 @@ CLUSTER: Final = (
         "cluster/upkeep/housekeeping.py",
         "forget=core.compact",
         "forget=entries.compact",
+        needs="snapshot",
     ),
     Bug(
         "a snapshot lacks a member that was added since",
         "cluster/snapshot/snapshots.py",
         " and self._has_all_members(copy):",
         ":",
-        needs="snapshot",
+        needs="snapshot membership",
     ),
     Bug(
         "a snapshot has the members of now, not its own",
         "cluster/snapshot/snapshots.py",
         "        return members.conf_state if members.founded else self._core.conf_state",
         "        return self._core.conf_state",
-        needs="snapshot",
+        needs="snapshot membership",
     ),
     Bug(
         "the vote is forgotten when a snapshot is installed",
@@ -200,28 +235,27 @@ CLUSTER: Final = (
         "delivery/delivery.py",
         "        return self._node.lease_valid() and job.current and self._node.in_contact()",
         "        return job.current",
-        needs="mail",
+        needs="exile",
     ),
     Bug(
         "a final dot leaves for a message that is another node's by now",
         "delivery/delivery.py",
         "        return self._node.lease_valid() and job.current and self._node.in_contact()",
         "        return self._node.lease_valid() and self._node.in_contact()",
-        needs="mail",
+        needs="exile",
     ),
     Bug(
         "deliveries begin without a lease",
         "delivery/delivery.py",
         "        if not (self._node.lease_valid(LEASE_MARGIN_S) and self._node.in_contact()):",
         "        if not self._node.in_contact():",
-        needs="mail",
+        needs="exile",
     ),
     Bug(
         "a result of a node that lost the message counts",
         "spool/queue.py",
         "                if message.owner == item.node and message.epoch == outcome.epoch\n",
         "                if message.epoch >= outcome.epoch\n",
-        needs="mail",
     ),
     Bug(
         "messages move from a live node too",
@@ -235,7 +269,7 @@ CLUSTER: Final = (
         "delivery/schedule.py",
         "            if job.state not in HANDS_OFF or job.state is JobState.COUNTED:\n",
         "            if True:\n",
-        needs="mail",
+        needs="exile",
     ),
     Bug(
         "a server that leaves after the final dot has taken the message",

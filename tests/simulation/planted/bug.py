@@ -18,4 +18,4 @@ class Bug:
     quick: bool = False
     """Caught within a second or two: hunted in every run of the tests."""
     needs: str = ""
-    """A kind of fault, or `mail`: only on days that have it is this code run, so that the others need not be lived."""
+    """Kinds of faults, or `mail`. The hunt skips days that lack one of them: the bug would hardly show there."""

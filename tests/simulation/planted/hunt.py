@@ -34,7 +34,7 @@ resource.setrlimit(resource.RLIMIT_CPU, (int(until) + int(sys.argv[5]), resource
 found = {}
 seed = first
 while seed < first + count and not found and time.process_time() < until:
-    if not sys.argv[6] or Plan.draw(seed, seconds=seconds).has(sys.argv[6]):
+    if Plan.draw(seed, seconds=seconds).faults.issuperset(sys.argv[6].split()):
         _, day = live_order(Order(seed, seconds=seconds))
         if day.failed:
             found = {"seed": seed, "rule": day.rule, "text": day.text[:2000]}
@@ -72,7 +72,7 @@ def hunt(bug: Bug, *, first: int = 0, seeds: int = SEEDS, seconds: int = SECONDS
     begun = monotonic()
     with tempfile.TemporaryDirectory(prefix="smtpraft-planted-") as directory:
         copy = Path(directory) / "smtpraft"
-        shutil.copytree(PACKAGE, copy, ignore=shutil.ignore_patterns("__pycache__", "*.c"))
+        shutil.copytree(PACKAGE, copy, ignore=shutil.ignore_patterns("*.c"))
         if bug.file.startswith("consensus/"):
             for library in (copy / "consensus").glob("*.so"):
                 library.unlink()  # The compiled core is made of the right code.

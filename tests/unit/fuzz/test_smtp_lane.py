@@ -242,7 +242,7 @@ async def test_a_client_that_has_left_is_counted(side: Callable[..., Side]) -> N
 def test_the_plain_lane_takes_nothing_and_reads_what_is_committed() -> None:
     """Where nothing is compiled."""
     block = fastlog.encode_entries(1, 5, 0, fastlog.ENTRY_NORMAL, [envelope.encode_command(7, 3, 1, b"x"), b"\x05"])
-    assert list(lane.NoLane(None, {}).committed(block, 7)) == [(5, 3, None), (6, 0, b"\x05")]
+    assert list(lane.PlainLane(None, {}).committed(block, 7)) == [(5, 3, None), (6, 0, b"\x05")]
 
 
 def lane_began(peer: Side) -> float:

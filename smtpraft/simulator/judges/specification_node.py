@@ -22,8 +22,9 @@ from smtpraft.consensus import (
 )
 from smtpraft.consensus.election import TRANSFER
 from smtpraft.fastlog import ENTRY_CONF_CHANGE_V2, Log, block_range
-from smtpraft.simulator import records, specification
-from smtpraft.simulator.specification import State, Taken, Unexplained, need
+from smtpraft.simulator import records
+from smtpraft.simulator.judges import specification
+from smtpraft.simulator.judges.specification import State, Taken, Unexplained, need
 from smtpraft.simulator.violation import Violation
 from smtpraft.storage import HardState as StoredState
 from smtpraft.types import NO_NODE, NodeId
@@ -32,7 +33,7 @@ APP, APP_RESP, SNAP = MessageType.APP, MessageType.APP_RESP, MessageType.SNAP
 HEARTBEAT, HEARTBEAT_RESP = MessageType.HEARTBEAT, MessageType.HEARTBEAT_RESP
 VOTE, VOTE_RESP = MessageType.VOTE, MessageType.VOTE_RESP
 PRE_VOTE, PRE_VOTE_RESP = MessageType.PRE_VOTE, MessageType.PRE_VOTE_RESP
-TIMEOUT_NOW = MessageType.TIMEOUT_NOW
+TIMEOUT_NOW, SYNCED = MessageType.TIMEOUT_NOW, MessageType.SYNCED
 STORAGE_APPEND, STORAGE_APPLY = MessageType.STORAGE_APPEND, MessageType.STORAGE_APPLY
 FOLLOWER, PRE_CANDIDATE, CANDIDATE, LEADER = Role.FOLLOWER, Role.PRE_CANDIDATE, Role.CANDIDATE, Role.LEADER
 
@@ -89,6 +90,8 @@ class SpecifiedNode(RawNode):
         self._stood: set[int] = set()
         self._said = ("", 0, 0)
         """To whom, in which term and up to where the log was confirmed since the last output."""
+        self._told: dict[int, int] = {}
+        """By term: the highest index that its leader has called synced."""
         self._ticks = self._next_check = 0
         self._promised_at = 0
         """When a leader was heard last: with leases that is a promise. Starting is one, too."""
@@ -133,6 +136,11 @@ class SpecifiedNode(RawNode):
 
     def campaign(self) -> None:
         RawNode.campaign(self)
+        self._by_itself()
+        self._asks_again()
+
+    def report_gone(self, peer: NodeId) -> None:
+        RawNode.report_gone(self, peer)
         self._by_itself()
         self._asks_again()
 
@@ -199,8 +207,11 @@ class SpecifiedNode(RawNode):
             at = middle
         if to.commit_index != at.commit_index:
             middle = State(*at[:3], to.commit_index, *at[4:])
-            matched = {node: progress.match_index for node, progress in raft.tracker.progress.items()}
-            specification.advance_commit_index(at, middle, membership, matched, self.log.term)
+            if at.role is FOLLOWER:
+                specification.commit_synced(at, middle, self._told.get(at.term, 0), self.stable_index, self.log.term)
+            else:
+                matched = {node: progress.match_index for node, progress in raft.tracker.progress.items()}
+                specification.advance_commit_index(at, middle, membership, matched, self.log.term)
             at = middle
         if to.last_index != at.last_index:
             specification.client_request(at, to)
@@ -219,7 +230,7 @@ class SpecifiedNode(RawNode):
             RawNode.step(self, message)  # It changes nothing; if it does, the next step is not explained.
             return
         raft = self.raft
-        before = len(raft.after_append)
+        before, sent = len(raft.after_append), len(raft.messages)
         taken: Taken | None = None
         matched = 0
         if kind is APP:
@@ -227,6 +238,8 @@ class SpecifiedNode(RawNode):
         elif kind is APP_RESP:
             progress = raft.tracker.progress.get(message.sender)
             matched = progress.match_index if progress is not None else -1
+        elif kind is SYNCED:
+            self._told[term] = max(self._told.get(term, 0), message.index)
         elif kind is MessageType.TRANSFER_LEADER:
             self._hears_all()
         try:
@@ -255,6 +268,9 @@ class SpecifiedNode(RawNode):
                 self._appended(at, to, message, taken)
             elif kind is APP_RESP:
                 self._acknowledged(at, to, message, matched)
+                for told in raft.messages[sent:]:
+                    if told.type is SYNCED:
+                        self._tells_synced(to, told)
             elif kind is HEARTBEAT:
                 specification.handle_heartbeat(at, to, message)
                 self._promised_at = self._ticks
@@ -307,6 +323,10 @@ class SpecifiedNode(RawNode):
             self._heard[message.sender] = self._ticks
         if to is not at:
             self._explain(at, to)
+
+    def _tells_synced(self, at: State, message: Message) -> None:
+        tracker = self.raft.tracker
+        specification.tell_synced(at, message, tracker.membership, tracker.progress[self.id].match_index)
 
     def _asked(self, at: State, to: State, message: Message, answer: Message | None) -> None:
         config = self.raft.config

@@ -241,8 +241,9 @@ def pre_vote(at: State, to: State) -> None:
 
 
 def answer_pre_vote(at: State, to: State, message: Message, answer: Message | None) -> None:
-    """A node says whether it would vote so: for no older log."""
-    need(to == at, "pre-vote", "answering changes something")
+    """A node says whether it would vote so: for no older log. A pre-candidate may withdraw for its rival."""
+    withdraws = at.role is PRE_CANDIDATE and to == at._replace(role=FOLLOWER)
+    need(to == at or withdraws, "pre-vote", "answering changes something")
     if answer is not None and not answer.reject:
         older = (message.log_term, message.index) < (at.last_term, at.last_index)
         need(not older, "pre-vote", "it would vote for an older log")
@@ -311,6 +312,23 @@ def learn_committed(at: State, to: State, message: Message, term_at: TermAt) -> 
     )
 
 
+def tell_synced(at: State, message: Message, membership: Membership, own_index: int) -> None:
+    """A leader tells a follower what AdvanceCommitIndex would commit on that follower's acknowledgement alone."""
+    action = "commit at a follower"
+    need(at.role is LEADER and message.term == at.term, action, "only the leader of this term tells")
+    need(message.index <= own_index, action, "the leader's disk does not have the entry")
+    need(is_quorum(membership, (message.sender, message.to)), action, "leader and follower are no quorum")
+
+
+def commit_synced(at: State, to: State, told_index: int, stable_index: int, term_at: TermAt) -> None:
+    """A follower commits an entry of this term that its disk has and that its leader has called synced."""
+    action, index = "commit at a follower", to.commit_index
+    need(to == (*at[:3], index, *at[4:]), action, "more changes than the commit index")
+    need(at.commit_index < index <= told_index, action, "the leader of this term has not called the entry synced")
+    need(index <= stable_index, action, "the follower's disk does not have the entry")
+    need(term_at(index) == at.term, action, "the entry is of an earlier term")
+
+
 def handle_snapshot(at: State, to: State, snapshot: SnapshotMeta, term_at: TermAt) -> None:
     """A log that has less than a snapshot is replaced by it; one that has its last entry learns what is committed."""
     need(at.role is not LEADER, "snapshots", "another leader in one term")
@@ -374,6 +392,11 @@ ADDITIONS: Final = (
         "committed entries in votes",
         "a change of members could else be stuck: who has it committed may not lead, who may lead does not know it",
         (learn_committed,),
+    ),
+    Addition(
+        "commit at a follower",
+        "a follower's client waits one round trip and not two, where leader and follower are a majority",
+        (tell_synced, commit_synced),
     ),
     Addition("snapshots", "a log that is cut cannot bring a member up to date (§7)", (handle_snapshot,)),
     Addition("batching", "one message and one sync serve many entries", (take, confirm)),
