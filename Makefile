@@ -1,4 +1,4 @@
-# make demo | test | test-aiosmtpd | test-faults | test-ops | test-internet | test-scale | wheels | deb | docs | site | simulate | fuzz | bench | bench-peers | lint | clean. Each makes its own virtual environment, .venv, on first use.
+# make demo | test | test-aiosmtpd | test-faults | test-ops | test-internet | test-scale | test-distance | wheels | deb | docs | site | simulate | fuzz | bench | bench-peers | lint | clean. Each makes its own virtual environment, .venv, on first use.
 #
 # PYTHON=python3.12 make test    another interpreter (make clean first)
 # make test TESTS=tests/unit     a part of the tests; ARGS='-m slow -x' goes to pytest
@@ -16,7 +16,7 @@ export PIP_DISABLE_PIP_VERSION_CHECK := 1
 export PIP_NO_WARN_SCRIPT_LOCATION := 1
 export PIP_ROOT_USER_ACTION := ignore
 
-.PHONY: demo test test-aiosmtpd test-faults test-ops test-internet test-scale wheels deb docs site simulate fuzz bench bench-peers lint clean
+.PHONY: demo test test-aiosmtpd test-faults test-ops test-internet test-scale test-distance wheels deb docs site simulate fuzz bench bench-peers lint clean
 .DELETE_ON_ERROR:
 
 demo: .venv/.run
@@ -64,6 +64,12 @@ test-scale: .venv/.test
 	@test "$$(id -u)" = 0 || { echo "make test-scale gives its nodes a name server of their own: run it as root"; exit 1; }
 	@$(BIN)/python -m tests.internet.programs
 	@$(BIN)/python -m pytest -m slow tests/fault/test_scale.py tests/internet/test_scale.py $(ARGS)
+
+# Nodes at sites 2, 20 and 80 ms apart, beside the last release, in a network of their own: as root, 25 minutes on an idle machine.
+test-distance: .venv/.test
+	@test "$$(id -u)" = 0 || { echo "make test-distance makes a network of its own: run it as root"; exit 1; }
+	@command -v ip >/dev/null || { apt-get update -qq && apt-get install -qq -y iproute2 >/dev/null; }
+	@$(BIN)/python -m pytest -m distance -s tests/distance $(ARGS)
 
 # Fresh seeds for some minutes, then the planted bugs, with their table in docs/reliability.md: half an hour and more.
 simulate: .venv/.test
@@ -119,9 +125,11 @@ lint: .venv/.lint
 	@$(BIN)/python -m pip install -qq --upgrade 'pip>=25.1'
 	@touch $@
 
+# compileall: under PYTHONDONTWRITEBYTECODE, as in many containers, each node that a test starts would compile all modules.
 .venv/.run: .venv/.made $(SOURCES)
 	@echo "venv: smtpraft"
 	@$(BIN)/python -m pip install -qq --editable .
+	@$(BIN)/python -m compileall -q smtpraft
 	@$(BIN)/python -c "from smtpraft import fastlog; print('venv: compiled half:', 'yes' if fastlog.COMPILED else 'NO')"
 	@touch $@
 

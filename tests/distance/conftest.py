@@ -1,0 +1,27 @@
+"""A network of each test's own, and the two builds that are measured in it, one after the other."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.internet.namespace import own_network
+from tests.ops.previous import ROOT, build_previous
+
+from .sites import ADDRESSES
+
+
+@pytest.fixture(scope="session")
+def builds(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
+    """`before` is the last release, or the built tree that SMTPRAFT_BEFORE names."""
+    before = os.environ.get("SMTPRAFT_BEFORE") or build_previous(tmp_path_factory.mktemp("before"))
+    return {"before": Path(before), "now": ROOT}
+
+
+@pytest.fixture(autouse=True)
+def network() -> Iterator[None]:
+    with own_network(ADDRESSES):
+        yield
