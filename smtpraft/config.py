@@ -228,7 +228,7 @@ class Address:
 
     @property
     def is_loopback(self) -> bool:
-        """Can only this machine reach it? A name other than `localhost` is taken to be elsewhere."""
+        """True if only this machine can reach the address. A name other than `localhost` is taken to be elsewhere."""
         try:
             return ipaddress.ip_address(self.host).is_loopback
         except ValueError:

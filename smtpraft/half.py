@@ -24,5 +24,5 @@ def choose(module_file: str) -> None:
 
 
 def is_compiled(module: ModuleType) -> bool:
-    """Is this one of the compiled modules?"""
+    """True if this module is compiled."""
     return not str(module.__file__).endswith(".py")

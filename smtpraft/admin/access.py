@@ -95,7 +95,7 @@ class Access:
 
     @property
     def open_to_this_machine(self) -> bool:
-        """Is nobody asked who they are?"""
+        """True if the API asks for no credentials."""
         return not (self._token or self._read_token or self._certificates)
 
     def set_token(self, token: bytes) -> None:

@@ -54,7 +54,7 @@ class TargetResult:
 
     @property
     def stretched(self) -> bool:
-        """Is even the second goal reached?"""
+        """True if the stretch target is reached too."""
         if self.value is None or self.row.stretch is None:
             return False
         return self.value >= self.row.stretch if self.row.least is not None else self.value <= self.row.stretch

@@ -101,7 +101,7 @@ class Contact:
         log.info("leader lost leader=%s term=%d reason=%r", leader, term, why)
 
     def read_lease_held(self) -> bool:
-        """As leader: has a majority promised lately to vote for nobody else? By the clock of this moment."""
+        """True if a majority has lately promised this leader to vote for nobody else. By the clock of this moment."""
         now = self._clock()
         return now - self._heartbeats.quorum_contact_at(now) < self._read_lease_s
 

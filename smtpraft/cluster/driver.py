@@ -236,7 +236,7 @@ class Driver:
 
     @property
     def running(self) -> bool:
-        """Do turns come?"""
+        """True if the driver has started, and has neither stopped nor failed."""
         return self._running and not self.failed.done()
 
     def next_turn(self) -> asyncio.Future[None]:

@@ -94,12 +94,12 @@ class Reads:
 
     @property
     def waiting(self) -> bool:
-        """Does a reader wait for this node to apply what is committed?"""
+        """True if a reader waits for this node to apply committed entries."""
         return bool(self._confirmed)
 
     @property
     def has_some(self) -> bool:
-        """Is any reader not confirmed yet?"""
+        """True if a read is not confirmed yet."""
         return bool(self._new or self._rounds)
 
     def has_work(self, now: float) -> bool:

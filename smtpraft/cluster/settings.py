@@ -120,7 +120,7 @@ class NodeOptions:
 
     @property
     def has_company(self) -> bool:
-        """Are there, or will there be, other members?"""
+        """True if the settings name other members."""
         return bool(self.peers or self.join)
 
     @property

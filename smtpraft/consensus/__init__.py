@@ -43,7 +43,7 @@ from smtpraft.consensus.progress import Progress, ProgressState
 from smtpraft.consensus.rawnode import PeerStatus, RawNode, Status
 
 COMPILED: Final = _half.is_compiled(rawnode)
-"""Is this the compiled half?"""
+"""True if this is the compiled half."""
 
 __all__ = [
     "APPEND_THREAD",

@@ -60,17 +60,17 @@ class ConfChangeV2:
 
     @property
     def leaves_joint(self) -> bool:
-        """Does applying this leave a joint membership?"""
+        """True if this change leaves a joint membership."""
         return not self.changes and self.transition is Transition.AUTO
 
     @property
     def enters_joint(self) -> bool:
-        """Does applying this enter one?"""
+        """True if this change enters a joint membership."""
         return self.transition is not Transition.AUTO or len(self.changes) > 1
 
     @property
     def auto_leave(self) -> bool:
-        """Will the leader leave the joint membership by itself?"""
+        """True if the leader will leave the joint membership by itself."""
         return self.transition is not Transition.JOINT_EXPLICIT
 
 
@@ -170,7 +170,7 @@ class Membership:
 
     @property
     def is_joint(self) -> bool:
-        """Do two voter sets decide?"""
+        """True if two sets of voters decide."""
         return bool(self.outgoing)
 
     @property

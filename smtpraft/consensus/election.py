@@ -21,7 +21,7 @@ TRANSFER: Final = b"CampaignTransfer"
 
 
 def log_is_current(raft: Raft, message: Message) -> bool:
-    """Is the candidate's log at least as new as ours (Raft §5.4.1)? Else it may lack what is committed."""
+    """True if the candidate's log is at least as new as ours (Raft §5.4.1). Else it may lack what is committed."""
     return (message.log_term, message.index) >= (raft.log.last_term, raft.log.last_index)
 
 

@@ -256,7 +256,7 @@ def _tell_synced(raft: Raft, index: int) -> None:
 
 
 def _confirms_probe(raft: Raft, progress: Progress, index: int) -> bool:
-    """Does this answer, which tells nothing new, say that the last probe has found where the logs agree?
+    """True if this answer, with no new index, says that the last probe found where the logs agree.
 
     The word to a stale leader (`Raft._step_lower`) is an answer of index 0, and may come when that one leads again, in
     the new term. Taken for the answer to a probe of index 0 it would send a member with a long log back to the first
@@ -400,7 +400,7 @@ def _on_read_index(raft: Raft, message: Message) -> None:
 
 
 def _lease_stands(raft: Raft) -> bool:
-    """Can there be no other leader now? Whoever is told to take over is not held up by the others' promises."""
+    """True if no other leader can exist now. Whoever is told to take over is not held up by the others' promises."""
     if not raft.config.lease_reads:
         return False
     return raft.config.as_reference or (not raft.handed_over and raft.lease_held())

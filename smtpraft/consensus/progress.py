@@ -189,5 +189,5 @@ class Progress:
         return True
 
     def can_bump_commit(self, index: int) -> bool:
-        """Would an empty append with commit index `index` tell the member something it can use?"""
+        """True if an empty append with commit index `index` would be news to the member."""
         return self.sent_commit < index and self.sent_commit < self.next_index - 1

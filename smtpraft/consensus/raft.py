@@ -46,7 +46,7 @@ class Election(Protocol):
         """The election timeout is over, or (`transfer`) the leader hands over."""
 
     def ignores(self, raft: Raft, message: Message) -> bool:
-        """Is this request of a later term to be taken as not received?"""
+        """True if this request of a later term is to be ignored."""
 
     def answer(self, raft: Raft, message: Message) -> None:
         """Somebody asks for this node's vote, or whether it would get it."""
@@ -92,7 +92,7 @@ class Raft:
         self.stamp = 0
         self.barred = False
         self.lease_held: Callable[[], bool] = lambda: False
-        """Does a majority's promise to vote for nobody else stand at this moment? Asked when a lease read comes."""
+        """True if a majority's promise to vote for nobody else stands now. Asked when a lease read comes."""
         self.promised_ticks = config.election_ticks if config.lease_reads and not config.as_reference else 0
         """So long this node votes for nobody. From the start on: what it promised before, it does not remember."""
         self.handed_over = False
@@ -148,7 +148,7 @@ class Raft:
 
     @property
     def promotable(self) -> bool:
-        """May this node campaign? A learner, a stranger and one whose snapshot is not stored may not."""
+        """True if this node may campaign. A learner, a stranger and one whose snapshot is not stored may not."""
         own = self.tracker.progress.get(self.id)
         if own is None or own.is_learner or self.raftlog.snapshot is not None:
             return False
@@ -156,7 +156,7 @@ class Raft:
 
     @property
     def abstains(self) -> bool:
-        """Does this node neither vote nor campaign, because it has not yet got back what it lost?
+        """True if this node neither votes nor campaigns, because it still lacks entries that its disk lost.
 
         It had acknowledged entries, of terms up to `abstains_through`, that its log shows no more; a majority may have
         counted on them. A leader of a later term was elected without this node, so it has all of them (Leader
@@ -184,7 +184,7 @@ class Raft:
         self.election.campaign(self, transfer=transfer)
 
     def conf_change_unapplied(self) -> bool:
-        """Is a membership change committed but not applied here? Each committed entry is looked at once."""
+        """True if a membership change is committed but not applied here. Each committed entry is looked at once."""
         first, last = max(self._scanned_index, self.raftlog.applied_index) + 1, self.raftlog.commit_index
         while first <= last:
             end = self.log.upto_bytes(first, last, SCAN_BYTES)

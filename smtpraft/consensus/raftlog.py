@@ -97,7 +97,7 @@ class RaftLog:
 
     @property
     def has_unstable(self) -> bool:
-        """Are there entries not known to be on disk?"""
+        """True if some entries are not known to be on disk."""
         return self.stable_index < self.last_index
 
     def handed_out(self) -> None:
@@ -133,7 +133,7 @@ class RaftLog:
         return self.commit_index if allow_unstable else min(self.commit_index, self.stable_index)
 
     def has_committed(self, allow_unstable: bool) -> bool:
-        """Is there anything to hand out for applying?"""
+        """True if there are entries to hand out for applying."""
         return (
             not self._apply_paused
             and self.snapshot is None

@@ -151,7 +151,7 @@ class RawNode:
 
     @property
     def barred(self) -> bool:
-        """Must this node not campaign, say because its disk is slow? It votes, follows and, once it leads, leads."""
+        """True if this node must not campaign, say for a slow disk. It votes, follows and, once it leads, leads."""
         return self.raft.barred
 
     @barred.setter
@@ -169,12 +169,12 @@ class RawNode:
 
     @property
     def abstains(self) -> bool:
-        """Is this node still without what it once acknowledged? It neither votes nor campaigns meanwhile."""
+        """True if this node still lacks entries that it once acknowledged. It neither votes nor campaigns meanwhile."""
         return self.raft.abstains
 
     @property
     def stranger(self) -> bool:
-        """Is the member of this name, as far as the log was applied, somebody else? Such a node must not campaign."""
+        """True if the applied log knows this name with another data directory. Such a node must not campaign."""
         return self.raft.stranger
 
     @stranger.setter
@@ -183,7 +183,7 @@ class RawNode:
 
     @property
     def conf_change_pending(self) -> bool:
-        """As leader: would a membership change come out of turn now?"""
+        """True if this leader cannot take a membership change now."""
         raft = self.raft
         return raft.pending_conf_index > raft.raftlog.applied_index or raft.tracker.membership.is_joint
 
@@ -250,7 +250,7 @@ class RawNode:
         return snapshot.index if snapshot is not None else 0
 
     def commit_may_wait(self, node: NodeId) -> bool:
-        """As leader: may the news of a commit index wait for the next append to this member, or the next heartbeat?
+        """True if the news of a commit index may wait for this member's next append or heartbeat.
 
         Not if the append that tells it is to find out what the member has. And not if a membership change is committed
         that this leader has not applied: once it has, it may lead no longer, or talk to this member no longer, and
@@ -272,7 +272,7 @@ class RawNode:
 
     @property
     def hands_over(self) -> bool:
-        """Is leadership on its way to another? Proposals are dropped until it is there, or given up."""
+        """True if a transfer of leadership is under way. Proposals are dropped until it is there, or given up."""
         return bool(self.raft.transferee)
 
     def status(self) -> Status:
@@ -434,7 +434,7 @@ class RawNode:
     # What to do.
 
     def has_ready(self) -> bool:
-        """Would `ready` have anything in it?"""
+        """True if `ready` would return any work."""
         raft, raftlog = self.raft, self.raft.raftlog
         return bool(
             raft.messages

@@ -1,4 +1,4 @@
-"""Linearizable reads without a log entry (Raft §8, thesis §6.4): is the leader still the leader?
+"""Linearizable reads without a log entry (Raft §8, thesis §6.4): the leader confirms that it still leads.
 
 Each read gets a number, one after the other. A heartbeat carries the number of the last read that waits, its answer
 brings it back, and the number that a majority has brought back confirms all reads up to it: one round serves them all.

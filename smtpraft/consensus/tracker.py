@@ -137,7 +137,7 @@ class Tracker:
         return index
 
     def quorum_active(self) -> bool:
-        """Have enough voters been heard from since the last check?"""
+        """True if a majority has been heard from since the last check."""
         active = {progress.id: progress.recent_active for progress in self.progress.values()}
         return joint_vote(self.membership.incoming, self.membership.outgoing, active) is VoteResult.WON
 
@@ -147,5 +147,5 @@ class Tracker:
 
     @property
     def is_singleton(self) -> bool:
-        """Is there exactly one voter?"""
+        """True if there is exactly one voter."""
         return len(self._incoming) == 1 and not self._outgoing

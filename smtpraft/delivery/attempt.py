@@ -83,7 +83,7 @@ class Answer(NamedTuple):
     """The command that was answered, `RCPT TO`, or what we did."""
     concern: Concern = Concern.MESSAGE
     reports: bool = False
-    """Will the server that has the message now tell the sender what becomes of it?"""
+    """True if the next server will notify the sender itself."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,9 +95,9 @@ class Transaction:
     recipients: Sequence[str]
     text: MailText
     may_send: Callable[[], bool]
-    """May this node still deliver it? Asked after every wait and right before the step that completes it."""
+    """True if this node may still deliver the message. Asked after every wait and right before the step that completes it."""
     in_contact: Callable[[], bool]
-    """Could a result be recorded now? If not, the last step waits: others may take the message over, and send it."""
+    """True if a result could be recorded now. If not, the last step waits: others may take the message over, and send it."""
     dsn: DsnRequest | None = None
     """Of these recipients, in their order."""
 

@@ -105,7 +105,7 @@ class Backlog:
         self.horizon = (now_ms, 0)
 
     def waits_beyond(self, due_ms: int, number: int) -> bool:
-        """Is a message that waits until `due_ms` found by time, and need not be kept?"""
+        """True if a search by time will find a message due at `due_ms`, so that it need not be kept."""
         return self.horizon is not None and (due_ms, number) > self.horizon
 
     def draw_in(self, due_ms: int, number: int) -> None:

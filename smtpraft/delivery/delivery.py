@@ -67,7 +67,7 @@ class LeaseHolder(Protocol):
     def node_id(self) -> NodeId: ...
 
     def lease_valid(self, margin_s: float = 0.0) -> bool:
-        """May this node work on what it owns, for at least `margin_s` more? Any thread may ask."""
+        """True if this node may work on what it owns for at least `margin_s` more. Any thread may ask."""
 
     def in_contact(self) -> bool:
         """Return whether a majority is in reach, so that a result can be recorded. Any thread may ask."""
@@ -381,7 +381,7 @@ class Delivery:
         return begun
 
     def _has_worker(self, queue: DestinationQueue) -> bool:
-        """May one more worker run, for this destination? The silent leave some to those that serve."""
+        """True if one more worker may run for this destination. The silent leave some to those that serve."""
         limit = WORKERS_MAX if queue.connections else WORKERS_MAX - WORKERS_MAX // SERVING_SHARE
         return len(self._workers) < limit
 
@@ -453,7 +453,7 @@ class Delivery:
         self.kick(queue)
 
     def _may_begin_any(self) -> bool:
-        """May anything be begun now? If not, whatever ends the hindrance lets the destinations go on that wait."""
+        """True if a delivery may begin now. If not, whatever ends the hindrance lets the destinations go on that wait."""
         if self._outbox.unreported + self.taken_ahead >= UNREPORTED_MAX:
             return False
         if not (self._node.lease_valid(LEASE_MARGIN_S) and self._node.in_contact()):
@@ -467,7 +467,7 @@ class Delivery:
         self._turns.go_on()
 
     def may_send(self, job: Job) -> Callable[[], bool]:
-        """Return the question that is asked before the final step: do we hold the lease, and the message, still?"""
+        """Return the check before the final step: True if this node still holds the lease and the message."""
         lease_valid = self._node.lease_valid
         return lambda: lease_valid() and job.current
 

@@ -168,7 +168,7 @@ class DestinationQueue:
             self.outage = Outage(self.outage.since, self.outage.answer, 0, 0.0)
 
     def gives_up(self, now: float) -> bool:
-        """Has it been down for so long that what waits should go back to its schedule?"""
+        """True if the destination has been down so long that its mail should be deferred."""
         return self.outage is not None and now - self.outage.since >= KEEP_WAITING_S
 
     def _go_down(self, answer: Answer, now: float) -> None:
@@ -330,13 +330,13 @@ class Job:
 
     @property
     def current(self) -> bool:
-        """May the running attempt go on? Its message is here, known to be ours, and in the epoch it began in."""
+        """True if the running attempt may go on. Its message is here, known to be ours, and in the epoch it began in."""
         item = self.item
         return not item.gone and not item.unsure and item.info.epoch == self.epoch
 
     @property
     def recorded(self) -> bool:
-        """Does the message show the reported results, or later ones?"""
+        """True if the message shows the reported results, or later ones."""
         recipients = self.item.info.recipients
         return all(
             recipients[ordinal].state.final or recipients[ordinal].attempts >= attempt

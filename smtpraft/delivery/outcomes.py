@@ -323,7 +323,7 @@ class Outbox:
 
     @property
     def full(self) -> bool:
-        """Must nothing more be begun?"""
+        """True if no further delivery may begin."""
         return self.unreported >= UNREPORTED_MAX
 
     def put(self, job: Job | None, outcome: Outcome) -> None:

@@ -398,7 +398,7 @@ class Schedule:
         return True
 
     def wants_search(self, now_ms: int) -> bool:
-        """Is there something to read now? `next_due_ms` says when there will be."""
+        """True if there are messages to read from the queue now. `next_due_ms` says when there will be."""
         return bool(self._hungry and now_ms >= self._refill_ms) or bool(self._searches(now_ms))
 
     def begin_search(self, now_ms: int) -> Search | None:
@@ -511,7 +511,7 @@ class Schedule:
     # --- Room
 
     def _is_crowded(self, info: MessageInfo, queues: Iterable[DestinationQueue], now_ms: int) -> bool:
-        """Is there no room for a message that is due at these destinations? Memory is half full."""
+        """True if there is no room for a message that is due at these destinations. Memory is half full."""
         if all(not queue.connections and len(queue.ready) >= UNPROVEN_READY_MAX for queue in queues):
             return True
         return not self._has_room(len(info.recipients), now_ms)
@@ -531,7 +531,7 @@ class Schedule:
         return True
 
     def _waits_elsewhere(self, info: MessageInfo, due_ms: int) -> bool:
-        """Is a message that is due later left to be found by time? Memory has a quarter for what is due."""
+        """True if a message that is due later is left to a search by time. Memory has a quarter for what is due."""
         roomy = (self.loaded + len(info.recipients)) * 4 <= self._loaded_max * 3
         if roomy and self.backlog.horizon is None:
             return False

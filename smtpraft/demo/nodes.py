@@ -76,7 +76,7 @@ class DemoNode:
         return answer.json() if answer.status == 200 else None
 
     def ready(self) -> bool:
-        """Can it commit?"""
+        """True if the node can commit."""
         try:
             return ApiClient([], timeout_s=2.0).ask(f"127.0.0.1:{self.admin_port}", "GET", "/readyz").status == 200
         except EndpointError:

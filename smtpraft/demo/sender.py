@@ -56,7 +56,7 @@ class Supply:
 
     @property
     def finished(self) -> bool:
-        """Is everything sent that has to be?"""
+        """True if all messages are sent."""
         return not self._again and not self._under_way and self.taken >= self._count and not self.wants_more
 
 

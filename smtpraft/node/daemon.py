@@ -464,20 +464,20 @@ class Daemon:
         return self._stands
 
     def _full(self) -> bool:
-        """Is there too little room on the disk to take on a message?"""
+        """True if the disk has too little room for a message."""
         return self.node.short_of_room
 
     def _node_addresses(self) -> list[str]:
         return [str(member["address"]).rpartition(":")[0].strip("[]") for member in self.node.members()]
 
     def _ready(self) -> bool:
-        """May a client begin a message? During an election yes, its commit waits that long; without a majority no."""
+        """True if a client may begin a message. During an election yes, its commit waits that long; without a majority no."""
         if self.node.has_quorum():
             return True
         return asyncio.get_running_loop().time() - self._quorum_seen_at < QUORUM_GRACE_S
 
     def _ready_for_all(self) -> bool:
-        """May a balancer send clients here? As `_ready`, or an election would take all nodes out at once, and close
+        """True if a balancer may send clients. As `_ready`, or an election would take all nodes out at once, and close
         the door to clients that it should let wait; but not before there was a majority at all, nor while nothing
         listens (`smtp.workers` that have ended).
         """

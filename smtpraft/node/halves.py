@@ -30,7 +30,7 @@ def parts() -> dict[str, bool]:
 
 
 def complete(found: Mapping[str, bool], *, abi3: bool | None = None) -> bool:
-    """Do all parts run compiled that this installation could have compiled?
+    """True if all parts that this installation could compile run compiled.
 
     `abi3`: is it of the wheel for all CPythons? As it is, if not told.
     """

@@ -89,7 +89,7 @@ class BackgroundHandler(logging.Handler):
         self._urgent_at = 0.0
         self._closing = False
         self.shared = False
-        """Do other processes write to `fd`, too? Then no line may be torn by theirs."""
+        """True if other processes write to `fd` too. Then no line may be torn by theirs."""
         self._thread = threading.Thread(target=self._run, name="log", daemon=True)
         self._thread.start()
 

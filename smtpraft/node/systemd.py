@@ -49,7 +49,7 @@ class ServiceManager:
 
     @property
     def listens(self) -> bool:
-        """Is there anybody to tell?"""
+        """True if a service manager listens."""
         return self._socket is not None
 
     def starting(self) -> None:

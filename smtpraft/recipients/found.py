@@ -51,4 +51,4 @@ class Recipients(Protocol):
         """
 
     def may_send_as(self, user: str, address: str, found: Callable[[bool | None], None]) -> None:
-        """Is `address` one that `user`, who has logged in, may send as? As `find`; None: nobody can say now."""
+        """Find out whether `user`, who has logged in, may send as `address`. As `find`; None: nobody can say now."""

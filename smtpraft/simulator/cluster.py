@@ -86,7 +86,7 @@ class Cluster:
         return max(self.hosts.values(), key=lambda host: host.conf_index).conf_state
 
     def is_member(self, host: Host) -> bool:
-        """Does this node get entries?"""
+        """True if this node is sent entries."""
         if host.stranger:
             return False
         state = self.members()

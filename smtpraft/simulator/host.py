@@ -99,7 +99,7 @@ class Host:
         self._again = False
         """The last crash was the process's alone."""
         self._killed = True
-        """Is the spool's file as the last process left it? Not after a loss of power."""
+        """True if the spool's file is as the last process left it. Not after a loss of power."""
         plan = world.plan
         self._rate_ppm = MILLION + (self.random.randrange(-40_000, 40_001) if plan.has("drift") else 0)
         self._drifts = self._rate_ppm != MILLION
@@ -297,7 +297,7 @@ class Host:
             raise Crash(fault)
 
     def aimed(self, fault: str, *, times: int = 1) -> bool:
-        """Does a crash that is aimed at a place like this one, so many times as often as usual, come now?"""
+        """True if a crash that is aimed here, `times` as often as usual, comes now."""
         plan = self.world.plan
         if not plan.has(fault) or self.world.calm:
             return False

@@ -108,7 +108,7 @@ class Network:
         self._arrive(link[0], link[1], frame)
 
     def connected(self, one: NodeId, other: NodeId) -> bool:
-        """Can they speak, both ways?"""
+        """True if the link carries frames both ways."""
         return (one, other) not in self.cut and (other, one) not in self.cut
 
     def round_trip_us(self, one: NodeId, other: NodeId) -> int:

@@ -37,7 +37,7 @@ class Wanted:
     foreseen: Callable[[int], object] | None = None
     """What the machine will answer, given the index of the entry; as `spool.client` says it."""
     patient: bool = False
-    """Is whoever wants it content with the commit, and in no hurry for the answer? As `spool.reports` is."""
+    """True if the client waits only for the commit, not for the answer. As `spool.reports` is."""
     undelivered: MessageId | None = None
     """The message of a result that is no delivery: it counts only if the node that accepted the message reports it."""
 

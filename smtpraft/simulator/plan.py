@@ -296,7 +296,7 @@ class Plan:
         return replace(day, **wanted)  # type: ignore[arg-type]
 
     def has(self, fault: str) -> bool:
-        """Does this kind of fault happen on this day?"""
+        """True if this kind of fault happens on this day."""
         return fault in self.faults
 
     def __str__(self) -> str:

@@ -72,7 +72,7 @@ class Day:
 
     @property
     def failed(self) -> bool:
-        """Was a promise broken?"""
+        """True if a promise was broken."""
         return bool(self.rule)
 
 

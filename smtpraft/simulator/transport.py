@@ -78,7 +78,7 @@ class VirtualTransport:
         """All nodes are of one release here."""
 
     def knows_us(self, peer: NodeId) -> bool:
-        """Has `peer` asked for the very data directory that this node has?"""
+        """True if `peer` has asked for the very data directory that this node has."""
         return peer in self._known_by
 
     def who(self, peer: NodeId) -> Established | None:
@@ -89,7 +89,7 @@ class VirtualTransport:
         return Established(peer, 1, LEVEL, Channel.CONTROL, b"", other.directory, other.takes_part)
 
     def lets_in(self, peer: NodeId, directory: int, wanted: int) -> bool:
-        """May this one speak to us, who has `directory` and takes us to have `wanted`? 0: any."""
+        """True if `peer`, which has `directory` and expects `wanted` here, may connect. 0: any."""
         if wanted not in (0, self.directory):
             return False
         if index := self.removed.get((peer, directory)):
@@ -138,7 +138,7 @@ class VirtualTransport:
     # Who is there.
 
     def connected(self, peer: NodeId) -> bool:
-        """Do both believe that they can speak?"""
+        """True if both ends take the link to be up."""
         return peer in self._links and self._network.connected(self._host.id, peer) and self._other(peer) is not None
 
     def look(self) -> None:

@@ -101,7 +101,7 @@ class Workload:
 
     @property
     def settled(self) -> bool:
-        """Has everybody who asked a living node got an answer?"""
+        """True if every client of a running node has its answer."""
         if self._last is not None and self._last.outcome != "done":
             return False
         return not any(self._waits(host) and self.world.is_member(host) for host in self._on)

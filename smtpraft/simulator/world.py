@@ -145,7 +145,7 @@ class World(Cluster):
         return any(host.process is not None and host.process.core.role is Role.LEADER for host in core)
 
     def _agree(self, core: list[Host]) -> bool:
-        """Is everything committed, applied everywhere, and everybody answered?"""
+        """True if all entries are committed and applied everywhere, and all clients answered."""
         if not self.workload.settled:
             return False
         state = self.members()

@@ -11,6 +11,6 @@ from smtpraft.smtp.statistics import Histogram, SmtpStatistics
 from smtpraft.smtp.workers.pool import SmtpWorkers, WorkersFailed
 
 COMPILED: Final = _half.is_compiled(fast)
-"""Is the session compiled?"""
+"""True if the session is compiled."""
 
 __all__ = ["COMPILED", "Histogram", "SmtpServer", "SmtpStatistics", "SmtpWorkers", "SubmitMail", "WorkersFailed"]

@@ -136,17 +136,17 @@ class Connection(SMTP):
 
     @property
     def gone(self) -> bool:
-        """Has the client left?"""
+        """True if the client has left."""
         return self._lost
 
     @property
     def waits(self) -> bool:
-        """Does it wait for its client, and for nobody else?"""
+        """True if the session waits for its client alone."""
         return self._waiter is not None
 
     @property
     def over(self) -> bool:
-        """Has the session ended? Its connection may still have to."""
+        """True if the session has ended. Its connection may still have to."""
         return self._closing
 
     def answer_message(self, envelope: Transaction, reply: str) -> None:

@@ -45,7 +45,7 @@ class Server(Protocol):
 
     @property
     def gone(self) -> bool:
-        """Has the client left?"""
+        """True if the client has left."""
 
     def wait_anew(self) -> None:
         """Let the time begin again that a client is made to wait for the reply to its final dot."""

@@ -49,7 +49,7 @@ class Host(Protocol):
     greeting: bytes
     helo_reply: bytes
     takes_dsn: Callable[[], bool]
-    """Does every node of the cluster know what notifications a sender may ask for?"""
+    """True if all nodes support delivery status notifications."""
     logins: Logins | None
     """Where people are known; None: nobody can log in."""
     recipients: Recipients | None

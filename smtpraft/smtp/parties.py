@@ -41,7 +41,7 @@ class Client(Session):
         self.tls = ""
         """Version and cipher, `TLSv1.3 TLS_AES_256_GCM_SHA384`; empty: no TLS."""
         self.needs_login = False
-        """Did it come where people send their mail? Then it must log in first, wherever it comes from."""
+        """True if the client came to a submission port. Then it must log in first, wherever it comes from."""
         self.user = ""
         """Who has logged in, as a full address; empty: nobody."""
 
@@ -68,5 +68,5 @@ class Transaction(Envelope):
         """What came of the message by BDAT."""
         self.content_ascii = True
         self.handed_over = False
-        """May the message be committed? Then nothing may be said but what the cluster says."""
+        """True if the message may be committed. Then nothing may be said but what the cluster says."""
         self.size_bytes = 0

@@ -157,17 +157,17 @@ class FastConnection:
 
     @property
     def gone(self) -> bool:
-        """Has the client left?"""
+        """True if the client has left."""
         return self._lost
 
     @property
     def waits(self) -> bool:
-        """Does it wait for its client, and for nobody else?"""
+        """True if the session waits for its client alone."""
         return not self._busy
 
     @property
     def over(self) -> bool:
-        """Has the session ended? Its connection may still have to."""
+        """True if the session has ended. Its connection may still have to."""
         return self._closing
 
     def wait_anew(self) -> None:

@@ -227,7 +227,7 @@ class MessageInfo(msgspec.Struct, frozen=True, gc=False):
     parts: tuple[BodyPart, ...]
     dsn: DsnRequest | None = None
     warned: bool = False
-    """Was its sender told that it is late?"""
+    """True if the sender was told that the message is late."""
     forwarded: Forwarded | None = None
 
     def sender_for(self, recipient: Recipient) -> str:

@@ -95,7 +95,7 @@ cdef class Batch:
     cdef readonly uint64_t first_index, last_index
     """As they were submitted."""
     cdef public bint told
-    """Does the log know of it?"""
+    """True if the log knows of this batch."""
 
     def __cinit__(self):
         memset(&self.c, 0, sizeof(self.c))
@@ -123,17 +123,17 @@ cdef class Batch:
 
     @property
     def sync(self):
-        """Does one of them want to be durable?"""
+        """True if one of its writes asked for a sync."""
         return bool(self.c.sync)
 
     @property
     def acknowledged(self):
-        """Did the last acknowledgement that it was given leave when it was durable?"""
+        """True if the batch's last acknowledgement left when the batch was durable."""
         return bool(self.c.acknowledged)
 
     @property
     def written(self):
-        """Did the pump write it, and not Python?"""
+        """True if the pump wrote the batch, not Python."""
         return self.c.size_bytes != 0
 
     @property
@@ -381,7 +381,7 @@ cdef class Pump:
 
     @property
     def has_done(self):
-        """Is there anything to drain?"""
+        """True if finished batches wait to be drained."""
         return self.c.done != NULL
 
     @property
@@ -449,7 +449,7 @@ cdef class Pump:
 
     @property
     def writes(self):
-        """Does it know the log's end?"""
+        """True if the pump knows the log's end."""
         return self.c.fd >= 0
 
     def state(self):

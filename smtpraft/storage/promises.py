@@ -119,7 +119,7 @@ class Promises:
 
     @property
     def complete(self) -> bool:
-        """Is what was promised last in both slots?"""
+        """True if the last promise is in both slots."""
         return not self._behind
 
     def update(self, durable: int, *, soon: bool = False, **changes: int | str) -> None:

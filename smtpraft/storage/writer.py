@@ -62,11 +62,11 @@ class Pace:
         return sorted(self._seconds[-3:])[1]
 
     def last_at_least(self, count: int, seconds: float) -> bool:
-        """Did each of the last `count` take so long?"""
+        """True if each of the last `count` writes took at least so long."""
         return all(each >= seconds for each in self._seconds[-count:])
 
     def last_below(self, count: int, seconds: float) -> bool:
-        """Did each of the last `count` take less?"""
+        """True if each of the last `count` writes took less."""
         return all(each < seconds for each in self._seconds[-count:])
 
 

@@ -72,9 +72,9 @@ class TlsLayer(asyncio.Transport, asyncio.BufferedProtocol):
         self._is_secure = False
         self._is_paused = False
         self._is_heavy = True
-        """Does the next step of the handshake take its time?"""
+        """True if the next step of the handshake is slow."""
         self._has_ended = False
-        """Have we said that nothing follows?"""
+        """True if this end has said that nothing follows."""
 
     # --- The handshake
 
@@ -148,7 +148,7 @@ class TlsLayer(asyncio.Transport, asyncio.BufferedProtocol):
 
     @property
     def has_heard(self) -> bool:
-        """Has the other end said anything?"""
+        """True if the other end has sent anything."""
         return self._has_heard
 
     # --- The session's transport

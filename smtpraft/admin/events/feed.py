@@ -113,7 +113,7 @@ class Feed:
                 listener.offer(event)
 
     def wanted(self, topic: str) -> bool:
-        """Does anybody listen to `topic`?"""
+        """True if `topic` has a subscriber."""
         return any(topic in listener.topics for listener in self.listeners)
 
     def listen(self, topics: Collection[str], after: int | None = None) -> EventListener:

@@ -75,7 +75,7 @@ class Proposal:
 
     @property
     def eager(self) -> bool:
-        """Does somebody wait for what the machine answers?"""
+        """True if the caller waits for the machine's answer."""
         return self.foreseen is None and self.committed is None
 
 
@@ -145,7 +145,7 @@ class Proposals:
 
     @property
     def waiting(self) -> bool:
-        """Does somebody here wait for the machine? Not for what is foreseen, nor who is content with the commit."""
+        """True if a caller here waits for the machine. Not for what is foreseen, nor who is content with the commit."""
         return self._eager > 0 or (self._wanted and not self.session)
 
     @property
@@ -297,7 +297,7 @@ class Proposals:
             then()
 
     def _is_time(self) -> bool:
-        """Is there anything to hand out but what is in no hurry, or has that waited long enough?"""
+        """True if a proposal is urgent, or has waited long enough."""
         if self._mark_wanted or self.lane.has_some:
             return True
         if self._hurried:

@@ -55,12 +55,12 @@ class Proposing:
 
     @property
     def has_forwarded(self) -> bool:
-        """Has a follower forwarded anything since the last turn?"""
+        """True if a follower has forwarded proposals since the last turn."""
         return bool(self._forwarded)
 
     @property
     def has_some(self) -> bool:
-        """May a turn have something to propose, of this node or of others?"""
+        """True if a turn may have proposals, of this node or of others."""
         return bool(self._forwarded) or self._proposals.has_some
 
     def forwarded(self, sender: NodeId, payloads: Sequence[tuple[int, bytes]]) -> None:

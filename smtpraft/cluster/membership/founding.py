@@ -60,7 +60,7 @@ class Founding:
         )
 
     def heard_of(self, node: NodeId) -> bool:
-        """Has `node` said anything?"""
+        """True if `node` has sent a founding message."""
         return node in self._heard
 
     def word(self) -> bytes:

@@ -114,7 +114,7 @@ class Members:
 
     @property
     def founded(self) -> bool:
-        """Does the log say who the members are? Before, the founders' own record does."""
+        """True if the log names the members. Before, the founders' own record does."""
         return self.index > 0
 
     @property

@@ -43,7 +43,7 @@ class LeaderPriority:
         self._ask_at = 0.0
 
     def due(self, now: float, leader: NodeId, *, well: bool) -> bool:
-        """Is it time to ask `leader`? `well`: this node votes, follows it closely, and its disk could lead."""
+        """True if it is time to ask `leader`. `well`: this node votes, follows it closely, and its disk could lead."""
         if leader != self._leader:
             self._leader, self._ask_at, self._well_since = leader, 0.0, None
         if leader in (NO_NODE, self._me) or not well or not self._priority:

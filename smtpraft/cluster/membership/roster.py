@@ -49,12 +49,12 @@ class Roster:
 
     @property
     def has_others(self) -> bool:
-        """Does this node know of other members?"""
+        """True if this node knows of other members."""
         return self.members.keys() != {self._me}
 
     @property
     def is_member(self) -> bool:
-        """Is this node, with this data directory, a member as far as it has applied the log?"""
+        """True if this node, with this data directory, is a member as far as it has applied the log."""
         own = self.members.get(self._me)
         return own is not None and own.incarnation in (0, self._incarnation) and bool(self._core.conf_state.voters)
 

@@ -50,7 +50,7 @@ class Acknowledging:
         in_a_hurry: Callable[[], bool],
         on_failure: Callable[[BaseException], None],
     ) -> None:
-        """`in_a_hurry`: does somebody at this node wait until what is committed is applied?"""
+        """`in_a_hurry` returns True if somebody at this node waits for what follows a sync."""
         self._in_a_hurry = in_a_hurry
         self._transport = transport
         self._writer = writer if isinstance(writer, CompiledWalWriter) and lane.ENABLED else None

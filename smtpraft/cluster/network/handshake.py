@@ -144,7 +144,7 @@ class NodeIdentity:
     directory: int = 0
     """The incarnation of its data directory; 0 before directories had one."""
     takes_part: bool = False
-    """Is it more than fresh: may it vote?"""
+    """True if the node has founded or joined a cluster, and may vote."""
     address: str = ""
     """Where others reach it, HOST:PORT, as far as it knows."""
     version_needed: int = VERSION_MIN
@@ -175,7 +175,7 @@ class Established:
     directory: int = 0
     """Of the peer's data directory; 0: it did not say."""
     takes_part: bool = False
-    """Was the peer more than fresh when it connected?"""
+    """True if the peer had founded or joined a cluster when it connected."""
     wanted: int = 0
     """Accepted: the directory that the peer wants, 0 if it takes any. Else ours is the one by which it knows us."""
     address: str = ""

@@ -141,7 +141,7 @@ class Link:
             older.abort("replaced by a newer connection", tell=False)  # It was given up, and is not gone yet.
 
     def takes(self, connection: Connection, own_directory: int) -> bool:
-        """May `connection`, which is proven, be one of this link?
+        """True if `connection`, which is authenticated, may belong to this link.
 
         Who lost its disk was replaced while this node was away, or in entries that it has yet to apply. Such a peer
         knows this node's directory, and only a log can have told it: it is believed, or this node would never hear of

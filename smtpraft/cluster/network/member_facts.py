@@ -36,7 +36,7 @@ class MemberFacts:
         self._answering[operation] = answering
 
     def knows(self, operation: str) -> bool:
-        """Can `operation` be asked?"""
+        """True if this node answers `operation`."""
         return operation in self._answering
 
     async def carry_out(self, operation: str, arguments: Arguments) -> object:

@@ -214,7 +214,7 @@ class Transport:
         self._identity = replace(self._identity, takes_part=True)
 
     def knows_us(self, peer: NodeId) -> bool:
-        """Has `peer` asked for the very data directory that this node has?"""
+        """True if `peer` has asked for the very data directory that this node has."""
         link = self.links.get(peer)
         return link is not None and any(
             connection.who is not None and 0 != connection.who.wanted == self._identity.directory
@@ -239,7 +239,7 @@ class Transport:
 
     @property
     def is_listening(self) -> bool:
-        """Do we take connections?"""
+        """True if this node accepts connections."""
         return self._server is not None and not self._stopping
 
     @property
@@ -298,7 +298,7 @@ class Transport:
         return await self._dial(link, channel) if link is not None and not self._stopping else None
 
     def connected(self, peer: NodeId) -> bool:
-        """Are both of our connections to `peer` up?"""
+        """True if both of our connections to `peer` are up."""
         link = self.links.get(peer)
         return link is not None and link.connected
 

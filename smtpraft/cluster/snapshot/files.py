@@ -103,7 +103,7 @@ class Part:
 
     @property
     def complete(self) -> bool:
-        """Is all of it here?"""
+        """True if the whole snapshot has arrived."""
         return self.offset == self.info.size_bytes
 
     def check(self) -> None:
@@ -216,7 +216,7 @@ class SnapshotFiles:
         return self._path(READY)
 
     def ready(self) -> bool:
-        """Is it there? The state machine takes it away when it installs it."""
+        """True if the whole snapshot is on the disk. The state machine takes it away when it installs it."""
         return READY in self._disk.list_directory(self.directory)
 
     def mark(self, info: SnapshotInfo, hard_state: HardState) -> None:

@@ -123,7 +123,7 @@ class SnapshotSender:
 
     @property
     def active(self) -> bool:
-        """Is anything under way?"""
+        """True if a transfer is under way."""
         return bool(self._transfers)
 
     def start(self, peer: NodeId, term: int, copy: Copy) -> None:

@@ -247,7 +247,7 @@ class Snapshots:
 
     @property
     def frozen(self) -> bool:
-        """Is a copy being made? What it needs may be in the log only: no entry may be forgotten meanwhile."""
+        """True if a copy is being made. What it needs may be in the log only: no entry may be forgotten meanwhile."""
         return self._freezes > 0
 
     @property

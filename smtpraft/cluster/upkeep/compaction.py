@@ -129,7 +129,7 @@ class Compaction:
         return min(to_index, self._log.prev_index + STEP_ENTRIES)
 
     def _held_too_much(self, wanted: int, retain_index: int) -> bool:
-        """Is what is kept for members that are behind beyond all measure? Then they will need a snapshot."""
+        """True if the log keeps too much for members that are behind. Then they will need a snapshot."""
         if retain_index >= wanted:
             return False
         size_bytes = self._log.size_bytes(retain_index + 1, wanted)

@@ -76,7 +76,7 @@ class DiskHealth:
         self._look_at = 0.0
         self._short = ""
         self.nearly_full = False
-        """Is so little room left that the log should keep nothing that nobody needs? Long before mail is refused."""
+        """True if the log should drop all that nobody needs, for want of room. Long before mail is refused."""
         self._slow_since = 0.0
         self._led_at = runtime.now()
         self._hand_over_at = 0.0
@@ -94,7 +94,7 @@ class DiskHealth:
 
     @property
     def short_of_room(self) -> bool:
-        """Is there too little room to take on new mail?"""
+        """True if there is too little room for new mail."""
         return bool(self._short)
 
     def report(self) -> int:

@@ -28,9 +28,9 @@ class Form(NamedTuple):
     blocks: Sequence[bytes]
     size_bytes: int
     eight_bit: bool
-    """Are there octets above 127?"""
+    """True if the text has octets above 127."""
     utf8_header: bool
-    """Are there some in the header, declared as UTF-8 (RFC 6531 §3.2)?"""
+    """True if the header has such octets, declared as UTF-8 (RFC 6531 §3.2)."""
 
 
 def suits_all(content: Sequence[bytes]) -> bool:

@@ -59,7 +59,7 @@ class Internet:
     dns: Dns
     rng: random.Random
     is_us: Callable[[str], bool] = lambda name: False
-    """Is this the name, or the address, of a node of our cluster?"""
+    """True if this is the name or the address of a node of our cluster."""
     policy: Callable[[str], Awaitable[StrictPolicy | None]] = _no_policy
     """Returns the MTA-STS policy in force for a domain."""
     private_destinations: bool = False

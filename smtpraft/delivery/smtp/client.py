@@ -83,7 +83,7 @@ class SmtpConnection(SmtpSession):
     def __init__(self, server: Server, *, lmtp: bool, timeouts: Timeouts) -> None:
         super().__init__(server, lmtp=lmtp, timeouts=timeouts)
         self.in_transaction = False
-        """Does the server have an envelope that no message has followed yet?"""
+        """True if the server has an envelope that no message has followed yet."""
         self.next_has_begun = False
         """The next transaction's envelope has left, and replies to it may be here."""
         self.is_spent = False
@@ -91,16 +91,16 @@ class SmtpConnection(SmtpSession):
         self.messages = 0
         """Transactions begun here."""
         self.transmitted = False
-        """Was the last transaction's final dot handed over? From there on silence may mean acceptance."""
+        """True if the last transaction's final dot was written. From there on silence may mean acceptance."""
 
     @property
     def takes_usual_mail(self) -> bool:
-        """May `pipeline` send here?"""
+        """True if `pipeline` may send on this connection."""
         return self.extensions.pipelining
 
     @property
     def usable(self) -> bool:
-        """May another command be sent here?"""
+        """True if another command may be sent on this connection."""
         return not self._broken and not self.is_spent and (self.next_has_begun or not self.replies)
 
     # --- One transaction
@@ -326,7 +326,7 @@ class SmtpConnection(SmtpSession):
         return False
 
     def _is_cut_short(self) -> bool:
-        """Has the server spoken or left before it had the whole message?"""
+        """True if the server has replied or left before it had the whole message."""
         return bool(self._broken or self.replies)
 
     def _interrupted(self) -> Answer:
@@ -372,7 +372,7 @@ class EnvelopePlan:
         self._passes_dsn = extensions.dsn and transaction.dsn is not None
         self.commands: list[bytes] = []
         self.all_refused = False
-        """Did the server refuse every RCPT in so many words?"""
+        """True if the server explicitly refused every RCPT."""
         refusal = self._plan(transaction, form, extensions, peer)
         if refusal is not None:
             self._answers = [answer or refusal for answer in self._answers]
@@ -500,7 +500,7 @@ class DotStuffer:
         self._line_start = True
         self._held_cr = False
         self.replaced = False
-        """Was something replaced?"""
+        """True if something was replaced."""
 
     def block(self, data: bytes) -> bytes:
         """Return the next block's form on the wire; may be empty."""

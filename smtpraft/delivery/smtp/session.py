@@ -249,7 +249,7 @@ class SmtpSession(asyncio.Protocol):
 
     @property
     def is_secure(self) -> bool:
-        """Is there TLS?"""
+        """True if the connection has TLS."""
         return self._layer is not None
 
     def sealed(self, data: bytes) -> bytes:
@@ -480,7 +480,7 @@ class ReplyParser:
 
     @property
     def is_empty(self) -> bool:
-        """Is there nothing that a later line would complete?"""
+        """True if no reply is partly received."""
         return not self._rest and not self._lines
 
     def feed(self, data: bytes) -> list[Reply]:

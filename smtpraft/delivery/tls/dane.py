@@ -1,4 +1,4 @@
-"""Does a server's certificate match what DNS publishes for it (RFC 7672)? No I/O.
+"""Match a server's certificate against what DNS publishes for it (RFC 7672). No I/O.
 
     usage 3, DANE-EE    the certificate itself. Neither its names nor its dates count (§3.1.1)
     usage 2, DANE-TA    one that vouches for it, from the chain that the server sent. All are in date, and the

@@ -100,9 +100,9 @@ class Mirror:
     """What the state machine had vouched for when the log was cut."""
 
     def has_durable(self, index: int, mark: Mark) -> bool:
-        """Would this node have that entry after a crash?"""
+        """True if this node would have the entry after a crash."""
         return index <= self.base or self.durable.get(index) == mark
 
     def vouches_for(self, index: int, mark: Mark) -> bool:
-        """Can nobody be elected by this node who lacks that entry?"""
+        """True if this node can vote for no candidate that lacks the entry."""
         return self.has_durable(index, mark) or self.lost.get(index) == mark or index <= self.lost_base

@@ -1,4 +1,4 @@
-"""Is a history of operations linearizable? The search of Wing and Gong, with Lowe's memory of what was tried.
+"""Check that a history of operations is linearizable. The search of Wing and Gong, with Lowe's memory of what was tried.
 
 A history is linearizable if each operation can be given one moment between its call and its return such that, one
 after the other at these moments, all answer what they did answer. An operation whose outcome nobody knows (its client

@@ -229,7 +229,7 @@ def drop_message(at: State, to: State) -> None:
 
 
 def is_quorum(membership: Membership, nodes: Iterable[NodeId]) -> bool:
-    """Are these a majority of the voters, and of the former ones while a membership is joint? Learners do not count."""
+    """True if these are a majority of the voters, and of the former ones while joint. Learners do not count."""
     there = frozenset(nodes)
     return all(2 * len(voters & there) > len(voters) for voters in (membership.incoming, membership.outgoing) if voters)
 

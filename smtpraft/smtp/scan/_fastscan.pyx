@@ -266,7 +266,7 @@ cdef class ContentReader:
 
     @property
     def ascii(self):
-        """No octet above 127 so far?"""
+        """True if no octet was above 127 so far."""
         return not self._high
 
     cdef Py_ssize_t _size(self) noexcept:

@@ -153,9 +153,9 @@ class ContentReader:
         self.size_bytes = 0
         """Octets of content so far, dots unstuffed (RFC 1870 §5: what SIZE counts), forgotten ones included."""
         self.ascii = True
-        """No octet above 127 so far?"""
+        """True if no octet was above 127 so far."""
         self.forgotten = False
-        """Was the content dropped (too large, or by `forget`)?"""
+        """True if the content was dropped (too large, or by `forget`)."""
         self.rest = b""
         """What followed the end: the client's next commands."""
         # The content begins as if after a line's end, so that a dot right at the start ends an empty message.

@@ -82,18 +82,18 @@ class State(msgspec.Struct, array_like=True, frozen=True):
     """What of the node its workers must know at every moment."""
 
     ready: bool
-    """Could a message be committed now?"""
+    """True if a message could be committed now."""
     full: bool
-    """Is there too little room on the disk to take one?"""
+    """True if the disk has too little room for a message."""
     term: int
     log_level: str
     log_format: str
     takes_dsn: bool = False
-    """Do all nodes know what notifications a sender may ask for?"""
+    """True if all nodes support delivery status notifications."""
     mechanisms: tuple[str, ...] = ()
     """How clients may log in now."""
     asks_recipients: bool = False
-    """Has the node to be asked whom mail is for? (`Recipients.is_needed`)"""
+    """True if workers must ask the node about recipients. (`Recipients.is_needed`)"""
     banned: frozenset[str] = frozenset()
     """The networks from which nobody may log in."""
 

@@ -159,7 +159,7 @@ class _Line(WorkerLine):
         self.gone.set_result(None)
 
     def ended_unheard(self) -> bool:
-        """Has the process ended while its line, whose end would say so, is not read from?"""
+        """True if the process has ended unnoticed, because its socket is not being read."""
         return self._reading_paused and self.process.poll() is not None
 
     def silent_s(self, now: float, *, was_asleep: bool) -> float:

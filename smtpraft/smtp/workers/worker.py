@@ -107,15 +107,15 @@ class NodeLine(WorkerLine):
         self.send()
 
     def ready(self) -> bool:
-        """Could a message be committed now?"""
+        """True if a message could be committed now."""
         return self.state.ready
 
     def full(self) -> bool:
-        """Is there too little room on the disk to take one?"""
+        """True if the disk has too little room for a message."""
         return self.state.full
 
     def takes_dsn(self) -> bool:
-        """Do all nodes know what notifications a sender may ask for?"""
+        """True if all nodes support delivery status notifications."""
         return self.state.takes_dsn
 
     def more_to_send(self) -> bytes:

@@ -220,7 +220,7 @@ class Store:
         self._cursor.execute("BEGIN IMMEDIATE")
 
     def refused(self, error: apsw.Error) -> bool:
-        """Was `error` a write that a read-only file system refused? SQLite undoes the transaction, as on a full disk.
+        """True if `error` is a write that a read-only file system refused. SQLite undoes the transaction, as on a full disk.
 
         A sync that fails is something else: what was written before may be gone, and to ask again would get a lie.
         """
