@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from smtpraft.bench import logwrites, mail
-from smtpraft.bench.cluster import Cluster, NodesTarget
+from smtpraft.bench.cluster import BenchCluster, NodesTarget
 from smtpraft.bench.figures import Figures
 from smtpraft.bench.logcluster import LogCluster
 from smtpraft.bench.mail import Case
@@ -16,7 +16,7 @@ def bench_a_little_mail(tmp_path: Path) -> None:
     """Figures of what a client sees and of what the nodes use."""
     figures = Figures()
     plan = BenchPlan(figures, tmp_path, 1, True, lambda line: None)
-    cluster = Cluster(tmp_path / "nodes", 1)
+    cluster = BenchCluster(tmp_path / "nodes", 1)
     try:
         cluster.begin()
         mail.note(plan, "smtpraft", Case("4k", 10), NodesTarget(cluster, "all nodes"), 0.5)

@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import Final, Literal
 
 from smtpraft.bench import load
-from smtpraft.bench.cluster import Cluster, NodesTarget
+from smtpraft.bench.cluster import BenchCluster, NodesTarget
 from smtpraft.bench.mail import SIZES
 from smtpraft.bench.plan import BenchPlan
 from smtpraft.client.output import print_rows
@@ -56,7 +56,7 @@ def measure(plan: BenchPlan) -> None:
         budget(plan, cluster, "all nodes", 100, plan.seconds(3.0))
 
 
-def budget(plan: BenchPlan, cluster: Cluster, where: Where, sessions: int, seconds: float) -> None:
+def budget(plan: BenchPlan, cluster: BenchCluster, where: Where, sessions: int, seconds: float) -> None:
     """One run; figures are microseconds, or numbers, a message."""
     target = NodesTarget(cluster, where)
     load.send_mail(target.ports(), target.recipient, sessions, SIZES["4k"], seconds=min(1.0, seconds))
@@ -105,7 +105,7 @@ def table(values: Mapping[str, list[float]]) -> list[tuple[str, str, str, str, s
 
 
 def syscalls(
-    plan: BenchPlan, cluster: Cluster, where: Where, sessions: int, seconds: float
+    plan: BenchPlan, cluster: BenchCluster, where: Where, sessions: int, seconds: float
 ) -> list[tuple[str, str, str]]:
     """Return (node, system call, how many a message) of the most frequent ones, and all together."""
     target = NodesTarget(cluster, where)
@@ -158,11 +158,11 @@ def _threads(pid: int) -> dict[int, tuple[str, int, int, int]]:
 
 
 @contextmanager
-def _cluster(plan: BenchPlan) -> Iterator[Cluster]:
+def _cluster(plan: BenchPlan) -> Iterator[BenchCluster]:
     with plan.place("budget") as place:
         (place / "site").mkdir()
         (place / "site" / "sitecustomize.py").write_text(_NAMES)
-        cluster = Cluster(place / "nodes", 1)
+        cluster = BenchCluster(place / "nodes", 1)
         cluster.prefer_modules(place / "site")
         try:
             cluster.begin()

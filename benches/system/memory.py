@@ -14,7 +14,7 @@ from typing import Final
 
 from benches.system.document import put
 from smtpraft.bench import load
-from smtpraft.bench.cluster import Cluster, NodesTarget
+from smtpraft.bench.cluster import BenchCluster, NodesTarget
 from smtpraft.bench.mail import SIZES
 from smtpraft.bench.processes import disk_mib, memory_mib
 
@@ -33,7 +33,7 @@ class Sample:
     disk_mib: tuple[float, ...]
 
 
-def watch(cluster: Cluster, messages: int, say: Callable[[str], None]) -> list[Sample]:
+def watch(cluster: BenchCluster, messages: int, say: Callable[[str], None]) -> list[Sample]:
     """Send `messages` over sessions spread over all nodes; return a sample of before, and of every tenth of it."""
     target = NodesTarget(cluster, "all nodes")
     samples = [_sample(cluster, 0, 0.0)]
@@ -46,7 +46,7 @@ def watch(cluster: Cluster, messages: int, say: Callable[[str], None]) -> list[S
     return samples
 
 
-def _sample(cluster: Cluster, messages: int, rate: float) -> Sample:
+def _sample(cluster: BenchCluster, messages: int, rate: float) -> Sample:
     pids = [node.process.pid for node in cluster.nodes if node.process is not None]
     sizes = [memory_mib(pid) for pid in pids]
     return Sample(
@@ -78,7 +78,7 @@ def main() -> None:
     parser.add_argument("--write", type=Path, metavar="PAGE", help="put the table into this page")
     arguments = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="smtpraft-memory-") as directory:
-        cluster = Cluster(Path(directory) / "nodes", 1)
+        cluster = BenchCluster(Path(directory) / "nodes", 1)
         try:
             cluster.begin()
             text = table(watch(cluster, arguments.messages, print))

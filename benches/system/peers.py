@@ -13,7 +13,7 @@ from benches.system.exim import Exim, EximTarget
 from benches.system.postfix import Postfix, PostfixTarget
 from benches.system.pysyncobj import PySyncObj
 from smtpraft.bench import load, logwrites, mail
-from smtpraft.bench.cluster import RELAY_DOMAIN, Cluster, NodesTarget
+from smtpraft.bench.cluster import RELAY_DOMAIN, BenchCluster, NodesTarget
 from smtpraft.bench.logcluster import LogCluster
 from smtpraft.bench.mail import SIZES, Case
 from smtpraft.bench.plan import BenchPlan
@@ -32,7 +32,7 @@ def mail_beside_peers(plan: BenchPlan) -> None:
     with ExitStack() as stack:
         place = stack.enter_context(plan.place("peers"))
         stack.enter_context(smtptools.sink(sink_port))
-        cluster = Cluster(place / "nodes", sink_port)
+        cluster = BenchCluster(place / "nodes", sink_port)
         stack.callback(cluster.kill)
         cluster.begin()
         everywhere, leader = NodesTarget(cluster, "all nodes"), NodesTarget(cluster, "leader")

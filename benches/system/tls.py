@@ -11,7 +11,7 @@ from benches.system.peers import relayed
 from benches.system.postfix import Postfix, PostfixTarget
 from benches.system.sink import certificate, sink
 from benches.system.tlsload import Load, rate, trusting_all
-from smtpraft.bench.cluster import RELAY_DOMAIN, Cluster, NodesTarget
+from smtpraft.bench.cluster import RELAY_DOMAIN, BenchCluster, NodesTarget
 from smtpraft.bench.plan import BenchPlan
 from smtpraft.bench.target import Target
 from smtpraft.cluster.network.ports import free_ports
@@ -31,7 +31,7 @@ def relay_inside_tls(plan: BenchPlan) -> None:
         stack.enter_context(sink(plain_port))
         stack.enter_context(sink(tls_port, certificate(place)))
         routes = f"{RELAY_DOMAIN}=smtp://127.0.0.1:{plain_port},{TLS_DOMAIN}=smtp://127.0.0.1:{tls_port},*=discard:"
-        cluster = Cluster(place / "nodes", plain_port, environ={"SMTPRAFT_DELIVERY__ROUTES": routes})
+        cluster = BenchCluster(place / "nodes", plain_port, environ={"SMTPRAFT_DELIVERY__ROUTES": routes})
         stack.callback(cluster.kill)
         cluster.begin()
         targets: dict[str, Target] = {
@@ -59,7 +59,7 @@ def clients_inside_tls(plan: BenchPlan) -> None:
     with ExitStack() as stack:
         place = stack.enter_context(plan.place("clients"))
         file = certificate(place)
-        cluster = Cluster(place / "nodes", port, environ={"SMTPRAFT_TLS__CERT_FILE": str(file)})
+        cluster = BenchCluster(place / "nodes", port, environ={"SMTPRAFT_TLS__CERT_FILE": str(file)})
         stack.callback(cluster.kill)
         cluster.begin()
         ours = NodesTarget(cluster, "all nodes")

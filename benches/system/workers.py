@@ -16,7 +16,7 @@ from statistics import median
 from typing import Final
 
 from benches.system.document import put
-from smtpraft.bench.cluster import Cluster, NodesTarget, metric
+from smtpraft.bench.cluster import BenchCluster, NodesTarget, metric
 from smtpraft.bench.mail import Case, run_case
 from smtpraft.client.api import ApiClient
 from smtpraft.demo.nodes import DemoNode
@@ -53,7 +53,7 @@ def measure(rounds: int) -> Found:
     for number in range(rounds):
         for nodes, workers in SETUPS if number % 2 == 0 else SETUPS[::-1]:
             with tempfile.TemporaryDirectory(prefix="smtpraft-workers-") as directory:
-                cluster = Cluster(Path(directory) / "nodes", 1, nodes, {"SMTPRAFT_SMTP__WORKERS": str(workers)})
+                cluster = BenchCluster(Path(directory) / "nodes", 1, nodes, {"SMTPRAFT_SMTP__WORKERS": str(workers)})
                 try:
                     cluster.begin()
                     target = NodesTarget(cluster, "all nodes")

@@ -21,7 +21,7 @@ DISCARD_DOMAIN: Final = "discard.example"
 ELECTION_MAX_MS: Final = 300.0  # the settings are the defaults: an election 150 to 300 ms after the leader's last word
 
 
-class Cluster(DemoCluster):
+class BenchCluster(DemoCluster):
     """The demo's cluster with the settings that a configuration file without them would give.
 
     Mail to `relay.example` goes to `sink_port` over SMTP, all other mail to `discard:`.
@@ -105,7 +105,7 @@ class Cluster(DemoCluster):
 class NodesTarget:
     """The cluster, loaded at its leader, at one follower, or at all nodes."""
 
-    cluster: Cluster
+    cluster: BenchCluster
     where: Literal["leader", "follower", "all nodes"]
     domain: str = DISCARD_DOMAIN
 

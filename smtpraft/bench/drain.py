@@ -6,7 +6,7 @@ import time
 from typing import Final
 
 from smtpraft.bench import load
-from smtpraft.bench.cluster import RELAY_DOMAIN, Cluster, NodesTarget
+from smtpraft.bench.cluster import RELAY_DOMAIN, BenchCluster, NodesTarget
 from smtpraft.bench.mail import SIZES
 from smtpraft.bench.plan import BenchPlan
 from smtpraft.bench.sink import sink
@@ -22,7 +22,7 @@ def measure(plan: BenchPlan) -> None:
     messages = plan.count(MESSAGES, 500)
     (sink_port,) = free_ports(1)
     with plan.place("drain") as place:
-        cluster = Cluster(place / "nodes", sink_port)
+        cluster = BenchCluster(place / "nodes", sink_port)
         try:
             cluster.begin()
             target = NodesTarget(cluster, "all nodes", RELAY_DOMAIN)

@@ -12,7 +12,7 @@ from typing import Final
 
 import uvloop
 
-from smtpraft.bench.cluster import ELECTION_MAX_MS, Cluster
+from smtpraft.bench.cluster import ELECTION_MAX_MS, BenchCluster
 from smtpraft.bench.plan import BenchPlan
 from smtpraft.bench.target import BenchFailed
 from smtpraft.client.api import ApiClient
@@ -38,7 +38,7 @@ def measure(plan: BenchPlan) -> None:
         BenchFailed: mail did not go on.
     """
     with plan.place("failover") as place:
-        cluster = Cluster(place / "nodes", 1)
+        cluster = BenchCluster(place / "nodes", 1)
         try:
             cluster.begin()
             gc.disable()  # what is written down of 30,000 messages takes 0.17 s to go through: a pause of every session
@@ -70,7 +70,7 @@ class _Steady(Supply):
 
 @dataclass
 class _Customers:
-    cluster: Cluster
+    cluster: BenchCluster
     plan: BenchPlan
     book: Book = field(default_factory=Book)
     down: DemoNode | None = None

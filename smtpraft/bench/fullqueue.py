@@ -24,7 +24,7 @@ from smtpraft.bench.mail import SIZES
 from smtpraft.bench.plan import BenchPlan
 from smtpraft.bench.processes import cpu_seconds, memory_mib
 from smtpraft.bench.target import BenchFailed
-from smtpraft.cluster.applier import Applier, Batch, Result
+from smtpraft.cluster.applier import Applier, ApplyResult, Batch
 from smtpraft.cluster.commands import envelope
 from smtpraft.cluster.network.ports import free_ports
 from smtpraft.cluster.settings import derive_cluster_id
@@ -101,7 +101,7 @@ def build(directory: Path, messages: int, log_bytes: int, say: Callable[[str], N
         RealDisk(), str(directory / "wal"), cluster_id=cluster_id, node_id=NODE, log=entries, promises=str(directory)
     )
     machine = SpoolMachine(str(directory / "spool" / "queue.db"), NODE)
-    results: list[Result] = []
+    results: list[ApplyResult] = []
 
     def failed(error: BaseException) -> None:
         raise error

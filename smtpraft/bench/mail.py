@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from smtpraft.bench import floor, load
-from smtpraft.bench.cluster import Cluster, NodesTarget
+from smtpraft.bench.cluster import BenchCluster, NodesTarget
 from smtpraft.bench.load import Load
 from smtpraft.bench.plan import BenchPlan
 from smtpraft.bench.target import Target
@@ -70,7 +70,7 @@ def measure(plan: BenchPlan) -> None:
         return
     (sink_port,) = free_ports(1)
     with plan.place("mail") as place:
-        cluster = Cluster(place / "nodes", sink_port)
+        cluster = BenchCluster(place / "nodes", sink_port)
         try:
             cluster.begin()
             leader, everywhere = NodesTarget(cluster, "leader"), NodesTarget(cluster, "all nodes")
@@ -120,10 +120,10 @@ def halves(plan: BenchPlan) -> None:
         plan.figures.reasons["halves."] = "a cluster was given"
         return
     with plan.place("halves") as place:
-        clusters: dict[str, Cluster] = {}
+        clusters: dict[str, BenchCluster] = {}
         try:
             for name, environ in (("compiled", {}), ("pure", {"SMTPRAFT_PURE": "1"})):
-                clusters[name] = Cluster(place / name, 1, environ=environ)
+                clusters[name] = BenchCluster(place / name, 1, environ=environ)
                 clusters[name].begin()
             in_turn(plan, {name: NodesTarget(cluster, "all nodes") for name, cluster in clusters.items()})
             for cluster in clusters.values():

@@ -6,7 +6,7 @@ import argparse
 import shlex
 from typing import Final
 
-from smtpraft.cli.grammar import Command, read, walk
+from smtpraft.cli.grammar import Subcommand, read, walk
 
 SHELLS: Final = ("bash", "zsh", "fish")
 _FILES: Final = ("FILE", "DIR", "DATA_DIR", "NEW.toml")
@@ -45,17 +45,17 @@ complete -o filenames -F _smtpraft smtpraft
 """
 
 
-def _key(command: Command) -> str:
+def _key(command: Subcommand) -> str:
     return "".join(f"/{word}" for word in command.path)
 
 
-def _candidates(command: Command) -> list[str]:
+def _candidates(command: Subcommand) -> list[str]:
     words = [below.path[-1] for below in command.actions]
     words += [choice for word in command.words for choice in word.choices]
     return words + [name for option in command.options for name in option.names]
 
 
-def _bash(root: Command) -> str:
+def _bash(root: Subcommand) -> str:
     commands = list(walk(root))
     paths = "|".join(_key(command) for command in commands if command.path)
     cases = [
@@ -80,7 +80,7 @@ def _zsh_text(text: str) -> str:
     return text
 
 
-def _zsh(root: Command) -> str:
+def _zsh(root: Subcommand) -> str:
     lines = ["#compdef smtpraft", "# smtpraft completion for zsh: put this file into a directory of $fpath", ""]
     for command in walk(root):
         name = "_smtpraft" + "".join(f"_{word.replace('-', '_')}" for word in command.path)
@@ -114,7 +114,7 @@ def _zsh(root: Command) -> str:
     )
 
 
-def _fish(root: Command) -> str:
+def _fish(root: Subcommand) -> str:
     lines = ["# smtpraft completion for fish", "complete -c smtpraft -f"]
     for command in walk(root):
         conditions = [f"__fish_seen_subcommand_from {word}" for word in command.path]

@@ -29,21 +29,21 @@ class Word:
 
 
 @dataclass(frozen=True, slots=True)
-class Command:
+class Subcommand:
     """One command; `path` is what is typed after `smtpraft`. It has either actions or words."""
 
     path: tuple[str, ...]
     help: str
     options: tuple[Option, ...]
     words: tuple[Word, ...]
-    actions: tuple[Command, ...]
+    actions: tuple[Subcommand, ...]
 
 
-def read(parser: argparse.ArgumentParser, path: tuple[str, ...] = (), text: str = "") -> Command:
+def read(parser: argparse.ArgumentParser, path: tuple[str, ...] = (), text: str = "") -> Subcommand:
     """Return the grammar of `parser`, all commands below it included."""
     options: list[Option] = []
     words: list[Word] = []
-    actions: list[Command] = []
+    actions: list[Subcommand] = []
     for action in parser._actions:
         if isinstance(action, argparse._SubParsersAction):
             helps = {choice.dest: choice.help or "" for choice in action._choices_actions}
@@ -64,10 +64,10 @@ def read(parser: argparse.ArgumentParser, path: tuple[str, ...] = (), text: str 
             many = action.nargs in ("*", "+")
             optional = action.nargs in ("*", "?")
             words.append(Word(_metavar(action, ()), choices, optional, many, _text(parser, action.help, action)))
-    return Command(path, text, tuple(options), tuple(words), tuple(actions))
+    return Subcommand(path, text, tuple(options), tuple(words), tuple(actions))
 
 
-def walk(command: Command) -> Iterator[Command]:
+def walk(command: Subcommand) -> Iterator[Subcommand]:
     """Yield `command` and all below it, in the order of the help."""
     yield command
     for below in command.actions:

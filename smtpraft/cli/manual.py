@@ -6,7 +6,7 @@ import argparse
 from typing import Final
 
 from smtpraft._version import __version__
-from smtpraft.cli.grammar import Command, Option, Word, read, walk
+from smtpraft.cli.grammar import Option, Subcommand, Word, read, walk
 
 _STATUSES: Final = (
     ("0", "it is done"),
@@ -55,7 +55,7 @@ def page(parser: argparse.ArgumentParser) -> str:
     return "\n".join(lines) + "\n"
 
 
-def _command(command: Command) -> list[str]:
+def _command(command: Subcommand) -> list[str]:
     synopsis = [_bold(f"smtpraft {' '.join(command.path)}")]
     if any(option.names[0] not in ("-h", "--help") for option in command.options):
         synopsis.append("[options]")

@@ -10,7 +10,7 @@ from pathlib import Path
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.output import print_json, print_rows
 from smtpraft.errors import SmtpRaftError
-from smtpraft.storage.inspection import Piece, Verdict, dump, verify
+from smtpraft.storage.inspection import LogReport, Piece, dump, verify
 
 
 def wal_verify(arguments: Namespace) -> int:
@@ -31,7 +31,7 @@ def wal_verify(arguments: Namespace) -> int:
     return Exit.FAILED if verdict.damage is not None else Exit.OK
 
 
-def _facts(verdict: Verdict) -> dict[str, object]:
+def _facts(verdict: LogReport) -> dict[str, object]:
     damage = verdict.damage
     return {
         "ok": damage is None,

@@ -52,7 +52,7 @@ class Batch:
 
 
 @dataclass(slots=True)
-class Result:
+class ApplyResult:
     """What one transaction brought, for the loop."""
 
     first: int
@@ -83,7 +83,7 @@ class _Closing(Exception):
 class Applier:
     """Runs `machine` on a thread of its own.
 
-    `deliver` hands a callback to the loop (thread-safe), `on_result` gets each `Result` there, `on_failure` whatever
+    `deliver` hands a callback to the loop (thread-safe), `on_result` gets each result there, `on_failure` whatever
     stopped the thread. `read_entries(first, last)` reads encoded entries from disk, on the apply thread.
     """
 
@@ -93,7 +93,7 @@ class Applier:
         node: NodeId,
         *,
         deliver: Callable[[Callable[[], None]], object],
-        on_result: Callable[[Result], None],
+        on_result: Callable[[ApplyResult], None],
         on_failure: Callable[[BaseException], None],
         read_entries: Callable[[int, int], bytes],
     ) -> None:
@@ -233,7 +233,7 @@ class Applier:
         applied = self._machine.open()
         self._sessions = Sessions.decode(applied.notes, known_with(self._machine))
         self.applied_index = self._machine_index = applied.index
-        result = Result(applied.index, applied.index, nodes_changed=True, digest=self._machine.digest())
+        result = ApplyResult(applied.index, applied.index, nodes_changed=True, digest=self._machine.digest())
         result.open_sessions = self._sessions.open_sessions()
         members = self._sessions.members
         if members.founded:
@@ -312,7 +312,7 @@ class Applier:
 
     def _apply(self, batches: list[Batch]) -> None:
         assert batches[0].first == self.applied_index + 1, (batches[0].first, self.applied_index)
-        result = Result(batches[0].first, batches[-1].last, batches=len(batches))
+        result = ApplyResult(batches[0].first, batches[-1].last, batches=len(batches))
         items: list[Item | Run] = []
         own: list[tuple[int, int, int]] = []  # position in items, session (_RUN: of a run), seq
         count = 0
@@ -359,7 +359,7 @@ class Applier:
                     log.info("applying goes on index=%d", items[0].index)
                 return answers
 
-    def _admit(self, span: Span, items: list[Item | Run], own: list[tuple[int, int, int]], result: Result) -> int:
+    def _admit(self, span: Span, items: list[Item | Run], own: list[tuple[int, int, int]], result: ApplyResult) -> int:
         """Turn the records of `span`, which were verified when they entered the log, into items; return their number.
 
         Those that the machine has are passed over: the log lost them, and has them again.
@@ -387,7 +387,7 @@ class Applier:
         entries: Sequence[tuple[int, int, int, int, int, int, int, int, bytes]],
         items: list[Item | Run],
         own: list[tuple[int, int, int]],
-        result: Result,
+        result: ApplyResult,
     ) -> int:
         sessions, node, applied, before = self._sessions, self._node, self._machine_index, len(items)
         for index, term, stamp, crc, kind, session, seq, done_below, data in entries:
@@ -406,7 +406,7 @@ class Applier:
             items.append(item)
         return len(items) - before
 
-    def _noted(self, item: Item, payload: bytes, result: Result) -> None:
+    def _noted(self, item: Item, payload: bytes, result: ApplyResult) -> None:
         """Tell of what is no command."""
         match item:
             case NodeUp():

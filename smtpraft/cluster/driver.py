@@ -23,7 +23,7 @@ from typing import Final
 
 from smtpraft import fastlog
 from smtpraft.cluster.appends import Appends
-from smtpraft.cluster.applier import Batch, Result
+from smtpraft.cluster.applier import ApplyResult, Batch
 from smtpraft.cluster.clock import newest_stamp
 from smtpraft.cluster.commands.commit_replies import CommitReplies
 from smtpraft.cluster.commands.proposals import Proposals
@@ -429,12 +429,12 @@ class Driver:
         urgent = spans is None or self._commit_replies.urgent(first) or self.reads.waiting or self.proposals.waiting
         self.applier.submit(Batch(first, last, self.entries.size_bytes(first, last), spans), urgent=urgent)
 
-    def _applied(self, result: Result) -> None:
+    def _applied(self, result: ApplyResult) -> None:
         """The machine has applied some batches: wake who waited for them."""
         if self._running:
             self._take_in(lambda: self._take_result(result))
 
-    def _take_result(self, result: Result) -> None:
+    def _take_result(self, result: ApplyResult) -> None:
         self.clock.heard(result.stamp)
         self.heartbeats.digest = result.digest
         if result.overtaken is not None:

@@ -15,7 +15,7 @@ from typing import Final
 
 from smtpraft import fastlog
 from smtpraft.cluster.durations import ROUND_TRIP_BUCKETS_S, Durations
-from smtpraft.cluster.lease import LeaseGranter, LeaseHolder
+from smtpraft.cluster.lease import HeldLease, LeaseGranter
 from smtpraft.consensus.messages import ConfState, Message, MessageType
 from smtpraft.errors import Fatal
 from smtpraft.types import NodeId
@@ -47,7 +47,7 @@ class Heartbeats:
         self.set_voters(voters)
         self._grant_window_s = grant_window_s
         self._digest_at = digest_at
-        self.holder = LeaseHolder(lease_s)
+        self.holder = HeldLease(lease_s)
         self.granter: LeaseGranter | None = None
         self._sessions: dict[NodeId, int] = {}
         self.sessions_ended = 0

@@ -26,7 +26,7 @@ DRIFT_PERCENT: Final = 10  # how far two machines' clock rates may differ over o
 
 
 @dataclass(slots=True)
-class LeaseHolder:
+class HeldLease:
     """The side that works. `session` says for which of its sessions the lease was granted."""
 
     lease_s: float

@@ -58,7 +58,7 @@ class Concern(enum.Enum):
     RECIPIENT = "recipient"
 
 
-class Peer(NamedTuple):
+class RemoteHost(NamedTuple):
     """The server that an attempt spoke to; nothing is known if there was none."""
 
     address: str = ""
@@ -68,7 +68,7 @@ class Peer(NamedTuple):
     """Its name, if DNS led to it."""
 
 
-NOBODY: Final = Peer()
+NOBODY: Final = RemoteHost()
 
 
 class Answer(NamedTuple):
@@ -87,7 +87,7 @@ class Answer(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Transaction:
+class OutgoingMail:
     """What a transport needs to know of a message."""
 
     id: str
@@ -95,9 +95,9 @@ class Transaction:
     recipients: Sequence[str]
     text: MailText
     may_send: Callable[[], bool]
-    """True if this node may still deliver the message. Asked after every wait and right before the step that completes it."""
+    """True if this node may still deliver the message. Asked after every wait and right before the last step."""
     in_contact: Callable[[], bool]
-    """True if a result could be recorded now. If not, the last step waits: others may take the message over, and send it."""
+    """True if a result could be recorded now. If not, the last step waits: others may take the message over."""
     dsn: DsnRequest | None = None
     """Of these recipients, in their order."""
 

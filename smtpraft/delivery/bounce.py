@@ -31,7 +31,7 @@ from smtpraft.delivery.attempt import Answer, clipped
 from smtpraft.delivery.content.asciiheader import in_ascii
 from smtpraft.delivery.content.encoding import seven_bit
 from smtpraft.delivery.content.header import fields, folded, mended
-from smtpraft.delivery.content.mime import Limits, fitted
+from smtpraft.delivery.content.mime import ContentLimits, fitted
 
 RETURNED_BYTES_MAX: Final = 50_000  # Postfix: bounce_size_limit
 HEADER_BYTES_MAX: Final = 16_000
@@ -259,7 +259,7 @@ def _original(content: Sequence[bytes], utf8: bool, *, only_header: bool) -> tup
     if has_end and not only_header and sum(map(len, content)) <= RETURNED_BYTES_MAX:
         if international:
             return "message/global", b"".join(content)
-        return "message/rfc822", b"".join(fitted(b"".join(content), Limits(certainly=not utf8)))
+        return "message/rfc822", b"".join(fitted(b"".join(content), ContentLimits(certainly=not utf8)))
     if len(section) > HEADER_BYTES_MAX:
         section = section[: section.rfind(b"\r\n", 0, HEADER_BYTES_MAX) + 2]
     if international:

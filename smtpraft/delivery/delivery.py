@@ -23,17 +23,17 @@ from typing import Final, Protocol
 from smtpraft.config import ConfigError, DeliverySettings
 from smtpraft.delivery import domains
 from smtpraft.delivery.addresses import canonical_domain
-from smtpraft.delivery.attempt import NOBODY, Answer, Peer
-from smtpraft.delivery.destination import ALL_BYTES_MAX, PROBE_S_MIN, ByteBudget, DestinationQueue, Turns, Verge
+from smtpraft.delivery.attempt import NOBODY, Answer, RemoteHost
+from smtpraft.delivery.destination import ALL_BYTES_MAX, PROBE_S_MIN, ByteBudget, DestinationQueue, FailureEffect, Turns
 from smtpraft.delivery.discard import Discarder
 from smtpraft.delivery.domains import Domains
 from smtpraft.delivery.maildir import MaildirWriter
 from smtpraft.delivery.outcomes import UNREPORTED_MAX, Concluder, DeliveryMetrics, Outbox
 from smtpraft.delivery.pace import Limits
-from smtpraft.delivery.reader import MailQueue, Reader
+from smtpraft.delivery.reader import MailQueue, QueueLoader
 from smtpraft.delivery.remembered import Remembered
 from smtpraft.delivery.retry import RetrySchedule
-from smtpraft.delivery.routes import DISCARD, Destination, Routes, Transport
+from smtpraft.delivery.routes import DISCARD, Destination, RouteKind, Routes
 from smtpraft.delivery.schedule import Job, Schedule
 from smtpraft.delivery.smtp.servers import ServerSet
 from smtpraft.delivery.smtp.session import Timeouts
@@ -118,7 +118,7 @@ class Delivery:
         self._on_failure = on_failure
         mailboxes = os.path.join(os.path.abspath(data_dir), "mail", "{domain}", "{local_part}")
         self._routes = Routes(
-            settings.routes, default=Destination(Transport.MAILDIR, path=mailboxes), local_domains=local_domains
+            settings.routes, default=Destination(RouteKind.MAILDIR, path=mailboxes), local_domains=local_domains
         )
         self._limits = Limits(settings.limits, nodes)
         self._domains: Domains | None = None
@@ -141,7 +141,7 @@ class Delivery:
         )
         self._timeouts = Timeouts(settings.connect_timeout_s, settings.command_timeout_s)
         self._schedule = Schedule(node.node_id, self._routes, loaded_max=loaded_max, make_queue=self._make_queue)
-        self._reader = Reader(client, node.node_id, self._schedule, self._follow)
+        self._reader = QueueLoader(client, node.node_id, self._schedule, self._follow)
         self._outbox = Outbox(client.report, answered=self._on_answered, room=self._on_room)
         self._discarder: Discarder | None = None
         if DISCARD in self._routes.destinations:
@@ -292,7 +292,7 @@ class Delivery:
 
     def _make_queue(self, destination: Destination) -> DestinationQueue:
         connections_max = self.settings.connections_per_route
-        if destination.transport is Transport.MAILDIR:
+        if destination.transport is RouteKind.MAILDIR:
             connections_max = min(connections_max, MAILDIR_THREADS)
         servers: ServerSet | None = None
         if destination.mx:
@@ -409,14 +409,14 @@ class Delivery:
     async def _run_worker(self, queue: DestinationQueue) -> None:
         try:
             match queue.destination.transport:
-                case Transport.SMTP | Transport.LMTP:
+                case RouteKind.SMTP | RouteKind.LMTP:
                     await SmtpWorker(self, queue, self._timeouts).run()
-                case Transport.MAILDIR:
+                case RouteKind.MAILDIR:
                     assert self._threads is not None
                     await MaildirWorker(self, queue, self._maildir, self._threads).run()
-                case Transport.DISCARD:
+                case RouteKind.DISCARD:
                     await DiscardWorker(self, queue).run()
-                case Transport.NONE:
+                case RouteKind.NONE:
                     await UnroutedWorker(self, queue).run()
         finally:
             queue.slots -= 1
@@ -453,7 +453,7 @@ class Delivery:
         self.kick(queue)
 
     def _may_begin_any(self) -> bool:
-        """True if a delivery may begin now. If not, whatever ends the hindrance lets the destinations go on that wait."""
+        """True if a delivery may begin now. If not, whatever ends the hindrance wakes the waiting destinations."""
         if self._outbox.unreported + self.taken_ahead >= UNREPORTED_MAX:
             return False
         if not (self._node.lease_valid(LEASE_MARGIN_S) and self._node.in_contact()):
@@ -468,8 +468,7 @@ class Delivery:
 
     def may_send(self, job: Job) -> Callable[[], bool]:
         """Return the check before the final step: True if this node still holds the lease and the message."""
-        lease_valid = self._node.lease_valid
-        return lambda: lease_valid() and job.current
+        return lambda: self._node.lease_valid() and job.current
 
     def may_complete(self, job: Job) -> bool:
         """Return whether the final step may be done now: we hold the lease, and the message, and are in contact."""
@@ -489,7 +488,9 @@ class Delivery:
         self._schedule.doubt(job)
         self._reader.doubt(job.item.info.id)
 
-    def conclude(self, job: Job, answered: Answered, content: Sequence[bytes], peer: Peer, seconds: float) -> None:
+    def conclude(
+        self, job: Job, answered: Answered, content: Sequence[bytes], peer: RemoteHost, seconds: float
+    ) -> None:
         """The attempt is over: its outcome goes to the cluster."""
         self.metrics.observe(job.queue.destination.transport.value, seconds)
         outcome = self._concluder.outcome(
@@ -520,18 +521,18 @@ class Delivery:
         """Return the message."""
         return await self._client.body(info)
 
-    def session_failed(self, queue: DestinationQueue, answer: Answer) -> Verge:
+    def session_failed(self, queue: DestinationQueue, answer: Answer) -> FailureEffect:
         """No session could be had."""
-        verge = queue.session_failed(answer, self._loop.time())
-        if verge is Verge.CROWDED:
+        effect = queue.session_failed(answer, self._loop.time())
+        if effect is FailureEffect.CROWDED:
             log.info("server wants no more connections destination=%s open=%d", queue.destination, queue.connections)
         else:
             self._on_outage(queue)
-        return verge
+        return effect
 
     def session_broke(self, queue: DestinationQueue, answer: Answer) -> None:
         """A session ended in the middle."""
-        if queue.session_broke(answer, self._loop.time()) is Verge.DOWN:
+        if queue.session_broke(answer, self._loop.time()) is FailureEffect.DOWN:
             self._on_outage(queue)
 
     def session_worked(self, queue: DestinationQueue) -> None:
@@ -558,8 +559,7 @@ class Delivery:
             self._dead.put_nowait(queue)
 
     def _set_probe_timer(self, queue: DestinationQueue, delay_s: float) -> None:
-        timer = self._probe_timers.pop(queue, None)
-        if timer is not None:
+        if (timer := self._probe_timers.pop(queue, None)) is not None:
             timer.cancel()
         self._probe_timers[queue] = self._loop.call_later(max(0.01, delay_s), self._on_probe_timer, queue)
 

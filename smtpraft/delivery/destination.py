@@ -32,7 +32,7 @@ SMALL_BYTES: Final = 256 * 1024
 ALL_BYTES_MAX: Final = 64 * 1024 * 1024  # of large messages, at all destinations
 
 
-class Verge(enum.Enum):
+class FailureEffect(enum.Enum):
     """What a failed session means for the destination."""
 
     STILL_UP = enum.auto()
@@ -138,22 +138,22 @@ class DestinationQueue:
         """A session is over."""
         self.connections -= 1
 
-    def session_failed(self, answer: Answer, now: float) -> Verge:
+    def session_failed(self, answer: Answer, now: float) -> FailureEffect:
         """No session could be had."""
         if self.connections > 0:
             self._crowded_at = self.connections
             self._crowded_until = now + LIMIT_RESTORE_S
-            return Verge.CROWDED
+            return FailureEffect.CROWDED
         self._go_down(answer, now)
-        return Verge.DOWN
+        return FailureEffect.DOWN
 
-    def session_broke(self, answer: Answer, now: float) -> Verge:
+    def session_broke(self, answer: Answer, now: float) -> FailureEffect:
         """A session ended in the middle of a message. That may be the message; three in a row are the destination."""
         self.strikes += 1
         if self.strikes < STRIKES_MAX:
-            return Verge.STILL_UP
+            return FailureEffect.STILL_UP
         self._go_down(answer, now)
-        return Verge.DOWN
+        return FailureEffect.DOWN
 
     def succeeded(self) -> bool:
         """A transaction came to a regular end, whatever it was. Return whether that ends an outage."""
@@ -330,7 +330,7 @@ class Job:
 
     @property
     def current(self) -> bool:
-        """True if the running attempt may go on. Its message is here, known to be ours, and in the epoch it began in."""
+        """True if the running attempt may go on: its message is known to be ours, in the epoch it began in."""
         item = self.item
         return not item.gone and not item.unsure and item.info.epoch == self.epoch
 

@@ -22,7 +22,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from smtpraft.delivery import addresses
-from smtpraft.delivery.attempt import Answer, Transaction, Verdict, deferred, failed
+from smtpraft.delivery.attempt import Answer, OutgoingMail, Verdict, deferred, failed
 from smtpraft.delivery.routes import Destination
 
 log = logging.getLogger(__name__)
@@ -38,7 +38,7 @@ class Deposit:
 
     maildir: str
     recipient: str
-    transaction: Transaction
+    transaction: OutgoingMail
 
 
 def mailbox_path(destination: Destination, recipient: str, hostname: str) -> str:

@@ -17,20 +17,20 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from bisect import bisect_left
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
 from smtpraft.delivery import bounce
-from smtpraft.delivery.attempt import Answer, Peer, Verdict, clipped, deferred
+from smtpraft.delivery.attempt import Answer, RemoteHost, Verdict, clipped, deferred
 from smtpraft.delivery.bounce import Action
 from smtpraft.delivery.destination import Job
 from smtpraft.delivery.retry import RetrySchedule
-from smtpraft.delivery.routes import Destination, Transport
+from smtpraft.delivery.routes import Destination, RouteKind
 from smtpraft.delivery.tls.demand import PLAIN_TEXT, PROOFS
 from smtpraft.errors import Stopped
+from smtpraft.histogram import Histogram
 from smtpraft.spool import types as spool
 from smtpraft.spool.messagelog import (
     BOUNCE,
@@ -131,7 +131,7 @@ class Concluder:
         answered: Sequence[tuple[Recipient, Answer]],
         *,
         destination: Destination,
-        peer: Peer,
+        peer: RemoteHost,
         content: Sequence[bytes],
         now_ms: int,
     ) -> Outcome:
@@ -148,7 +148,7 @@ class Concluder:
             if answer.verdict is Verdict.DELIVERED:
                 results.append(self._delivered(info, recipient, answer, destination, peer))
                 if info.dsn is not None and not answer.reports and "SUCCESS" in info.dsn.notify(recipient.ordinal):
-                    action = Action.RELAYED if destination.transport is Transport.SMTP else Action.DELIVERED
+                    action = Action.RELAYED if destination.transport is RouteKind.SMTP else Action.DELIVERED
                     told.append(_told(info, recipient, answer, answer.status, site, action))
                 continue
             reply = _words(answer)
@@ -181,7 +181,7 @@ class Concluder:
         return Outcome(info.id, epoch, tuple(results), notification.content, notification.smtputf8, warns)
 
     def _delivered(
-        self, info: MessageInfo, recipient: Recipient, answer: Answer, destination: Destination, peer: Peer
+        self, info: MessageInfo, recipient: Recipient, answer: Answer, destination: Destination, peer: RemoteHost
     ) -> Result:
         """Log and count that the far side has taken responsibility; return it as a result."""
         reply = _words(answer)
@@ -274,7 +274,7 @@ def log_result(
     destination: Destination,
     state: RecipientState,
     answer: Answer,
-    peer: Peer,
+    peer: RemoteHost,
     delay_ms: int,
 ) -> None:
     """Write the line; cheap when nobody listens."""
@@ -397,27 +397,6 @@ class Outbox:
 
 
 @dataclass(slots=True)
-class Histogram:
-    """Counts per bucket (the last is everything above), and the sum."""
-
-    bounds: tuple[float, ...] = DURATION_BUCKETS_S
-    counts: list[int] = field(default_factory=list)
-    total: float = 0.0
-
-    def __post_init__(self) -> None:
-        self.counts = [0] * (len(self.bounds) + 1)
-
-    def observe(self, value: float, times: int = 1) -> None:
-        """Count `value`; a bucket's bound belongs to it."""
-        self.counts[bisect_left(self.bounds, value)] += times
-        self.total += value * times
-
-    @property
-    def count(self) -> int:
-        return sum(self.counts)
-
-
-@dataclass(slots=True)
 class DeliveryMetrics:
     """Since the start of this process, on this node."""
 
@@ -451,5 +430,5 @@ class DeliveryMetrics:
         """Count `times` attempts that took `seconds` each."""
         histogram = self.duration_s.get(transport)
         if histogram is None:
-            histogram = self.duration_s[transport] = Histogram()
+            histogram = self.duration_s[transport] = Histogram(DURATION_BUCKETS_S)
         histogram.observe(seconds, times)

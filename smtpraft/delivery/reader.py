@@ -40,7 +40,7 @@ class MailQueue(Protocol):
     def subscribe_committed(self, callback: Callable[[Sequence[MessageInfo]], None]) -> None: ...
 
 
-class Reader:
+class QueueLoader:
     """`loaded` is called whenever something was read."""
 
     def __init__(self, client: MailQueue, node: NodeId, schedule: Schedule, loaded: Callable[[], None]) -> None:

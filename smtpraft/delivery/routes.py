@@ -33,7 +33,7 @@ _PLACEHOLDER: Final = re.compile(r"\{([^{}]*)\}")
 _PLACEHOLDERS: Final = frozenset({"domain", "local_part"})
 
 
-class Transport(Enum):
+class RouteKind(Enum):
     """How mail leaves."""
 
     SMTP = "smtp"
@@ -48,7 +48,7 @@ class Transport(Enum):
 class Destination:
     """Where a route leads. Mail for equal destinations shares one queue, its connections and its back-off."""
 
-    transport: Transport
+    transport: RouteKind
     host: str = ""
     port: int = 0
     path: str = ""
@@ -64,11 +64,11 @@ class Destination:
 
     def __str__(self) -> str:
         match self.transport:
-            case Transport.DISCARD:
+            case RouteKind.DISCARD:
                 return "discard:"
-            case Transport.NONE:
+            case RouteKind.NONE:
                 return "no route"
-            case Transport.MAILDIR:
+            case RouteKind.MAILDIR:
                 return f"maildir://{self.path}"
             case _ if self.mx:
                 return f"mx:{self.host}"
@@ -83,13 +83,13 @@ class Destination:
     @property
     def site(self) -> str:
         """A name of the far side for a log line or a `Remote-MTA`."""
-        place = "" if self.transport is Transport.MAILDIR else self.path
+        place = "" if self.transport is RouteKind.MAILDIR else self.path
         return self.host or place or str(self).removesuffix(":")
 
     @property
     def demand(self) -> TlsDemand:
         """What its servers must reach of TLS. A smart host that we log in at must prove its name."""
-        if self.transport is not Transport.SMTP:
+        if self.transport is not RouteKind.SMTP:
             return PLAIN
         names = (self.host.removesuffix("."),)
         if self.smtps or self.login is not None:
@@ -97,9 +97,9 @@ class Destination:
         return TlsDemand(names=names)
 
 
-NO_ROUTE: Final = Destination(Transport.NONE)
-DISCARD: Final = Destination(Transport.DISCARD)
-MX: Final = Destination(Transport.SMTP, port=SMTP_PORT, mx=True)
+NO_ROUTE: Final = Destination(RouteKind.NONE)
+DISCARD: Final = Destination(RouteKind.DISCARD)
+MX: Final = Destination(RouteKind.SMTP, port=SMTP_PORT, mx=True)
 """What a route says: each domain that it matches is a destination of its own."""
 
 
@@ -121,7 +121,7 @@ def parse_destination(url: str, login: Login | None = None) -> Destination:
     match parts.scheme:
         case "smtp" | "smtps" | "lmtp":
             smtps = parts.scheme == "smtps"
-            transport = Transport.SMTP if smtps else Transport(parts.scheme)
+            transport = RouteKind.SMTP if smtps else RouteKind(parts.scheme)
             if not parts.hostname:
                 raise ConfigError(f"route to {url!r}: a host is missing, as in {parts.scheme}://127.0.0.1:2600")
             if parts.path not in ("", "/"):
@@ -135,8 +135,8 @@ def parse_destination(url: str, login: Login | None = None) -> Destination:
             if parts.netloc or not parts.path.startswith("/") or len(parts.path) < 2 or "\0" in parts.path:
                 raise ConfigError(f"route to {url!r}: an absolute path is missing, as in {parts.scheme}:///run/mail")
             if parts.scheme == "maildir":
-                return Destination(Transport.MAILDIR, path=_check_template(url, parts.path))
-            return Destination(Transport.LMTP, path=parts.path)
+                return Destination(RouteKind.MAILDIR, path=_check_template(url, parts.path))
+            return Destination(RouteKind.LMTP, path=parts.path)
         case "discard":
             if parts.netloc or parts.path:
                 raise ConfigError(f"route to {url!r}: nothing may follow discard:")

@@ -17,9 +17,9 @@ from typing import Final, Protocol
 
 from smtpraft.config import DeliverySettings
 from smtpraft.delivery.addresses import BadAddress, split
-from smtpraft.delivery.attempt import NOBODY, Answer, Peer, Transaction, Verdict, deferred, failed
+from smtpraft.delivery.attempt import NOBODY, Answer, OutgoingMail, RemoteHost, Verdict, deferred, failed
 from smtpraft.delivery.content.text import MailText
-from smtpraft.delivery.destination import DestinationQueue, Verge
+from smtpraft.delivery.destination import DestinationQueue, FailureEffect
 from smtpraft.delivery.discard import DISCARDED
 from smtpraft.delivery.maildir import Deposit, MaildirWriter, mailbox_path
 from smtpraft.delivery.outcomes import DeliveryMetrics
@@ -69,7 +69,9 @@ class Desk(Protocol):
     def doubt(self, job: Job) -> None:
         """The message is not in the queue any more, it seems."""
 
-    def conclude(self, job: Job, answered: Answered, content: Sequence[bytes], peer: Peer, seconds: float) -> None:
+    def conclude(
+        self, job: Job, answered: Answered, content: Sequence[bytes], peer: RemoteHost, seconds: float
+    ) -> None:
         """The attempt is over."""
 
     async def defer(self, job: Job, answer: Answer) -> None:
@@ -78,7 +80,7 @@ class Desk(Protocol):
     async def body(self, info: MessageInfo) -> list[bytes]:
         """Return the message. Raises MessageNotFound."""
 
-    def session_failed(self, queue: DestinationQueue, answer: Answer) -> Verge:
+    def session_failed(self, queue: DestinationQueue, answer: Answer) -> FailureEffect:
         """No session could be had."""
 
     def session_broke(self, queue: DestinationQueue, answer: Answer) -> None:
@@ -155,7 +157,7 @@ class MaildirWorker:
                     row.append(failed("5.1.3", str(error), "maildir"))
                     continue
                 row.append(len(deposits))
-                transaction = Transaction(info.id, info.sender_for(recipient), (), text, may_send, in_contact)
+                transaction = OutgoingMail(info.id, info.sender_for(recipient), (), text, may_send, in_contact)
                 deposits.append(Deposit(path, recipient.address, transaction))
             places.append(row)
         try:

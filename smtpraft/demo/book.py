@@ -32,7 +32,7 @@ class MessageFate(enum.Enum):
 
 
 @dataclass(slots=True)
-class Attempt:
+class SendAttempt:
     """One try to hand one message over."""
 
     digest: bytes
@@ -58,7 +58,7 @@ class Book:
     """All attempts by id, and the counts."""
 
     def __init__(self) -> None:
-        self.attempts: dict[str, Attempt] = {}
+        self.attempts: dict[str, SendAttempt] = {}
         self.kills: list[Kill] = []
         self.damaged = 0
         self.strange = 0
@@ -71,7 +71,7 @@ class Book:
     def open(self, attempt_id: str, content: bytes, recipients: tuple[str, ...]) -> None:
         """Note that `content` is about to be sent under `attempt_id`."""
         assert attempt_id not in self.attempts
-        self.attempts[attempt_id] = Attempt(hashlib.sha256(content).digest(), recipients)
+        self.attempts[attempt_id] = SendAttempt(hashlib.sha256(content).digest(), recipients)
 
     def close(self, attempt_id: str, outcome: MessageFate, sent_at: float = 0.0) -> None:
         """Note how an attempt ended; `sent_at` is when its final dot left."""
@@ -108,7 +108,7 @@ class Book:
         if attempt.outcome is MessageFate.ACKNOWLEDGED and attempt.delivered and not was_delivered:
             self.undelivered -= 1
 
-    def of(self, outcome: MessageFate) -> list[Attempt]:
+    def of(self, outcome: MessageFate) -> list[SendAttempt]:
         """Return the attempts that ended so."""
         return [attempt for attempt in self.attempts.values() if attempt.outcome is outcome]
 

@@ -15,7 +15,7 @@ from typing import Final
 
 from smtpraft.cluster.network.addresses import is_loopback, parse_advertise, parse_listen, parse_peers
 from smtpraft.config import Address, Config, ConfigError, parse_listener
-from smtpraft.delivery.routes import MX, Destination, Routes, Transport
+from smtpraft.delivery.routes import MX, Destination, RouteKind, Routes
 from smtpraft.delivery.smtp.login import read_password
 from smtpraft.mailbox import canonical_domain
 from smtpraft.types import NodeId
@@ -126,7 +126,7 @@ def _routes(config: Config) -> Iterator[str]:
         return
     routes = Routes(delivery.routes, local_domains=[*smtp.local_domains, smtp.hostname])
     for destination in routes.destinations:
-        if destination.transport is Transport.MAILDIR and in_cluster:
+        if destination.transport is RouteKind.MAILDIR and in_cluster:
             yield (
                 f"delivery.routes: {destination} is a directory of each node by itself, which scatters every mailbox "
                 "over the nodes, unless all of them share it"

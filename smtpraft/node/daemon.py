@@ -62,7 +62,7 @@ from smtpraft.node.reload import compare
 from smtpraft.node.signing import public_records, signer_of
 from smtpraft.node.systemd import START_STEP_S, ServiceManager
 from smtpraft.smtp import SmtpServer, SmtpWorkers
-from smtpraft.smtp.workers.frames import State
+from smtpraft.smtp.workers.frames import NodeState
 from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.keyclient import KeyValues
 from smtpraft.spool.machine import SpoolMachine
@@ -419,8 +419,8 @@ class Daemon:
         if not self._workers_error.done():
             self._workers_error.set_result(error)
 
-    def _state_for_workers(self) -> State:
-        return State(
+    def _state_for_workers(self) -> NodeState:
+        return NodeState(
             self._ready(),
             self._full(),
             self._stands.term,
@@ -471,7 +471,7 @@ class Daemon:
         return [str(member["address"]).rpartition(":")[0].strip("[]") for member in self.node.members()]
 
     def _ready(self) -> bool:
-        """True if a client may begin a message. During an election yes, its commit waits that long; without a majority no."""
+        """True if a client may begin a message: also during an election, but not without a majority."""
         if self.node.has_quorum():
             return True
         return asyncio.get_running_loop().time() - self._quorum_seen_at < QUORUM_GRACE_S

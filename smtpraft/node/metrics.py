@@ -185,7 +185,7 @@ def delivery_metrics(metrics: DeliveryMetrics, destinations: Sequence[Destinatio
         "smtpraft_delivery_duration_seconds", "Time of a delivery attempt.", labels=["transport"]
     )
     for transport, times in metrics.duration_s.items():
-        durations.add_metric([transport], _buckets(times.bounds, times.counts), times.total)
+        durations.add_metric([transport], _buckets(times.bounds, times.counts), times.sum)
     yield durations
     down = sum(queue.outage is not None for queue in destinations)
     yield gauge("delivery_destinations_down", "Destinations that take no connection now.", down)

@@ -34,8 +34,8 @@ from smtpraft.smtp.workers.frames import (
     RELEASE,
     Begin,
     FrameError,
-    Kind,
-    State,
+    FrameKind,
+    NodeState,
     decode_begin,
 )
 from smtpraft.smtp.workers.worker import GOODBYE_S, Worker
@@ -120,7 +120,7 @@ def receive_begin(line: socket.socket) -> Begin:
         return data
 
     length, kind = HEAD.unpack(receive(HEAD.size))
-    release = receive(length - 1).decode(errors="replace") if kind == Kind.RELEASE else "before 0.1.1"
+    release = receive(length - 1).decode(errors="replace") if kind == FrameKind.RELEASE else "before 0.1.1"
     if release != RELEASE:
         raise OtherRelease(f"the package on the disk is {RELEASE}, the node runs {release}: restart the node")
     length, _ = HEAD.unpack(receive(HEAD.size))
@@ -134,7 +134,7 @@ class _Standing:
         self._standing = logs.NodeStanding(node)
         self._logs: tuple[str, str] = ("", "")
 
-    def take(self, state: State) -> None:
+    def take(self, state: NodeState) -> None:
         """The node's state is another."""
         self._standing = logs.NodeStanding(self._standing.node, state.term)
         if self._logs != (state.log_level, state.log_format):

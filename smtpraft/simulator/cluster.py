@@ -13,7 +13,7 @@ from smtpraft.cluster.commands import envelope
 from smtpraft.consensus import ConfState
 from smtpraft.fastlog import ENTRY_NORMAL
 from smtpraft.simulator.host import Host
-from smtpraft.simulator.internet import Internet
+from smtpraft.simulator.internet import VirtualInternet
 from smtpraft.simulator.judges import facts
 from smtpraft.simulator.judges.clocks import Clocks
 from smtpraft.simulator.judges.invariants import Invariants
@@ -48,7 +48,7 @@ class Cluster:
         self.timeline = Timeline()
         self.loops: list[VirtualLoop] = []
         self.network = Network(self.timeline, self.random, plan, self.arrive)
-        self.internet = Internet(self.timeline, lambda: 1000)
+        self.internet = VirtualInternet(self.timeline, lambda: 1000)
         self.hosts: dict[NodeId, Host] = {}
         self.invariants = Invariants(self.hosts)
         self.reference = Reference(directory, self.invariants)

@@ -18,7 +18,7 @@ from smtpraft.consensus import ConfState, LogLost
 from smtpraft.consensus.config import ELECTION_RAFT
 from smtpraft.errors import Fatal, Removed
 from smtpraft.fastlog import Log
-from smtpraft.simulator.internet import Internet
+from smtpraft.simulator.internet import VirtualInternet
 from smtpraft.simulator.judges.facts import Mirror
 from smtpraft.simulator.loop import ENDS, VirtualLoop
 from smtpraft.simulator.machine import ObservedMachine, ObservedWal
@@ -36,7 +36,7 @@ from smtpraft.storage.identity import claim_directory
 from smtpraft.storage.promises import PROMISES_FILE, SLOT_BYTES
 from smtpraft.storage.room import INODES_MIN, Room
 from smtpraft.storage.segments.segment import parse_segment_name
-from smtpraft.storage.simdisk import Operation, Outcome, PowerCut, SimulatedDisk
+from smtpraft.storage.simdisk import DiskOperation, PowerCut, PowerLoss, SimulatedDisk
 from smtpraft.types import NodeId
 
 MILLION: Final = 1_000_000
@@ -154,7 +154,7 @@ class Host:
         return self.spool.path
 
     @property
-    def internet(self) -> Internet:
+    def internet(self) -> VirtualInternet:
         """Who is outside."""
         return self.world.internet
 
@@ -314,7 +314,7 @@ class Host:
             if early:
                 at = self.random.choice((disk.operations + 2, disk.operations + 2, at))
 
-            def cut(operation: Operation) -> None:
+            def cut(operation: DiskOperation) -> None:
                 if operation.number >= at:
                     raise PowerCut(fault)
 
@@ -326,7 +326,7 @@ class Host:
         finally:
             disk.hook = None
 
-    def _fail_write(self, operation: Operation) -> None:
+    def _fail_write(self, operation: DiskOperation) -> None:
         if operation.kind == self.fail_next and operation.path.endswith(".wal"):
             self.fail_next = ""
             self.write_failed = True
@@ -350,9 +350,9 @@ class Host:
         self.world.fault(self.id, fault + ("+power" if power else ""))
         self.spool.crash(power, random)
         if power:
-            outcomes = [Outcome.NOTHING, Outcome.ALL, Outcome.SECTORS, Outcome.SECTORS]
+            outcomes = [PowerLoss.NOTHING, PowerLoss.ALL, PowerLoss.SECTORS, PowerLoss.SECTORS]
             if plan.has("torn"):
-                outcomes += [Outcome.TORN, Outcome.TORN]
+                outcomes += [PowerLoss.TORN, PowerLoss.TORN]
             self.disk = self.disk.crash(random.choice(outcomes), random.getrandbits(32))
             self._killed = False
             self._starts += 1
@@ -390,7 +390,7 @@ class Host:
             return
         at = self.disk.operations + self.random.choice((2, 2, 2, 3, 4, 6))
 
-        def cut(operation: Operation) -> None:
+        def cut(operation: DiskOperation) -> None:
             if operation.number >= at:
                 raise PowerCut
 

@@ -23,7 +23,7 @@ PIECE_BYTES: Final = 16 * 1024
 class Party:
     """Somebody outside, at the other end of a connection."""
 
-    line: Connection
+    line: VirtualConnection
     """Set before anything is heard."""
 
     def met(self) -> None:
@@ -44,7 +44,7 @@ class Loop(Protocol):
     """What a connection needs of the loop of its node's process."""
 
     closed: bool
-    connections: dict[Connection, None]
+    connections: dict[VirtualConnection, None]
     """Those that are open."""
 
     def enter(self, act: Callable[..., object], *arguments: object) -> None:
@@ -57,7 +57,7 @@ class Loop(Protocol):
         """Return what its process says of itself now."""
 
 
-class Connection(asyncio.Transport):
+class VirtualConnection(asyncio.Transport):
     """One connection: the transport of the node's end, and what the party has."""
 
     def __init__(self, timeline: Timeline, loop: Loop, party: Party, peer: Address, delay_us: int) -> None:
@@ -212,7 +212,7 @@ class Connection(asyncio.Transport):
         self._timeline.after(self._delay_us, self._leave)
 
 
-class Listener:
+class VirtualListener:
     """Where a node's process listens, as asyncio has it."""
 
     def __init__(self, loop: Loop, address: Address, factory: Callable[[], asyncio.BaseProtocol]) -> None:
@@ -222,7 +222,7 @@ class Listener:
         self.is_open = True
 
     @property
-    def sockets(self) -> Sequence[Listener]:
+    def sockets(self) -> Sequence[VirtualListener]:
         """Return itself: there is one."""
         return (self,)
 
@@ -230,7 +230,7 @@ class Listener:
         """Return where it listens."""
         return self._address
 
-    def meet(self, connection: Connection) -> None:
+    def meet(self, connection: VirtualConnection) -> None:
         """Let somebody in who has called."""
         if self.is_open:
             connection.begin(self._factory())
@@ -242,25 +242,25 @@ class Listener:
         self.is_open = False
 
 
-class Internet:
+class VirtualInternet:
     """Who can be reached from where: nodes by parties, and parties by nodes."""
 
     def __init__(self, timeline: Timeline, draw_delay_us: Callable[[], int]) -> None:
         self._timeline = timeline
         self._draw_delay_us = draw_delay_us
-        self._listeners: dict[Address, Listener] = {}
+        self._listeners: dict[Address, VirtualListener] = {}
         self._parties: dict[Address, Callable[[], Party | None]] = {}
 
     # Nodes.
 
-    def listen(self, loop: Loop, address: Address, factory: Callable[[], asyncio.BaseProtocol]) -> Listener:
+    def listen(self, loop: Loop, address: Address, factory: Callable[[], asyncio.BaseProtocol]) -> VirtualListener:
         """Let the process of `loop` listen there, in the place of the one before it."""
-        listener = self._listeners[address] = Listener(loop, address, factory)
+        listener = self._listeners[address] = VirtualListener(loop, address, factory)
         return listener
 
     async def connect(
         self, loop: Loop, factory: Callable[[], asyncio.BaseProtocol], address: Address
-    ) -> tuple[Connection, asyncio.BaseProtocol]:
+    ) -> tuple[VirtualConnection, asyncio.BaseProtocol]:
         """Connect a node to whoever answers at `address`.
 
         Raises:
@@ -273,7 +273,7 @@ class Internet:
             raise ConnectionRefusedError(errno.ECONNREFUSED, os.strerror(errno.ECONNREFUSED))
         if party is SILENCE:
             await asyncio.Event().wait()
-        connection = Connection(self._timeline, loop, party, address, delay_us)
+        connection = VirtualConnection(self._timeline, loop, party, address, delay_us)
         party.line = connection
         protocol = factory()
         connection.begin(protocol)
@@ -293,7 +293,7 @@ class Internet:
         if listener is None or listener.loop.closed:
             self._timeline.after(2 * delay_us, party.left)
             return
-        connection = Connection(self._timeline, listener.loop, party, peer, delay_us)
+        connection = VirtualConnection(self._timeline, listener.loop, party, peer, delay_us)
         party.line = connection
         listener.loop.connections[connection] = None
         self._timeline.after(delay_us, listener.loop.enter, listener.meet, connection)

@@ -14,7 +14,7 @@ from collections.abc import Callable, Coroutine, Generator
 from concurrent.futures import Executor, Future
 from typing import Any, ParamSpec, Protocol, TypeVar, cast
 
-from smtpraft.simulator.internet import Connection, Internet, Listener
+from smtpraft.simulator.internet import VirtualConnection, VirtualInternet, VirtualListener
 from smtpraft.simulator.timeline import Timeline
 from smtpraft.simulator.violation import Crash, Violation
 from smtpraft.storage.simdisk import PowerCut
@@ -26,13 +26,13 @@ ENDS = (Crash, PowerCut, Violation)
 """What ends a process, or the day, wherever it is raised."""
 
 
-class Machine(Protocol):
+class LoopHost(Protocol):
     """What a loop needs of the machine that its process runs on."""
 
     timeline: Timeline
 
     @property
-    def internet(self) -> Internet:
+    def internet(self) -> VirtualInternet:
         """What is outside."""
 
     def monotonic_s(self) -> float:
@@ -75,14 +75,14 @@ class Call:
 class VirtualLoop:
     """As much of an event loop as a node uses."""
 
-    def __init__(self, host: Machine, number: int = 0) -> None:
+    def __init__(self, host: LoopHost, number: int = 0) -> None:
         self._host = host
         self.number = number
         """Of all processes of the day."""
         self._ready: deque[Call] = deque()
         self._tasks: dict[asyncio.Task[Any], None] = {}
         self._threads: dict[Executor | None, Threads] = {}
-        self.connections: dict[Connection, None] = {}
+        self.connections: dict[VirtualConnection, None] = {}
         """With those outside."""
         self.introduce: Callable[[], object] = lambda: None
         """What the process says of itself to who hears it outside."""
@@ -177,12 +177,12 @@ class VirtualLoop:
 
     async def create_server(
         self, protocol_factory: Callable[[], asyncio.BaseProtocol], host: str, port: int, **_: Any
-    ) -> Listener:
+    ) -> VirtualListener:
         return self._host.internet.listen(self, (host, port), protocol_factory)
 
     async def create_connection(
         self, protocol_factory: Callable[[], asyncio.BaseProtocol], host: str, port: int, **_: Any
-    ) -> tuple[Connection, asyncio.BaseProtocol]:
+    ) -> tuple[VirtualConnection, asyncio.BaseProtocol]:
         return await self._host.internet.connect(self, protocol_factory, (host, port))
 
     def is_running(self) -> bool:

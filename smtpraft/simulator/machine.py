@@ -23,7 +23,7 @@ from smtpraft.simulator.timeline import MS
 from smtpraft.spool.machine import SpoolMachine
 from smtpraft.storage import HardState, Wal, WalFull, WalWriter
 from smtpraft.storage.disk import Buffer
-from smtpraft.storage.group import Submission, write_group
+from smtpraft.storage.group import WriteRequest, write_group
 from smtpraft.storage.simdisk import SECTOR_BYTES
 from smtpraft.storage.wal import MARK_BYTES
 
@@ -39,10 +39,10 @@ class VirtualWriter(WalWriter):
     def __init__(self, host: Host, wal: Wal, loop: VirtualLoop, *, on_failure: Callable[[BaseException], None]) -> None:
         self._host = host
         self._loop = loop
-        self._batches: deque[facts.Batch] = deque()
+        self._batches: deque[facts.LogWrite] = deque()
         self._busy = False
         self._vouch_number = 0
-        self.in_flight: list[Submission] | None = None
+        self.in_flight: list[WriteRequest] | None = None
         """What is being written."""
         self.begun = False
         """Some of that is handed to the disk already."""
@@ -62,12 +62,12 @@ class VirtualWriter(WalWriter):
     ) -> None:
         log = self._host.mirror.log
         entries = [log[index] for index in range(first_index, last_index + 1)] if spans else []
-        self._batches.append(facts.Batch(hard_state, first_index, entries))
+        self._batches.append(facts.LogWrite(hard_state, first_index, entries))
         super().submit(spans, first_index, last_index, hard_state, sync, done)
         self._next()
 
     def submit_job(self, job: Callable[[], None], done: Callable[[], None]) -> None:
-        self._batches.append(facts.Batch(None, 0, []))
+        self._batches.append(facts.LogWrite(None, 0, []))
         super().submit_job(job, done)
         self._next()
 
@@ -80,7 +80,7 @@ class VirtualWriter(WalWriter):
         self.in_flight = group
         self._loop.after_us(self._host.disk_latency_us(), self._write, group, self._clock())
 
-    def _write(self, group: list[Submission], began: float) -> None:
+    def _write(self, group: list[WriteRequest], began: float) -> None:
         """The disk is done, or dies, or has no room."""
         host, wal, plan = self._host, self._wal, self._host.world.plan
         segment = wal._segments[-1]

@@ -15,7 +15,7 @@ from smtpraft.cluster.network.identify import NodeAnswer
 from smtpraft.cluster.snapshot.format import SnapshotInfo
 from smtpraft.consensus import ConfState
 from smtpraft.fastlog import Log
-from smtpraft.simulator.internet import Internet
+from smtpraft.simulator.internet import VirtualInternet
 from smtpraft.simulator.judges import facts
 from smtpraft.simulator.judges.clocks import Clocks
 from smtpraft.simulator.judges.invariants import Invariants
@@ -61,7 +61,7 @@ class Cluster(Protocol):
     random: Random
     timeline: Timeline
     network: Network
-    internet: Internet
+    internet: VirtualInternet
     invariants: Invariants
     clocks: Clocks
     leases: Leases

@@ -15,7 +15,7 @@ from typing import Final, cast
 
 from smtpraft import fastlog
 from smtpraft.cluster.appends import Appends
-from smtpraft.cluster.applier import Result
+from smtpraft.cluster.applier import ApplyResult
 from smtpraft.cluster.commands import envelope
 from smtpraft.cluster.driver import Driver
 from smtpraft.cluster.membership.changes import MembershipChanges
@@ -40,7 +40,7 @@ from smtpraft.consensus import (
 )
 from smtpraft.errors import SmtpRaftError
 from smtpraft.simulator import records
-from smtpraft.simulator.judges.facts import Batch, Before
+from smtpraft.simulator.judges.facts import Before, LogWrite
 from smtpraft.simulator.judges.hanging import HangingLeader
 from smtpraft.simulator.judges.specification_node import SpecifiedNode
 from smtpraft.simulator.loop import ENDS, Threads, VirtualLoop
@@ -197,7 +197,7 @@ class Process(Driver):
             judge.restores(self, message.snapshot)
         if entries:
             spans = self.log.spans(entries.first, entries.last)
-            judge.handed_out(self, Batch(None, entries.first, [mark for _, mark in records.marks(spans)]))
+            judge.handed_out(self, LogWrite(None, entries.first, [mark for _, mark in records.marks(spans)]))
             if self.leads:
                 for entry in records.committed(spans):
                     if entry.kind == fastlog.ENTRY_NORMAL and entry.payload[:1] == bytes((envelope.DOWN,)):
@@ -235,7 +235,7 @@ class Process(Driver):
             raise Violation("P1", f"{self.id} refuses {message.type.name} of {message.sender}: {error}")
         self.world.note(self.id, "refused", f"{message.type.name} of {message.sender}: {error}")
 
-    def _take_result(self, result: Result) -> None:
+    def _take_result(self, result: ApplyResult) -> None:
         self.world.invariants.digest(self.id, *result.digest)
         self.forgets = result.overtaken is not None
         super()._take_result(result)

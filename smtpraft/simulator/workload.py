@@ -44,7 +44,7 @@ STEPS_MAX: Final = 30_000
 
 
 @dataclass(slots=True)
-class Write:
+class ClientWrite:
     """One command of a client. `outcome`: open, done, refused or unknown.
 
     `certain_at`: when its client was told that it is committed, before the machine had applied it; and `certain_by`:
@@ -67,7 +67,7 @@ class Workload:
     def __init__(self, world: Cluster) -> None:
         self.world = world
         self.random = world.random
-        self.writes: list[Write] = []
+        self.writes: list[ClientWrite] = []
         self.reads_done = 0
         self.undecided = 0
         self._known = Knowledge(has_mail=world.plan.has("mail"))
@@ -78,7 +78,7 @@ class Workload:
         """The highest index that a client has seen the effect of: later reads must see it too."""
         self._on: list[Host] = list(world.hosts.values())
         self._going = True
-        self._last: Write | None = None
+        self._last: ClientWrite | None = None
         self._rests_until = 0
 
     def start(self) -> None:
@@ -137,16 +137,16 @@ class Workload:
         if host.process is not None and self.world.timeline.now >= self._rests_until:
             self.write(host, self.random.choice(DEADLINES_S))
 
-    def write(self, host: Host, deadline_s: float) -> Write:
+    def write(self, host: Host, deadline_s: float) -> ClientWrite:
         """Let a client of this node's, which runs, ask for something."""
         assert host.process is not None
         number = len(self.writes)
-        write = Write(number, host.id, want(number, self._known, self.random), self.world.timeline.now)
+        write = ClientWrite(number, host.id, want(number, self._known, self.random), self.world.timeline.now)
         self.writes.append(write)
         host.run(host.process, self._submit, host.process, write, deadline_s)
         return write
 
-    def _submit(self, process: Process, write: Write, deadline_s: float) -> None:
+    def _submit(self, process: Process, write: ClientWrite, deadline_s: float) -> None:
         wanted, proposals = write.wanted, process.proposals
         done = partial(self._written, process, write)
         committed = partial(self._certain, process, write) if wanted.patient else None
@@ -167,7 +167,7 @@ class Workload:
             process.want_turn()
             process.put_off()
 
-    def _certain(self, process: Process, write: Write) -> None:
+    def _certain(self, process: Process, write: ClientWrite) -> None:
         """Its command is committed, and counts: whoever asks from now on, anywhere, must see what it did."""
         process.look()
         commit = process.core.commit_index
@@ -180,7 +180,7 @@ class Workload:
         self._read_at_leader(process)
         self.world.mix(254, write.number, commit, len(self._known.messages))
 
-    def _written(self, process: Process, write: Write, answer: object, error: Exception | None) -> None:
+    def _written(self, process: Process, write: ClientWrite, answer: object, error: Exception | None) -> None:
         self._open[write.node] -= 1
         if write.outcome != "open":
             raise Violation("Q8", f"{write.node} answers write {write.number} again, which was {write.outcome}")
@@ -218,7 +218,7 @@ class Workload:
         if leader is not None and leader.process is not None and leader.process.core.commit_index < self._seen_index:
             self.world.timeline.after(0, self._ask_one, leader)
 
-    def _changed(self, write: Write) -> None:
+    def _changed(self, write: ClientWrite) -> None:
         wanted, answer = write.wanted, write.answer
         assert answer is None or isinstance(answer, KeyResult), answer
         revision = None if answer is None else answer.revision

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from typing import Final
 
+from smtpraft.histogram import Histogram
 from smtpraft.smtp import _half, fast
 from smtpraft.smtp.handler import SubmitMail
 from smtpraft.smtp.server import SmtpServer
-from smtpraft.smtp.statistics import Histogram, SmtpStatistics
+from smtpraft.smtp.statistics import SmtpStatistics
 from smtpraft.smtp.workers.pool import SmtpWorkers, WorkersFailed
 
 COMPILED: Final = _half.is_compiled(fast)

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from smtpraft.logins.conversation import Conversation, LoginResult, Step
 from smtpraft.smtp.command import CommandRefused
-from smtpraft.smtp.host import Host
+from smtpraft.smtp.host import SessionHost
 from smtpraft.smtp.parties import Client
 from smtpraft.smtp.scan import CommandLines
 from smtpraft.smtp.statistics import SmtpStatistics
@@ -32,7 +32,7 @@ class Authentication:
     session: Client
     envelope: Any
     hostname: str
-    _host: Host
+    _host: SessionHost
     _statistics: SmtpStatistics
     _lines: CommandLines
     _reply: Callable[[str], None]

@@ -22,7 +22,7 @@ from aiosmtpd.smtp import SMTP
 
 from smtpraft.logins.conversation import Conversation
 from smtpraft.smtp.chunks import Chunks
-from smtpraft.smtp.host import Host
+from smtpraft.smtp.host import SessionHost
 from smtpraft.smtp.parties import (
     CLOSE_S,
     DATA_BYTES_PER_S_MIN,
@@ -41,7 +41,7 @@ log = logging.getLogger(__name__)
 _T = TypeVar("_T")
 
 
-class Connection(SMTP):
+class AiosmtpdConnection(SMTP):
     """aiosmtpd's `SMTP` with its Session, Envelope and hooks, and our own way of moving bytes.
 
     Created by the listener for each connection; lives until both its task and its transport have ended.
@@ -54,7 +54,7 @@ class Connection(SMTP):
     """Which of `smtp.listen` the client came to."""
     replied: asyncio.Future[str]
 
-    def __init__(self, host: Host, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, host: SessionHost, loop: asyncio.AbstractEventLoop) -> None:
         # Not super().__init__: it inspects every member of the handler and of itself, for each connection.
         self.loop = loop
         self.hostname = host.settings.hostname

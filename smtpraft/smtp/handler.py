@@ -38,7 +38,7 @@ RECIPIENTS_MORE: Final = 1000  # as many as one alias may stand for, beyond thos
 FULL: Final = "452 4.3.1 Error: insufficient system storage, try again later"
 
 
-class Server(Protocol):
+class HandledSession(Protocol):
     """What the handler needs of a session."""
 
     loop: asyncio.AbstractEventLoop
@@ -57,7 +57,7 @@ class Server(Protocol):
         """
 
 
-class WaitingServer(Server, Protocol):
+class WaitingServer(HandledSession, Protocol):
     """A session whose coroutine waits for the reply to the final dot."""
 
     replied: asyncio.Future[str]
@@ -71,7 +71,7 @@ class Reception(Submission):
     def __init__(
         self,
         handler: MailHandler,
-        server: Server,
+        server: HandledSession,
         transaction: Transaction,
         trace: str,
         envelope: Envelope,
@@ -207,7 +207,7 @@ class MailHandler:
         assert self._recipients is not None
         self._recipients.find(address, envelope.mail_from or "", found)
 
-    def commit(self, server: Server, session: Client, envelope: Transaction) -> None:
+    def commit(self, server: HandledSession, session: Client, envelope: Transaction) -> None:
         """Commit the message; `server.answer_message` hears the reply to the final dot."""
         if count_received(envelope.content_blocks) > self._settings.max_received_headers:
             server.answer_message(envelope, "554 5.4.6 Error: too many hops")
@@ -233,7 +233,7 @@ class MailHandler:
         signing.begin(self._with_trace(session, envelope, trace), self._clock(), signed)
 
     def _hand_over(
-        self, server: Server, session: Client, envelope: Transaction, trace: str, content: Sequence[bytes]
+        self, server: HandledSession, session: Client, envelope: Transaction, trace: str, content: Sequence[bytes]
     ) -> None:
         """Have the cluster commit the message, which is final."""
         mail = Envelope(
@@ -274,13 +274,13 @@ class MailHandler:
     # The same as hooks of aiosmtpd's, for the engine of that name.
 
     async def handle_MAIL(
-        self, server: Server, session: Client, envelope: Transaction, address: str, options: list[str]
+        self, server: HandledSession, session: Client, envelope: Transaction, address: str, options: list[str]
     ) -> str:
         """Take or refuse a message."""
         return self.mail_refusal() or "250 2.1.0 Ok"
 
     async def handle_RCPT(
-        self, server: Server, session: Client, envelope: Transaction, address: str, options: list[str]
+        self, server: HandledSession, session: Client, envelope: Transaction, address: str, options: list[str]
     ) -> str:
         """Take or refuse one recipient."""
         if not self.must_ask(address.rpartition("@")[2] if "@" in address else ""):

@@ -37,7 +37,7 @@ class AnySession(Protocol):
         """Act if the client has taken too long."""
 
 
-class Host(Protocol):
+class SessionHost(Protocol):
     """What a session needs of the server it belongs to."""
 
     settings: SmtpSettings

@@ -24,7 +24,7 @@ from typing import Any, TypeVar, cast
 from smtpraft.cluster.network import sockets
 from smtpraft.logins.conversation import Conversation
 from smtpraft.smtp.chunks import Chunks
-from smtpraft.smtp.host import Host
+from smtpraft.smtp.host import SessionHost
 from smtpraft.smtp.memory import Request
 from smtpraft.smtp.parties import (
     CLOSE_S,
@@ -51,7 +51,7 @@ class FastConnection:
 
     session: Client
 
-    def __init__(self, host: Host, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, host: SessionHost, loop: asyncio.AbstractEventLoop) -> None:
         self.loop = loop
         self.hostname = host.settings.hostname
         self.listener = ""

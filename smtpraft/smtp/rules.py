@@ -18,7 +18,7 @@ from smtpraft.config import SmtpSettings
 from smtpraft.smtp.authentication import Authentication
 from smtpraft.smtp.chunks import Chunks
 from smtpraft.smtp.command import COMMAND_BYTES_MAX, NO_DSN, CommandRefused, MailArguments, parse_bdat, parse_mail
-from smtpraft.smtp.host import AnySession, Host
+from smtpraft.smtp.host import AnySession, SessionHost
 from smtpraft.smtp.parties import Client, SessionOver, Transaction
 from smtpraft.smtp.scan import ContentReader
 from smtpraft.smtp.scan.faults import LineFault
@@ -49,7 +49,7 @@ class SessionRules(Authentication):
     listener: str
     """Which of `smtp.listen` the client came to."""
 
-    _host: Host
+    _host: SessionHost
     _settings: SmtpSettings
     _statistics: SmtpStatistics
     _replies: list[bytes]

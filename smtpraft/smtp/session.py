@@ -19,8 +19,8 @@ from aiosmtpd.smtp import MISSING
 from smtpraft.mailbox import canonical_domain
 from smtpraft.smtp.chunks import Chunks
 from smtpraft.smtp.command import NO_DSN, CommandRefused, parse_rcpt
-from smtpraft.smtp.connection import Connection
-from smtpraft.smtp.host import Host
+from smtpraft.smtp.connection import AiosmtpdConnection
+from smtpraft.smtp.host import SessionHost
 from smtpraft.smtp.parties import COMMIT_BYTES_PER_S, CONTENT_WAIT_S, MEMORY_WAIT_S, STRESS_TIMEOUT_S, SessionOver
 from smtpraft.smtp.rules import BARE_OCTET, COMMANDS_PER_TURN, OVERDUE_COMMIT_S, RESERVE_BYTES, SessionRules, methods_of
 from smtpraft.smtp.scan import CommandLines, ContentReader
@@ -29,10 +29,10 @@ from smtpraft.smtp.scan.faults import BareOctet, LineFault
 log = logging.getLogger(__name__)
 
 
-class SmtpSession(SessionRules, Connection):  # type: ignore[misc]  # aiosmtpd has coroutines for all commands
+class SmtpSession(SessionRules, AiosmtpdConnection):  # type: ignore[misc]  # aiosmtpd has coroutines for all commands
     """One session, from greeting to QUIT."""
 
-    def __init__(self, host: Host, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, host: SessionHost, loop: asyncio.AbstractEventLoop) -> None:
         super().__init__(host, loop)
         self._lines = CommandLines()
 

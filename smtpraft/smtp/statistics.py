@@ -2,34 +2,14 @@
 
 from __future__ import annotations
 
-from bisect import bisect_left
 from collections import Counter
 from dataclasses import dataclass, field
 from typing import Final
 
+from smtpraft.histogram import Histogram
+
 ACK_SECONDS_BOUNDS: Final = tuple(0.0001 * 2**power for power in range(18))  # 0.1 ms to 13 s
 MESSAGE_BYTES_BOUNDS: Final = tuple(float(1024 * 4**power) for power in range(9))  # 1 KiB to 64 MiB
-
-
-class Histogram:
-    """Counts by upper bound: `counts[i]` values were above `bounds[i - 1]` and at most `bounds[i]`."""
-
-    __slots__ = ("bounds", "counts", "sum")
-
-    def __init__(self, bounds: tuple[float, ...]) -> None:
-        self.bounds = bounds
-        self.counts = [0] * (len(bounds) + 1)
-        self.sum = 0.0
-
-    def observe(self, value: float) -> None:
-        """Count one value."""
-        self.counts[bisect_left(self.bounds, value)] += 1
-        self.sum += value
-
-    @property
-    def count(self) -> int:
-        """How many values there were."""
-        return sum(self.counts)
 
 
 @dataclass(slots=True)

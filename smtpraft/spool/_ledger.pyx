@@ -5,7 +5,7 @@
 `queue.py` is the specification, and does all that is unusual. Within one transaction a usual message is a row of
 numbers here, with places in the entry that brought it; it costs no Python object. If it is delivered in the same
 transaction, what is left of it is a row of the history and a part of the digest. If it lives on, or something unusual
-concerns it, it becomes a `Message` and is the queue's from then on.
+concerns it, it becomes a `QueuedMessage` and is the queue's from then on.
 
     log      ACCEPT 1   ACCEPT 2   OUTCOMES 1   HOLD 2             end of the transaction
     ledger   row 1      row 2      history      row 2 ─▶ queue     rows that live ─▶ queue
@@ -26,7 +26,7 @@ import msgspec
 
 from smtpraft.cluster.machine import Command
 from smtpraft.spool.commands import OUTCOMES_MAX
-from smtpraft.spool.message import Message
+from smtpraft.spool.message import QueuedMessage
 from smtpraft.spool.types import Recipient, RecipientState
 
 __all__ = ["Ledger", "Run"]
@@ -536,10 +536,10 @@ cdef class Ledger:
         return found
 
     cdef object message(self, Row *row):
-        """As `Message.accepted`."""
+        """As `QueuedMessage.accepted`."""
         row.state = HANDED
         node = self.nodes[row.owner]
-        return Message(
+        return QueuedMessage(
             row.index << ORDINAL_BITS, node, row.index, 0, 0, row.flags, row.accepted_ms, row.size, row.offset, row.size,
             node, string(&row.sender), string(&row.client), string(&row.helo), string(&row.auth),
             [Recipient(0, string(&row.recipient))], 1,

@@ -26,7 +26,7 @@ Replicate = Callable[[bytes], Awaitable[object]]
 Read = Callable[..., Awaitable[list[tuple[int, int]]]]
 
 
-class Progress(NamedTuple):
+class BulkProgress(NamedTuple):
     """How far a change of all messages is."""
 
     changed: int
@@ -57,10 +57,10 @@ class BulkChanges:
                 changed += await self._propose(commands.encode_operator(op, piece))
         return changed
 
-    async def all(self, op: int, after: int, through: int, seconds: float | None = None) -> Progress:
+    async def all(self, op: int, after: int, through: int, seconds: float | None = None) -> BulkProgress:
         """Propose `op` for the messages with numbers in (after, through], which this node has applied.
 
-        Stop after about so many `seconds` and one piece at least, or at a failure after that: `Progress` says where.
+        Stop after about so many `seconds` and one piece at least, or at a failure after that: the result says where.
         """
         loop = asyncio.get_running_loop()
         end = None if seconds is None else loop.time() + seconds
@@ -69,16 +69,16 @@ class BulkChanges:
         while found := await self._read(self._reader.recipient_counts_between, after, through, PIECE_MESSAGES):
             for piece in _pieces(found):
                 if end is not None and after != first and loop.time() >= end:
-                    return Progress(changed, id_of_number(after), id_of_number(through))
+                    return BulkProgress(changed, id_of_number(after), id_of_number(through))
                 command = commands.encode_operator(op, None, after, piece[-1], OPERATOR_BATCH_MAX)
                 try:
                     changed += await self._propose(command)
                 except (NotReplicated, OutcomeUnknown):
                     if end is None or after == first:
                         raise
-                    return Progress(changed, id_of_number(after), id_of_number(through))
+                    return BulkProgress(changed, id_of_number(after), id_of_number(through))
                 after = piece[-1]
-        return Progress(changed, None, id_of_number(through))
+        return BulkProgress(changed, None, id_of_number(through))
 
     async def _propose(self, command: bytes) -> int:
         answer = await self._replicate(command)

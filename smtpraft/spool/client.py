@@ -12,12 +12,12 @@ from typing import Final, Protocol, TypeVar
 
 from smtpraft.errors import NotReplicated, OutcomeUnknown, Stopped
 from smtpraft.spool import commands
-from smtpraft.spool.bulk import DEADLINE_S, BulkChanges, Progress
+from smtpraft.spool.bulk import DEADLINE_S, BulkChanges, BulkProgress
 from smtpraft.spool.commands import AcceptHeader, NewerCommand, Refusal, fits_one_entry
 from smtpraft.spool.database.scrub import scrub
 from smtpraft.spool.listing import Listing
 from smtpraft.spool.machine import SpoolMachine
-from smtpraft.spool.message import Message
+from smtpraft.spool.message import QueuedMessage
 from smtpraft.spool.reports import Committed, Reports
 from smtpraft.spool.types import (
     ORDINAL_BITS,
@@ -83,7 +83,7 @@ class Submission:
         queue = self._queue
         if queue.tells_committed:
             now_ms, body_offset, body_bytes = queue.now_ms(), self._body_offset, self._body_bytes
-            queue.announce(Message.accepted(self._header, queue.node_id, index, now_ms, body_offset, body_bytes))
+            queue.announce(QueuedMessage.accepted(self._header, queue.node_id, index, now_ms, body_offset, body_bytes))
         return id_of_entry(index)
 
     def answered(self, answer: object, error: Exception | None) -> None:
@@ -356,7 +356,7 @@ class SpoolClient:
         after: MessageId | None = None,
         through: MessageId | None = None,
         seconds: float | None = None,
-    ) -> Progress:
+    ) -> BulkProgress:
         """Hold, release, delete or flush (an op of `commands`) what is in the queue now, not what comes meanwhile.
 
         With `seconds` only as far as that goes: call again with `after` and `through` of the answer.

@@ -6,7 +6,7 @@ from typing import Final
 
 import msgspec
 
-from smtpraft.spool.message import Message
+from smtpraft.spool.message import QueuedMessage
 
 
 class Counters(msgspec.Struct, omit_defaults=True):
@@ -30,7 +30,7 @@ class Counters(msgspec.Struct, omit_defaults=True):
     keys: int = 0
     key_bytes: int = 0
 
-    def add(self, message: Message, sign: int = 1) -> None:
+    def add(self, message: QueuedMessage, sign: int = 1) -> None:
         """Count a queued message; with `sign` -1, count it no more (as it was before a change, or at its end)."""
         if message.held:
             self.held += sign

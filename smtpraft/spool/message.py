@@ -29,7 +29,7 @@ from smtpraft.spool.types import (
 from smtpraft.types import NodeId
 
 
-class Message(msgspec.Struct, gc=False):
+class QueuedMessage(msgspec.Struct, gc=False):
     """The fields up to `auth` are the columns of table `messages`, in their order."""
 
     number: int
@@ -87,7 +87,7 @@ class Message(msgspec.Struct, gc=False):
     @classmethod
     def accepted(
         cls, header: AcceptHeader, node: NodeId, index: int, now_ms: int, body_offset: int, body_bytes: int
-    ) -> Message:
+    ) -> QueuedMessage:
         """Return what the command in the entry at `index` makes, proposed by `node`; of its chunks nothing yet."""
         addresses = header.recipients
         if len(addresses) == 1:  # nearly all messages

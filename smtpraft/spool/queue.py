@@ -44,7 +44,7 @@ from smtpraft.spool.commands import (
 from smtpraft.spool.counters import Counters
 from smtpraft.spool.database.store import HISTORY_MESSAGES, HistoryRow, Store, recipient_row
 from smtpraft.spool.keymap import change_key
-from smtpraft.spool.message import Message
+from smtpraft.spool.message import QueuedMessage
 from smtpraft.spool.records import change_record
 from smtpraft.spool.touched import CHANGES_MAX, Touched
 from smtpraft.spool.types import (
@@ -87,17 +87,17 @@ class Queue:
         self._store = store
         self._node = node
         self._nodes = store.nodes()
-        self._messages: dict[int, Message] = {}
+        self._messages: dict[int, QueuedMessage] = {}
         self._cached_recipients = 0
         # What `write` has yet to write:
-        self._dirty: dict[int, Message] = {}
+        self._dirty: dict[int, QueuedMessage] = {}
         self._recipients: dict[tuple[int, int], Recipient] = {}  # changed ones of messages that are stored
         self._gone: dict[int, None] = {}
         self._gone_chunked: list[int] = []
         self._gone_extras: list[int] = []
         self._history: list[HistoryRow] = []
         self._touched = Touched()
-        self.elsewhere: Callable[[Iterable[int]], Iterable[Message]] | None = None
+        self.elsewhere: Callable[[Iterable[int]], Iterable[QueuedMessage]] | None = None
         """Hands over those of some messages that were accepted in this transaction and are not here yet."""
 
     # Commands. Each returns (result for the proposer, effect for the digest).
@@ -131,7 +131,9 @@ class Queue:
         if not header.recipients:
             return _refused(Refusal.NO_RECIPIENTS)
         node = item.node
-        message = Message.accepted(header, node, item.index, self.now_ms, body_offset, len(item.data) - body_offset)
+        message = QueuedMessage.accepted(
+            header, node, item.index, self.now_ms, body_offset, len(item.data) - body_offset
+        )
         if header.chunk_count:
             uploaded = self._store.uploaded(node, header.upload)
             chunks = tuple(part for _, part in uploaded)
@@ -147,7 +149,7 @@ class Queue:
         self.counters.accepted += 1
         return id_of_number(message.number), _APPLIED
 
-    def _add(self, message: Message) -> None:
+    def _add(self, message: QueuedMessage) -> None:
         number = message.number
         self._messages[number] = self._dirty[number] = message
         self._cached_recipients += len(message.recipients)
@@ -197,7 +199,9 @@ class Queue:
             body_offset += outcome.bounce_bytes
         return tuple(counted), bytes(effect)
 
-    def _record_one(self, item: Command, message: Message, outcome: OutcomeHeader, ordinal: int, offset: int) -> int:
+    def _record_one(
+        self, item: Command, message: QueuedMessage, outcome: OutcomeHeader, ordinal: int, offset: int
+    ) -> int:
         """Record an outcome that counts; return its effect: 1 recorded, + 2 bounced, + 4 the message is done."""
         counters, number = self.counters, message.number
         self.counters.add(message, -1)
@@ -232,7 +236,7 @@ class Queue:
                 self._touched.done[number] = None
         return effect
 
-    def _record_delivered(self, item: Command, message: Message, result: ResultHeader) -> int:
+    def _record_delivered(self, item: Command, message: QueuedMessage, result: ResultHeader) -> int:
         """As `_record_one`, of a message whose only recipient was delivered: a short way for nearly all."""
         counters = self.counters
         counters.add(message, -1)
@@ -247,14 +251,14 @@ class Queue:
             self._touched.done[message.number] = None
         return 1 | 4
 
-    def _bounce(self, item: Command, about: Message, outcome: OutcomeHeader, ordinal: int, offset: int) -> None:
+    def _bounce(self, item: Command, about: QueuedMessage, outcome: OutcomeHeader, ordinal: int, offset: int) -> None:
         number = item.index << ORDINAL_BITS | ordinal
         flags = FLAG_BOUNCE | (outcome.bounce_flags & (FLAG_SMTPUTF8 | FLAG_8BITMIME))
         size = outcome.bounce_bytes
         recipients = [Recipient(0, about.sender)]
         node = item.node
         self._add(
-            Message(
+            QueuedMessage(
                 number,
                 node,
                 item.index,
@@ -294,7 +298,7 @@ class Queue:
                 count += self._operate_one(item, op, message)
         return (count, go_on), _COUNT.pack(count)
 
-    def _operate_one(self, item: Command, op: int, message: Message) -> bool:
+    def _operate_one(self, item: Command, op: int, message: QueuedMessage) -> bool:
         touched, number = self._touched, message.number
         ours = message.owner == self._node
         if op == DELETE:
@@ -330,13 +334,13 @@ class Queue:
         self.counters.add(message)
         return True
 
-    def _change(self, message: Message, recipients: Sequence[Recipient]) -> None:
+    def _change(self, message: QueuedMessage, recipients: Sequence[Recipient]) -> None:
         self._dirty[message.number] = message
         if message.stored:
             for recipient in recipients:
                 self._recipients[message.number, recipient.ordinal] = recipient
 
-    def _end(self, item: Command, message: Message, how: str) -> None:
+    def _end(self, item: Command, message: QueuedMessage, how: str) -> None:
         """Take a message out of the queue. It is uncounted already; its state no longer matters but to the history."""
         number = message.number
         del self._messages[number]
@@ -431,7 +435,7 @@ class Queue:
                 messages[message.number] = message
                 self._cached_recipients += len(message.recipients)
 
-    def take_over(self, messages: Iterable[Message]) -> None:
+    def take_over(self, messages: Iterable[QueuedMessage]) -> None:
         """Go on with messages that were accepted, and counted as that, elsewhere."""
         for message in messages:
             self._add(message)
@@ -498,7 +502,7 @@ class Queue:
             self._forget(next(iter(self._messages)))
 
 
-def _is_notice(item: Command, message: Message, outcome: OutcomeHeader) -> bool:
+def _is_notice(item: Command, message: QueuedMessage, outcome: OutcomeHeader) -> bool:
     """True if the notification of an outcome without a failure counts; mark the message if it tells of a delay."""
     if item.level < NOTICES:
         return False

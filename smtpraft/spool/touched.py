@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
-from smtpraft.spool.message import Message
+from smtpraft.spool.message import QueuedMessage
 from smtpraft.spool.types import Changes, MessageId, MessageInfo, Record, id_of_number
 from smtpraft.types import NodeId
 
@@ -51,7 +51,7 @@ class Touched:
             told.update(dict.fromkeys(numbers))
         return not self.resync
 
-    def changes(self, applied_index: int, node: NodeId, messages: Mapping[int, Message]) -> Changes | None:
+    def changes(self, applied_index: int, node: NodeId, messages: Mapping[int, QueuedMessage]) -> Changes | None:
         """Return all of it, with the messages as they are now; None if there is nothing to tell."""
         if not any(getattr(self, name) for name in self.__slots__):
             return None

@@ -12,7 +12,7 @@ from smtpraft.storage.wal import Wal
 Done = Callable[[], None]
 
 
-class Submission(NamedTuple):
+class WriteRequest(NamedTuple):
     """Entries and hard state to be written, as `Wal.write` takes them; `done` is to be called when they are."""
 
     spans: Sequence[Buffer]
@@ -27,9 +27,9 @@ class Submission(NamedTuple):
     """Work to be done in its place in the order, alone, instead of a write."""
 
 
-def gather(waiting: Iterable[Submission], batch_bytes_max: int) -> list[Submission]:
+def gather(waiting: Iterable[WriteRequest], batch_bytes_max: int) -> list[WriteRequest]:
     """Return what can go out as one batch: the first of those that wait, and what continues it."""
-    group: list[Submission] = []
+    group: list[WriteRequest] = []
     last_index = size_bytes = 0
     for item in waiting:
         if item.job is not None:
@@ -45,7 +45,7 @@ def gather(waiting: Iterable[Submission], batch_bytes_max: int) -> list[Submissi
     return group
 
 
-def write_group(wal: Wal, group: Sequence[Submission]) -> None:
+def write_group(wal: Wal, group: Sequence[WriteRequest]) -> None:
     """Write a group as one batch, and sync it if one of its members wants that; or do its one job. All of it is done
     on return.
 

@@ -44,7 +44,7 @@ class _ReadOnlyFile(RealFile):
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class LogReport:
     """What is in a log, and what is the matter with it."""
 
     node_id: str
@@ -72,7 +72,7 @@ class Piece:
     sound: bool = True
 
 
-def verify(data_dir: str) -> Verdict:
+def verify(data_dir: str) -> LogReport:
     """Read all of a log, and compare it with what was promised.
 
     Raises:
@@ -117,8 +117,8 @@ def _verdict(
     hard_state: HardState,
     promise: Promise | None,
     damage: WalCorrupt | None,
-) -> Verdict:
-    return Verdict(
+) -> LogReport:
+    return LogReport(
         node_id,
         cluster_id.hex(),
         len(segments),

@@ -16,7 +16,7 @@ from smtpraft.storage.segments.spares import SparePool, has_size, is_spare_name,
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
+class OpenedLog:
     """What is there, ready to go on with."""
 
     state: Replayed | None
@@ -39,7 +39,7 @@ def find(
     cache_bytes: int,
     promises: str,
     heal: bool,
-) -> Found:
+) -> OpenedLog:
     """Look through `directory`, which is made if need be. What the arguments mean and what is raised: `Wal.open`."""
     disk.make_directory(directory)
     disk.sync_directory(directory)  # The names seen next may be those of renames that were never synced.
@@ -99,4 +99,4 @@ def find(
         if keeper is not None:
             keeper.close()
         raise
-    return Found(state, hard_state, keeper, spares, damage)
+    return OpenedLog(state, hard_state, keeper, spares, damage)

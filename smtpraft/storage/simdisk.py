@@ -35,7 +35,7 @@ class PowerCut(Exception):
     """The machine is off: raised by a hook in place of an operation, to be caught by the test that set the hook."""
 
 
-class Outcome(Enum):
+class PowerLoss(Enum):
     """What becomes of unsynced changes in a power loss."""
 
     NOTHING = "nothing of it was stored"
@@ -44,7 +44,7 @@ class Outcome(Enum):
     TORN = "any sectors were stored, some of them are garbage"
 
 
-class Operation(NamedTuple):
+class DiskOperation(NamedTuple):
     """One call that changes the disk, or promises something of it."""
 
     number: int
@@ -159,7 +159,7 @@ class SimulatedDisk:
         self._random = random.Random(seed)
         self._directories: dict[str, _Directory] = {}
         self.capacity_bytes = capacity_bytes
-        self.hook: Callable[[Operation], None] | None = None
+        self.hook: Callable[[DiskOperation], None] | None = None
         self.operations = 0
         self.open_files = 0
 
@@ -222,7 +222,7 @@ class SimulatedDisk:
         inodes = {id(inode): inode for directory in self._directories.values() for inode in directory.seen.values()}
         return self.capacity_bytes - sum(len(inode.seen) for inode in inodes.values())
 
-    def crash(self, outcome: Outcome, seed: int = 0) -> SimulatedDisk:
+    def crash(self, outcome: PowerLoss, seed: int = 0) -> SimulatedDisk:
         """Return what is left after a power loss now: one of many possible disks. This one is not changed."""
         draw = random.Random(seed)
         disk = SimulatedDisk(draw.getrandbits(64), self.capacity_bytes)
@@ -230,7 +230,7 @@ class SimulatedDisk:
         for path, directory in self._directories.items():
             names = dict(directory.stored)
             for change in directory.unsynced:
-                if outcome is Outcome.ALL or (outcome is not Outcome.NOTHING and draw.random() < 0.5):
+                if outcome is PowerLoss.ALL or (outcome is not PowerLoss.NOTHING and draw.random() < 0.5):
                     for name, inode in change.items():
                         if inode is None:
                             names.pop(name, None)
@@ -247,7 +247,7 @@ class SimulatedDisk:
 
     def copy(self) -> SimulatedDisk:
         """Return the disk as it is seen, as a new one on which all of it is stored."""
-        return self.crash(Outcome.ALL)
+        return self.crash(PowerLoss.ALL)
 
     def contents(self, path: str) -> bytes:
         """Return a file's bytes as seen."""
@@ -281,7 +281,7 @@ class SimulatedDisk:
     def _before(self, kind: str, path: str) -> None:
         self.operations += 1
         if self.hook is not None:
-            self.hook(Operation(self.operations, kind, path))
+            self.hook(DiskOperation(self.operations, kind, path))
 
     def _directory(self, path: str) -> _Directory:
         try:
@@ -314,21 +314,21 @@ def _put(target: bytearray, offset: int, data: bytes) -> None:
     target[offset : offset + len(data)] = data
 
 
-def _crashed(inode: _Inode, outcome: Outcome, draw: random.Random) -> bytearray:
+def _crashed(inode: _Inode, outcome: PowerLoss, draw: random.Random) -> bytearray:
     """Return what a power loss leaves of a file."""
     stored = bytearray(inode.stored)
-    if outcome is Outcome.NOTHING:
+    if outcome is PowerLoss.NOTHING:
         return stored
     # A disk that loses most sectors, one that loses few, one in between: each finds other mistakes.
     kept = draw.choice((0.1, 0.5, 0.9))
     for offset, data in inode.unsynced:
-        if outcome is Outcome.ALL:
+        if outcome is PowerLoss.ALL:
             _put(stored, offset, data)
             continue
         end = offset + len(data)
         for start in range(offset - offset % SECTOR_BYTES, end, SECTOR_BYTES):
             lo, hi = max(start, offset), min(start + SECTOR_BYTES, end)
-            if outcome is Outcome.TORN and draw.random() < 0.2:
+            if outcome is PowerLoss.TORN and draw.random() < 0.2:
                 torn = draw.randrange(SECTOR_BYTES)
                 reach = min(start + SECTOR_BYTES, max(end, len(stored)))
                 _put(stored, start + torn, draw.randbytes(max(0, reach - start - torn)))

@@ -38,7 +38,7 @@ from smtpraft.storage.batch import (
 from smtpraft.storage.disk import Buffer, Disk
 from smtpraft.storage.errors import WalFailed, WalFull, WalReadOnly
 from smtpraft.storage.healing import clear_away, forget_damaged
-from smtpraft.storage.opening import Found, find
+from smtpraft.storage.opening import OpenedLog, find
 from smtpraft.storage.promises import Promise
 from smtpraft.storage.recovery import Recovery, Replayed, cut_tail
 from smtpraft.storage.segments.catalog import Catalog
@@ -67,7 +67,7 @@ class Wal:
     """One node's log. `write`, `compact` and `close` exclude one another; `read` runs beside them, on any thread."""
 
     def __init__(
-        self, disk: Disk, directory: str, cluster_id: bytes, node_id: str, segment_bytes: int, found: Found
+        self, disk: Disk, directory: str, cluster_id: bytes, node_id: str, segment_bytes: int, found: OpenedLog
     ) -> None:
         """For `open`."""
         self._disk = disk

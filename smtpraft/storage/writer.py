@@ -24,7 +24,7 @@ from smtpraft.errors import Stopped
 from smtpraft.storage.batch import HardState
 from smtpraft.storage.disk import Buffer
 from smtpraft.storage.errors import WalFull, WalReadOnly
-from smtpraft.storage.group import Done, Submission, gather, write_group
+from smtpraft.storage.group import Done, WriteRequest, gather, write_group
 from smtpraft.storage.stats import WalStats
 from smtpraft.storage.wal import Wal
 
@@ -35,7 +35,7 @@ FULL_RETRY_S: Final = 0.25
 VOUCH_AFTER_S: Final = 0.5  # With nothing to write for so long, note that the last batch was synced.
 
 
-class Pace:
+class WriteTimes:
     """How long the last writes took. Written by one thread, read by others."""
 
     def __init__(self, clock: Callable[[], float] = monotonic) -> None:
@@ -90,9 +90,9 @@ class WalWriter:
         self._deliver = deliver
         self._on_failure = on_failure
         # No lock: one thread puts at each end and one takes, and waking a thread by a condition costs twenty calls.
-        self._given: SimpleQueue[Submission | None] = SimpleQueue()  # None: look whether it is time to close
-        self._fetched: deque[Submission] = deque()  # of the writer's thread: taken from there, and not done
-        self._unfinished: deque[Submission] = deque()  # given or fetched or being written; for looking at its oldest
+        self._given: SimpleQueue[WriteRequest | None] = SimpleQueue()  # None: look whether it is time to close
+        self._fetched: deque[WriteRequest] = deque()  # of the writer's thread: taken from there, and not done
+        self._unfinished: deque[WriteRequest] = deque()  # given or fetched or being written; for looking at its oldest
         self._bytes_given = self._bytes_done = 0  # each written by one thread
         self._done_at = 0.0
         self._batch_bytes_max = min(BATCH_BYTES_MAX, wal.batch_bytes_max)
@@ -100,7 +100,7 @@ class WalWriter:
         self._waiting_for_room = False
         self.read_only = False
         """Whether it has stopped because the file system is read-only: that too it waits out."""
-        self.pace = Pace(clock)
+        self.pace = WriteTimes(clock)
         self._thread = Thread(target=self._run, name="wal-writer", daemon=True)
         self._begin()
 
@@ -153,7 +153,7 @@ class WalWriter:
         """
         size_bytes = sum(map(len, spans))
         self._bytes_given += size_bytes
-        self._give(Submission(spans, first_index, last_index, size_bytes, hard_state, sync, done, self._clock()))
+        self._give(WriteRequest(spans, first_index, last_index, size_bytes, hard_state, sync, done, self._clock()))
 
     def submit_job(self, job: Done, done: Done) -> None:
         """Have `job` run on the writer's thread between what was submitted before and after it, then `done`.
@@ -163,9 +163,9 @@ class WalWriter:
         Raises:
             Stopped: the writer is closed.
         """
-        self._give(Submission((), 0, 0, 0, None, False, done, self._clock(), job))
+        self._give(WriteRequest((), 0, 0, 0, None, False, done, self._clock(), job))
 
-    def _give(self, item: Submission) -> None:
+    def _give(self, item: WriteRequest) -> None:
         if self._closing.is_set():
             raise Stopped("the write-ahead log's writer is closed")
         self._unfinished.append(item)
@@ -203,7 +203,7 @@ class WalWriter:
                 return
             self._finish(group)
 
-    def _gather(self) -> list[Submission]:
+    def _gather(self) -> list[WriteRequest]:
         """Return what can go out as one batch, waiting for the first of it; nothing when closed."""
         timeout_s: float | None = VOUCH_AFTER_S
         while not self._fetched and not self._closing.is_set():
@@ -240,7 +240,7 @@ class WalWriter:
                 self.pace.took(self._clock() - began)
                 return True
 
-    def _finish(self, group: list[Submission]) -> None:
+    def _finish(self, group: list[WriteRequest]) -> None:
         self._done_at = self._clock()
         for item in group:
             self._fetched.popleft()

@@ -20,7 +20,7 @@ from hypothesis import strategies as st
 
 from smtpraft.fastlog import ENTRY_NORMAL, Log, encode_entries
 from smtpraft.storage import HardState, Wal, WalCorrupt, WalFailed, WalFull
-from smtpraft.storage.simdisk import Operation, Outcome, PowerCut, SimulatedDisk
+from smtpraft.storage.simdisk import DiskOperation, PowerCut, PowerLoss, SimulatedDisk
 
 CLUSTER = b"0123456789abcdef"
 SEGMENT_BYTES = 64 * 1024
@@ -109,16 +109,16 @@ def contents(log: Log) -> bytes:
     return b"".join(log.spans(log.first_index, log.last_index)) if log.last_index > log.prev_index else b""
 
 
-def cut_before(number: int) -> Callable[[Operation], None]:
-    def hook(operation: Operation) -> None:
+def cut_before(number: int) -> Callable[[DiskOperation], None]:
+    def hook(operation: DiskOperation) -> None:
         if operation.number >= number:
             raise PowerCut
 
     return hook
 
 
-def fail_at(number: int, code: int) -> Callable[[Operation], None]:
-    def hook(operation: Operation) -> None:
+def fail_at(number: int, code: int) -> Callable[[DiskOperation], None]:
+    def hook(operation: DiskOperation) -> None:
         if operation.number == number:
             raise OSError(code, os.strerror(code), operation.path)
 
@@ -127,11 +127,11 @@ def fail_at(number: int, code: int) -> Callable[[Operation], None]:
 
 def images(disk: SimulatedDisk, count: int = 3) -> Iterator[SimulatedDisk]:
     """Yield possible disks after a power cut now."""
-    yield disk.crash(Outcome.NOTHING)
-    yield disk.crash(Outcome.ALL)
+    yield disk.crash(PowerLoss.NOTHING)
+    yield disk.crash(PowerLoss.ALL)
     for seed in range(count):
-        yield disk.crash(Outcome.SECTORS, seed)
-        yield disk.crash(Outcome.TORN, seed)
+        yield disk.crash(PowerLoss.SECTORS, seed)
+        yield disk.crash(PowerLoss.TORN, seed)
 
 
 # --------------------------------------------------------------------------------------------------------- the scripts
@@ -231,7 +231,7 @@ def test_a_power_cut_anywhere_loses_nothing_acknowledged(name: str) -> None:
             number = life.check(log, hard_state)
 
             again = Log()
-            _, hard_state = open_log(disk.crash(Outcome.NOTHING), again)
+            _, hard_state = open_log(disk.crash(PowerLoss.NOTHING), again)
             assert life.check(again, hard_state) == number, "what was recovered did not stay"
             assert contents(again) == contents(log)
 
@@ -257,7 +257,11 @@ def test_a_power_cut_inside_recovery_changes_nothing(name: str) -> None:
                 with pytest.raises(PowerCut):
                     open_log(disk, Log())
                 disk.hook = None
-                for after in (disk.crash(Outcome.NOTHING), disk.crash(Outcome.ALL), disk.crash(Outcome.TORN, cut)):
+                for after in (
+                    disk.crash(PowerLoss.NOTHING),
+                    disk.crash(PowerLoss.ALL),
+                    disk.crash(PowerLoss.TORN, cut),
+                ):
                     again = Log()
                     _, hard_state = open_log(after, again)
                     assert life.check(again, hard_state) == number
@@ -332,14 +336,14 @@ def test_many_lives(seed: int) -> None:
             for _ in range(draw.randrange(30)):
                 random_step(life, draw)
         life.disk.hook = None
-        outcome = draw.choice(list(Outcome))
+        outcome = draw.choice(list(PowerLoss))
         disk = life.disk.crash(outcome, draw.getrandbits(32))
         if draw.random() < 0.3:
             disk.hook = cut_before(draw.randrange(1, 8))
             with suppress(PowerCut):
                 open_log(disk, Log())
             disk.hook = None
-            disk = disk.crash(draw.choice(list(Outcome)), draw.getrandbits(32))
+            disk = disk.crash(draw.choice(list(PowerLoss)), draw.getrandbits(32))
         log = Log()
         wal, hard_state = open_log(disk, log)
         life = life.after(disk, life.check(log, hard_state))

@@ -24,12 +24,12 @@ from smtpraft.cluster.snapshot.snapshots import SnapshotUnavailable
 from smtpraft.cluster.status import NodeStatus, PeerStatus
 from smtpraft.config import AdminSettings, ConfigError
 from smtpraft.errors import NotReplicated, OutcomeUnknown, SmtpRaftError
-from smtpraft.spool.bulk import Progress
+from smtpraft.spool.bulk import BulkProgress
 from smtpraft.spool.client import RECIPIENTS_WHOLE
 from smtpraft.spool.commands import DELETE, FLAG_BOUNCE, FLUSH, HOLD
 from smtpraft.spool.database.store import Store, recipient_row
 from smtpraft.spool.listing import Listing, read_listing
-from smtpraft.spool.message import Message
+from smtpraft.spool.message import QueuedMessage
 from smtpraft.spool.types import (
     WHENEVER_MS,
     MessageId,
@@ -46,9 +46,9 @@ from smtpraft.types import NodeId
 TOKEN = b"0123456789abcdef"
 
 
-def stored(info: MessageInfo) -> Message:
+def stored(info: MessageInfo) -> QueuedMessage:
     """As the queue's table has it."""
-    return Message(
+    return QueuedMessage(
         number_of(info.id),
         info.owner,
         info.epoch,
@@ -230,13 +230,13 @@ class FakeQueue:
 
     async def change_all(
         self, op: int, *, after: MessageId | None, through: MessageId | None, seconds: float
-    ) -> Progress:
+    ) -> BulkProgress:
         """Three messages at a time."""
         self._fail()
         self.calls.append((op, None))
         left = [message for message in sorted(self.messages) if (after or "") < message <= (through or "Z")]
         last = max(self.messages, default=message_id(1))
-        return Progress(len(left[:3]), left[2] if len(left) > 3 else None, through or last)
+        return BulkProgress(len(left[:3]), left[2] if len(left) > 3 else None, through or last)
 
 
 class Bench:

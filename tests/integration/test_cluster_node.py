@@ -25,7 +25,7 @@ from smtpraft.cluster import (
     derive_cluster_id,
     free_port,
 )
-from smtpraft.cluster.applier import Batch, Result
+from smtpraft.cluster.applier import ApplyResult, Batch
 from smtpraft.cluster.level import LEVEL
 from smtpraft.cluster.machine import Item, NoRoom
 from smtpraft.cluster.membership.leader_duties import LeaderDuties
@@ -310,7 +310,7 @@ async def test_a_late_repeat_of_an_open_takes_nothing_over_from_the_session_befo
         seqs = list(driver.proposals._by_seq)
         driver.proposals.take(monotonic())
         index = node.applied_index
-        result = Result(index + 1, index + 3, nodes_changed=True, open_sessions={node.id: index + 3})
+        result = ApplyResult(index + 1, index + 3, nodes_changed=True, open_sessions={node.id: index + 3})
         result.mine = [(session, seqs[0], "old")]
         result.opened = index + 3, nonce
         driver._applied(result)

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from benches.system.postfix import Instance, why_not
-from smtpraft.delivery.attempt import DestinationFailed, Transaction, Verdict
+from smtpraft.delivery.attempt import DestinationFailed, OutgoingMail, Verdict
 from smtpraft.delivery.content.text import MailText
 from smtpraft.delivery.smtp.client import SmtpConnection
 from smtpraft.delivery.smtp.session import Server, Timeouts
@@ -93,7 +93,7 @@ async def test_postfix_takes_mail_inside_tls_and_passes_it_on_whole(
         )
         assert connection.security == "TLSv1.3 verified"
         for _ in range(2):
-            mail = Transaction(
+            mail = OutgoingMail(
                 "1",
                 "b@example.net",
                 ["a@example.org"],

@@ -13,7 +13,7 @@ import pytest
 import uvloop
 
 from smtpraft.cluster.network import sockets
-from smtpraft.delivery.attempt import Abandoned, DestinationFailed, Transaction, Verdict
+from smtpraft.delivery.attempt import Abandoned, DestinationFailed, OutgoingMail, Verdict
 from smtpraft.delivery.content.text import MailText
 from smtpraft.delivery.internet.demands import demand_of
 from smtpraft.delivery.internet.resolver import Resolver
@@ -52,9 +52,9 @@ async def opened(
     )
 
 
-def mail(*content: bytes, may_send: Callable[[], bool] = lambda: True) -> Transaction:
+def mail(*content: bytes, may_send: Callable[[], bool] = lambda: True) -> OutgoingMail:
     recipients = ["a@example.org"]
-    return Transaction("1", "b@example.net", recipients, MailText(content or (TEXT,)), may_send, lambda: True)
+    return OutgoingMail("1", "b@example.net", recipients, MailText(content or (TEXT,)), may_send, lambda: True)
 
 
 async def refused(sink: Sink, demand: TlsDemand, login: Login | None = None) -> str:

@@ -26,7 +26,7 @@ from smtpraft.client.api import ApiClient
 from smtpraft.cluster.network.ports import free_ports
 from smtpraft.config import SmtpSettings
 from smtpraft.smtp.workers.connection_counts import ConnectionCounts
-from smtpraft.smtp.workers.frames import HEAD, MESSAGE, RELEASE, Begin, Given, Kind, State, encode, frame
+from smtpraft.smtp.workers.frames import HEAD, MESSAGE, RELEASE, Begin, FrameKind, Given, NodeState, encode, frame
 from smtpraft.spool import commands
 
 from .test_serve import Served, metrics_of, refused, served, wait_for
@@ -446,21 +446,21 @@ class Node:
             workers=1,
             node="node-1",
             loop="uvloop",
-            state=State(ready=True, full=False, term=1, log_level="info", log_format="text"),
+            state=NodeState(ready=True, full=False, term=1, log_level="info", log_format="text"),
             given=Given(SmtpSettings(**settings), [], None),
             listeners=[("smtp", self.listening.fileno())],
             connection_counts=connection_counts.fd,
             connection_counts_key=connection_counts.key,
         )
-        self.line.sendall(frame(Kind.RELEASE, RELEASE.encode()))
-        self.say(Kind.BEGIN, begin)
-        self.hear(Kind.READY)
+        self.line.sendall(frame(FrameKind.RELEASE, RELEASE.encode()))
+        self.say(FrameKind.BEGIN, begin)
+        self.hear(FrameKind.READY)
         os.close(connection_counts.fd)
 
-    def say(self, kind: Kind, body: object) -> None:
+    def say(self, kind: FrameKind, body: object) -> None:
         self.line.sendall(frame(kind, encode(body)))
 
-    def hear(self, wanted: Kind) -> bytes:
+    def hear(self, wanted: FrameKind) -> bytes:
         """Return the body of the next frame of this kind."""
         while True:
             length, kind = HEAD.unpack(self.line.recv(HEAD.size, socket.MSG_WAITALL))
@@ -503,7 +503,7 @@ def test_nothing_is_said_of_what_was_handed_over_when_the_line_is_lost(start_wor
     node = start_worker()
     handed_over, in_the_middle, idle = node.client(), node.client(), node.client()
     begin_message(handed_over)
-    number, deadline_ms = MESSAGE.unpack_from(command := node.hear(Kind.SUBMIT))
+    number, deadline_ms = MESSAGE.unpack_from(command := node.hear(FrameKind.SUBMIT))
     assert (number, deadline_ms) == (1, 10_000)
     decoded = commands.decode(command[MESSAGE.size :])
     assert isinstance(decoded, tuple)
@@ -524,7 +524,7 @@ def test_nothing_is_said_of_what_was_handed_over_when_the_line_is_lost(start_wor
 def test_a_worker_whose_loop_is_stuck_ends_with_its_node(start_worker: Any) -> None:
     node = start_worker(stuck=True)
     node.client().close()
-    node.say(Kind.DRAIN, 0.0)
+    node.say(FrameKind.DRAIN, 0.0)
     time.sleep(0.5)
     assert node.process.poll() is None
     node.line.close()
@@ -536,10 +536,10 @@ def test_answers_go_to_the_messages_that_they_are_for(start_worker: Any) -> None
     clients = [node.client() for _ in range(4)]
     for client in clients:
         begin_message(client)
-    numbers = [MESSAGE.unpack_from(node.hear(Kind.SUBMIT))[0] for _ in clients]
+    numbers = [MESSAGE.unpack_from(node.hear(FrameKind.SUBMIT))[0] for _ in clients]
     assert sorted(numbers) == [1, 2, 3, 4]
     rows = [(1, 0, "000000000R00"), (2, 1, "withdrawn"), (3, 3, "stopping"), (4, 2, "nobody knows")]
-    node.say(Kind.ANSWERS, rows[::-1])
+    node.say(FrameKind.ANSWERS, rows[::-1])
     found = []
     for client in clients:
         try:
@@ -556,7 +556,7 @@ def test_a_full_disk_and_a_lost_majority_are_told_as_soon_as_the_node_knows(star
     client = node.client()
     assert client.mail("a@example.org")[0] == 250
     for ready, full, code in ((True, True, 452), (False, False, 451), (True, False, 250)):
-        node.say(Kind.STATE, State(ready=ready, full=full, term=2, log_level="info", log_format="text"))
+        node.say(FrameKind.STATE, NodeState(ready=ready, full=full, term=2, log_level="info", log_format="text"))
 
         def answered(code: int = code) -> bool:
             client.rset()
@@ -581,14 +581,14 @@ def test_clients_wait_while_the_node_does_not_answer(start_worker: Any) -> None:
         last.sock.recv(1)
     last.sock.settimeout(20)
     for _ in range(16):
-        node.hear(Kind.SUBMIT)
-    node.say(Kind.ANSWERS, [(1, 0, "000000000R00")])
+        node.hear(FrameKind.SUBMIT)
+    node.say(FrameKind.ANSWERS, [(1, 0, "000000000R00")])
     assert last.sock.recv(3) == b"354"
 
 
 def test_a_line_that_speaks_nonsense_is_parted_with(start_worker: Any) -> None:
     node = start_worker()
-    node.line.sendall(frame(Kind.ANSWERS, encode([(99, 0, "000000000R00")])))
+    node.line.sendall(frame(FrameKind.ANSWERS, encode([(99, 0, "000000000R00")])))
     assert node.process.wait(10) == 0
     assert "the line between node and worker is broken" in node.log_path.read_text()
     assert json.dumps("node is gone")[1:-1] in node.log_path.read_text()

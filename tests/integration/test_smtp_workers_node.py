@@ -26,8 +26,8 @@ from smtpraft.smtp.workers.frames import (
     NUMBER,
     PART_BYTES,
     READ_BYTES,
-    Kind,
-    State,
+    FrameKind,
+    NodeState,
     decode_answers,
     decode_begin,
     encode,
@@ -59,7 +59,7 @@ class Played:
         line.setblocking(False)
         self._loop = asyncio.get_running_loop()
 
-    async def hear(self, wanted: Kind) -> bytes:
+    async def hear(self, wanted: FrameKind) -> bytes:
         """Return the body of the next frame of this kind."""
         async with asyncio.timeout(20):
             while True:
@@ -76,7 +76,7 @@ class Played:
             data += more
         return data
 
-    async def say(self, kind: Kind, body: bytes = b"") -> None:
+    async def say(self, kind: FrameKind, body: bytes = b"") -> None:
         await self._loop.sock_sendall(self.line, frame(kind, body))
 
     def die(self) -> None:
@@ -96,7 +96,7 @@ class Stage:
         self.submitted: list[tuple[int, Callable[[MessageId | None, Exception | None], None]]] = []
         self.contents: list[bytes] = []
         self.failures: list[BaseException] = []
-        self.state = State(ready=True, full=False, term=3, log_level="info", log_format="text")
+        self.state = NodeState(ready=True, full=False, term=3, log_level="info", log_format="text")
         self.stands_still_s = 0.0
         self.workers = SmtpWorkers(
             SmtpSettings(listen=["127.0.0.1:0"], workers=1, **settings),
@@ -110,7 +110,7 @@ class Stage:
             on_failure=self.failures.append,
         )
 
-    def _state(self) -> State:
+    def _state(self) -> NodeState:
         if self.stands_still_s:
             time.sleep(self.stands_still_s)  # the whole process does
             self.stands_still_s = 0.0
@@ -137,9 +137,9 @@ class Stage:
         """Start; return the worker."""
         starting = asyncio.create_task(self.workers.start())
         worker = await self.meet()
-        begin = decode_begin(await worker.hear(Kind.BEGIN))
+        begin = decode_begin(await worker.hear(FrameKind.BEGIN))
         assert (begin.number, begin.workers, begin.state.term) == (0, 1, 3)
-        await worker.say(Kind.READY)
+        await worker.say(FrameKind.READY)
         async with asyncio.timeout(20):
             await starting
         return worker
@@ -190,7 +190,7 @@ async def test_a_worker_that_sends_more_than_its_share_is_not_read_from(stage_of
 
     async def flood() -> None:
         for number in range(1, 65):
-            await worker.say(Kind.SUBMIT, submission(number, 128 * 1024))
+            await worker.say(FrameKind.SUBMIT, submission(number, 128 * 1024))
 
     flooding = await blocked(flood())
     held = sum(size for size, _ in stage.submitted)
@@ -204,7 +204,7 @@ async def test_a_worker_that_sends_more_than_its_share_is_not_read_from(stage_of
     await flooding
     found: list[tuple[int, int, str]] = []
     while len(found) < 64:
-        found += decode_answers(await worker.hear(Kind.ANSWERS))
+        found += decode_answers(await worker.hear(FrameKind.ANSWERS))
     assert sorted(found) == [(number, 0, f"{number:012}") for number in range(1, 65)]
 
 
@@ -212,11 +212,11 @@ async def test_answers_of_one_turn_are_one_frame(stage_of: Callable[..., Stage])
     stage = stage_of()
     worker = await stage.begin()
     for number in (1, 2, 3):
-        await worker.say(Kind.SUBMIT, submission(number, 100))
+        await worker.say(FrameKind.SUBMIT, submission(number, 100))
     await stage.submissions(3)
     for (_, done), error in zip(stage.submitted, (None, Stopped("stops"), RuntimeError("?")), strict=True):
         done(MessageId("000000000R00") if error is None else None, error)
-    rows = decode_answers(await worker.hear(Kind.ANSWERS))
+    rows = decode_answers(await worker.hear(FrameKind.ANSWERS))
     assert rows == [(1, 0, "000000000R00"), (2, 3, "stops"), (3, 2, "RuntimeError('?')")]
 
 
@@ -224,13 +224,13 @@ async def test_short_messages_pass_a_long_one_that_comes_in_parts(stage_of: Call
     stage = stage_of()
     worker = await stage.begin()
     content = os.urandom(3 * PART_BYTES)
-    await worker.say(Kind.LONG, MESSAGE.pack(1, 5000) + encode(ENVELOPE))
+    await worker.say(FrameKind.LONG, MESSAGE.pack(1, 5000) + encode(ENVELOPE))
     for at in range(0, len(content), PART_BYTES):
-        await worker.say(Kind.PART, NUMBER.pack(1) + content[at : at + PART_BYTES])
-        await worker.say(Kind.SUBMIT, submission(2 + at, 100))
+        await worker.say(FrameKind.PART, NUMBER.pack(1) + content[at : at + PART_BYTES])
+        await worker.say(FrameKind.SUBMIT, submission(2 + at, 100))
     await stage.submissions(3)
     assert stage.contents == []
-    await worker.say(Kind.END, NUMBER.pack(1))
+    await worker.say(FrameKind.END, NUMBER.pack(1))
     await stage.submissions(4)
     assert stage.contents == [content]
 
@@ -245,22 +245,22 @@ async def test_a_worker_that_speaks_nonsense_is_parted_with_and_another_started(
     with contextlib.suppress(OSError):
         match wrong:
             case "part of nothing":
-                await worker.say(Kind.PART, NUMBER.pack(5) + b"x")
+                await worker.say(FrameKind.PART, NUMBER.pack(5) + b"x")
             case "end of nothing":
-                await worker.say(Kind.END, NUMBER.pack(5))
+                await worker.say(FrameKind.END, NUMBER.pack(5))
             case "kind":
-                await worker.say(Kind.BEGIN)
+                await worker.say(FrameKind.BEGIN)
             case "submission":
-                await worker.say(Kind.SUBMIT, b"x")
+                await worker.say(FrameKind.SUBMIT, b"x")
             case _:
-                await worker.say(Kind.LONG, MESSAGE.pack(1, 5000) + encode(ENVELOPE))
+                await worker.say(FrameKind.LONG, MESSAGE.pack(1, 5000) + encode(ENVELOPE))
                 for _ in range(40):
-                    await worker.say(Kind.PART, NUMBER.pack(1) + bytes(PART_BYTES))
+                    await worker.say(FrameKind.PART, NUMBER.pack(1) + bytes(PART_BYTES))
     await soon(lambda: stage.workers.view()[0]["state"] == "starts")
     worker.die()
     again = await stage.meet()
-    await again.hear(Kind.BEGIN)
-    await again.say(Kind.READY)
+    await again.hear(FrameKind.BEGIN)
+    await again.say(FrameKind.READY)
     await soon(lambda: stage.workers.view()[0]["state"] == "listens")
     assert stage.workers.view()[0]["restarts"] == 1
     assert stage.submitted == []
@@ -275,8 +275,8 @@ async def test_what_an_ended_worker_had_under_way_is_told_to_the_log(
     worker = await stage.begin()
     statistics = SmtpStatistics()
     statistics.connections = statistics.connections_total = statistics.messages_received = 4
-    await worker.say(Kind.REPORT, encode(report_of(statistics)))
-    await worker.say(Kind.SUBMIT, submission(1, 100))
+    await worker.say(FrameKind.REPORT, encode(report_of(statistics)))
+    await worker.say(FrameKind.SUBMIT, submission(1, 100))
     await stage.submissions(1)
     assert stage.workers.statistics.connections == 4
     with caplog.at_level(logging.WARNING):
@@ -310,7 +310,7 @@ async def test_a_worker_that_is_not_read_from_is_not_silent(
     stage = stage_of(max_inflight_bytes=MIB, max_message_bytes=MIB)
     worker = await stage.begin()
     for number, size_kib in enumerate((900, 900, 300), 1):
-        await worker.say(Kind.SUBMIT, submission(number, size_kib * 1024))
+        await worker.say(FrameKind.SUBMIT, submission(number, size_kib * 1024))
     await stage.submissions(3)
     with caplog.at_level(logging.ERROR):
         await asyncio.sleep(0.8)
@@ -326,11 +326,11 @@ async def test_a_worker_that_ends_while_it_is_not_read_from_is_started_again(sta
     stage = stage_of(max_inflight_bytes=MIB, max_message_bytes=MIB)
     worker = await stage.begin()
     for number, size_kib in enumerate((900, 900, 300), 1):
-        await worker.say(Kind.SUBMIT, submission(number, size_kib * 1024))
+        await worker.say(FrameKind.SUBMIT, submission(number, size_kib * 1024))
     await stage.submissions(3)
     worker.die()
     again = await stage.meet()
-    await again.hear(Kind.BEGIN)
+    await again.hear(FrameKind.BEGIN)
     again.die()
 
 
@@ -370,7 +370,7 @@ async def test_a_node_that_stood_still_does_not_kill_its_workers(
     with caplog.at_level(logging.ERROR):
         stage.stands_still_s = 1.0
         await soon(lambda: not stage.stands_still_s)
-        await worker.say(Kind.READY)
+        await worker.say(FrameKind.READY)
         await asyncio.sleep(0.2)
     assert "is silent" not in caplog.text
 
@@ -378,8 +378,8 @@ async def test_a_node_that_stood_still_does_not_kill_its_workers(
 async def test_state_is_told_when_it_changes(stage_of: Callable[..., Stage]) -> None:
     stage = stage_of()
     worker = await stage.begin()
-    stage.state = State(ready=False, full=True, term=4, log_level="debug", log_format="json")
-    assert await worker.hear(Kind.STATE) == encode(stage.state)
+    stage.state = NodeState(ready=False, full=True, term=4, log_level="debug", log_format="json")
+    assert await worker.hear(FrameKind.STATE) == encode(stage.state)
 
 
 async def test_workers_that_cannot_start_are_an_error_of_the_start(stage_of: Callable[..., Stage]) -> None:

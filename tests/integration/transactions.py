@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from smtpraft.delivery.attempt import Answer, Transaction
+from smtpraft.delivery.attempt import Answer, OutgoingMail
 from smtpraft.delivery.content.text import MailText
 from smtpraft.delivery.routes import parse_destination
 from smtpraft.delivery.smtp.client import SmtpConnection
@@ -26,8 +26,10 @@ def transaction(
     sender: str = "sender@example.net",
     smtputf8: bool = False,
     may_send: Callable[[], bool] = lambda: True,
-) -> Transaction:
-    return Transaction("00000000000A", sender, recipients, MailText(content, smtputf8=smtputf8), may_send, lambda: True)
+) -> OutgoingMail:
+    return OutgoingMail(
+        "00000000000A", sender, recipients, MailText(content, smtputf8=smtputf8), may_send, lambda: True
+    )
 
 
 async def connected(
@@ -43,7 +45,7 @@ def when(stage: str, reply: str, said: str | None = None) -> Rule:
     return lambda at, what: reply if at == stage and said in (None, what) else OK
 
 
-async def send(sink: Sink, what: Transaction, timeouts: Timeouts = TIMEOUTS) -> list[Answer]:
+async def send(sink: Sink, what: OutgoingMail, timeouts: Timeouts = TIMEOUTS) -> list[Answer]:
     connection = await connected(sink, timeouts)
     try:
         return await connection.send(what)

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from smtpraft.consensus import Message, MessageType
-from smtpraft.simulator.judges.invariants import Batch
+from smtpraft.simulator.judges.invariants import LogWrite
 from smtpraft.simulator.plan import Plan
 from smtpraft.simulator.process import Process
 from smtpraft.simulator.records import Mark
@@ -31,9 +31,9 @@ def test_an_answer_of_an_earlier_term_is_true_if_it_was_then(tmp_path: Path) -> 
     assert process is not None
     old, new = HardState(term=5, vote=NodeId("n2")), HardState(term=6, vote=NodeId("n3"))
     try:
-        world.invariants.synced(host, [Batch(old, 1, [Mark(5, 1), Mark(5, 2), Mark(5, 3)])])
+        world.invariants.synced(host, [LogWrite(old, 1, [Mark(5, 1), Mark(5, 2), Mark(5, 3)])])
         confirms(process, 3, term=5)
-        world.invariants.synced(host, [Batch(new, 0, []), Batch(None, 2, [Mark(6, 4)])])
+        world.invariants.synced(host, [LogWrite(new, 0, []), LogWrite(None, 2, [Mark(6, 4)])])
         confirms(process, 3, term=5)
         confirms(process, 2, term=6)
         for index, term in ((3, 6), (4, 5), (3, 4)):

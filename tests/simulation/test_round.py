@@ -21,7 +21,7 @@ from smtpraft.cluster.network.handshake import Channel
 from smtpraft.cluster.network.outbound import Outbound
 from smtpraft.consensus.messages import EntryRange
 from smtpraft.simulator import records
-from smtpraft.simulator.judges.facts import Batch
+from smtpraft.simulator.judges.facts import LogWrite
 from smtpraft.simulator.judges.specification_node import SpecifiedNode
 from smtpraft.simulator.plan import Plan
 from smtpraft.simulator.process import Process
@@ -85,7 +85,7 @@ class Writer:
         process = self._process
         assert ack == b"", "there is no connection for it"
         marks = [mark for _, mark in records.marks(spans)]
-        process.world.invariants.handed_out(process, Batch(None, first, marks))
+        process.world.invariants.handed_out(process, LogWrite(None, first, marks))
         for index in records.changes(spans) if process.plan.has("membership") else ():
             process.world.invariants.change_handed_out(process, index)
         process.look()

@@ -11,7 +11,7 @@ import pytest
 
 from smtpraft import fastlog
 from smtpraft.cluster import Command, MemoryMachine, NodeId
-from smtpraft.cluster.applier import LAZY_BYTES_MAX, LAZY_S, Applier, Batch, Result
+from smtpraft.cluster.applier import LAZY_BYTES_MAX, LAZY_S, Applier, ApplyResult, Batch
 from smtpraft.cluster.commands import envelope
 from smtpraft.cluster.commands.commit_replies import CommitReplies
 from smtpraft.cluster.commands.proposals import Proposals
@@ -73,7 +73,7 @@ class Member:
         """Return what this node proposes."""
         return self.proposals.take(now)
 
-    def _take_result(self, result: Result) -> None:
+    def _take_result(self, result: ApplyResult) -> None:
         """As the driver does."""
         for session, seq, answer in result.mine:
             self.proposals.resolved(session, seq, answer)
@@ -135,7 +135,7 @@ async def test_an_answer_that_the_machine_never_gives_stops_the_node(
 
 def test_what_nobody_waits_for_is_applied_when_it_is_old_or_much_or_somebody_does(tmp_path: Path) -> None:
     """Whoever works in the thread's place is called when the thread would be woken, and at no other time."""
-    results: list[Result] = []
+    results: list[ApplyResult] = []
     summons: list[str] = []
     applier = Applier(
         Indexes(str(tmp_path / "state")),

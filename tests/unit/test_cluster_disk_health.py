@@ -13,7 +13,7 @@ from smtpraft.cluster.settings import NodeOptions
 from smtpraft.cluster.upkeep.disk_health import QUICK_FOR_S, DiskHealth, DiskState
 from smtpraft.consensus import Role
 from smtpraft.storage.room import BALLAST_BYTES, BALLAST_FILE, Ballast, Room
-from smtpraft.storage.writer import Pace
+from smtpraft.storage.writer import WriteTimes
 from smtpraft.types import NodeId
 
 N2, N3 = NodeId("n2"), NodeId("n3")
@@ -24,7 +24,7 @@ class Bench:
     """A leader's disk, and what it does to the core."""
 
     def __init__(self, folder: Path) -> None:
-        self.pace = Pace()
+        self.pace = WriteTimes()
         self.age_s = 0.0
         self.handed_to: list[NodeId] = []
         self.probes = 0

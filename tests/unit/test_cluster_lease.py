@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from smtpraft.cluster.lease import LeaseGranter, LeaseHolder
+from smtpraft.cluster.lease import HeldLease, LeaseGranter
 from smtpraft.types import NodeId
 
 ME = NodeId("node-1")
@@ -20,7 +20,7 @@ def granter(since: float = 0.0) -> LeaseGranter:
 
 
 def test_the_holder_counts_from_when_it_asked() -> None:
-    holder = LeaseHolder(LEASE_S)
+    holder = HeldLease(LEASE_S)
     nonce = holder.ask(10.0)
     holder.granted(nonce, session=7)
     assert holder.remaining_s(10.0, 7) == LEASE_S
@@ -28,20 +28,20 @@ def test_the_holder_counts_from_when_it_asked() -> None:
 
 
 def test_a_lease_of_another_session_is_worth_nothing() -> None:
-    holder = LeaseHolder(LEASE_S)
+    holder = HeldLease(LEASE_S)
     holder.granted(holder.ask(10.0), session=7)
     assert holder.remaining_s(10.5, 8) == 0.0
     assert holder.remaining_s(10.5, 0) == 0.0
 
 
 def test_a_grant_to_an_unknown_question_is_ignored() -> None:
-    holder = LeaseHolder(LEASE_S)
+    holder = HeldLease(LEASE_S)
     holder.granted(99, session=7)
     assert holder.remaining_s(0.0, 7) == 0.0
 
 
 def test_a_late_grant_for_an_old_question_shortens_nothing() -> None:
-    holder = LeaseHolder(LEASE_S)
+    holder = HeldLease(LEASE_S)
     first, second = holder.ask(10.0), holder.ask(11.0)
     holder.granted(second, session=7)
     holder.granted(first, session=7)
@@ -49,7 +49,7 @@ def test_a_late_grant_for_an_old_question_shortens_nothing() -> None:
 
 
 def test_giving_up_forgets_the_questions_under_way() -> None:
-    holder = LeaseHolder(LEASE_S)
+    holder = HeldLease(LEASE_S)
     nonce = holder.ask(10.0)
     holder.give_up()
     holder.granted(nonce, session=7)
@@ -90,7 +90,7 @@ def test_whoever_is_declared_down_holds_no_lease(seed: int) -> None:
     """faults.md Q3 in small: random delays, losses, pauses and clock rates within the drift that the design allows."""
     rng = random.Random(seed)
     rate = 1 + rng.uniform(-0.04, 0.04)  # the holder's clock against the granter's
-    holder = LeaseHolder(LEASE_S)
+    holder = HeldLease(LEASE_S)
     leader = granter(since=0.0)
     asks: list[tuple[float, int]] = []
     grants: list[tuple[float, int]] = []

@@ -37,7 +37,7 @@ from smtpraft.consensus import ConfState
 from smtpraft.errors import Fatal, NewerFormat
 from smtpraft.fastlog import ENTRY_NORMAL, CorruptFrame, Log, crc32c
 from smtpraft.storage import HardState, Wal, WalFull
-from smtpraft.storage.simdisk import Operation, Outcome, PowerCut, SimulatedDisk
+from smtpraft.storage.simdisk import DiskOperation, PowerCut, PowerLoss, SimulatedDisk
 from smtpraft.types import NodeId
 
 CLUSTER = b"0123456789abcdef"
@@ -166,8 +166,8 @@ def test_of_another_copy_nothing_is_taken_over() -> None:
     assert files.begin(other).offset == 0
 
 
-@pytest.mark.parametrize("outcome", [Outcome.NOTHING, Outcome.SECTORS, Outcome.TORN])
-def test_after_a_power_cut_only_what_is_sound_is_kept(outcome: Outcome) -> None:
+@pytest.mark.parametrize("outcome", [PowerLoss.NOTHING, PowerLoss.SECTORS, PowerLoss.TORN])
+def test_after_a_power_cut_only_what_is_sound_is_kept(outcome: PowerLoss) -> None:
     """And the whole is right in the end, whatever the disk has made of the parts."""
     for seed in range(30):
         disk = SimulatedDisk()
@@ -296,8 +296,8 @@ def start(disk: SimulatedDisk) -> tuple[bytes, int, int, HardState]:
     return machine.state, entries.prev_index, entries.last_index, found
 
 
-def cut_at(number: int) -> Callable[[Operation], None]:
-    def hook(operation: Operation) -> None:
+def cut_at(number: int) -> Callable[[DiskOperation], None]:
+    def hook(operation: DiskOperation) -> None:
         if operation.number == number:
             raise PowerCut
 
@@ -308,8 +308,8 @@ OLD = (b"old", 0, 5, HardState(2, "n2", 5))
 NEW = (STATE, 100, 100, HardState(4, "n3", 100))
 
 
-@pytest.mark.parametrize("outcome", [Outcome.NOTHING, Outcome.ALL, Outcome.SECTORS, Outcome.TORN])
-def test_an_install_that_is_cut_off_anywhere_is_old_or_new_after_the_start(outcome: Outcome) -> None:
+@pytest.mark.parametrize("outcome", [PowerLoss.NOTHING, PowerLoss.ALL, PowerLoss.SECTORS, PowerLoss.TORN])
+def test_an_install_that_is_cut_off_anywhere_is_old_or_new_after_the_start(outcome: PowerLoss) -> None:
     """At each operation in turn; and the start after it is cut off at each of its own."""
     seen = set()
     for number in range(1, 200):
@@ -323,7 +323,7 @@ def test_an_install_that_is_cut_off_anywhere_is_old_or_new_after_the_start(outco
         except PowerCut:
             disk.hook = None
         else:
-            assert start(disk.crash(Outcome.NOTHING)) == NEW
+            assert start(disk.crash(PowerLoss.NOTHING)) == NEW
             break
         for again in range(1, 60):
             after = disk.crash(outcome, seed=number)
@@ -378,7 +378,7 @@ def test_without_the_mark_a_node_abstains_until_it_has_all_from_the_others() -> 
     assert wal.abstain_term == 2
     wal.close()
     assert disk.list_directory("/data/snapshot") == []
-    after = disk.crash(Outcome.NOTHING)
+    after = disk.crash(PowerLoss.NOTHING)
     wal, found, entries = open_wal(after)
     assert (found.term, found.vote, entries.last_index, wal.abstain_term) == (3, "", 0, 2)
     wal.close()

@@ -11,7 +11,7 @@ import random
 import pytest
 
 from smtpraft.config import RouteSettings
-from smtpraft.delivery.attempt import Answer, Peer, Verdict
+from smtpraft.delivery.attempt import Answer, RemoteHost, Verdict
 from smtpraft.delivery.destination import DestinationQueue
 from smtpraft.delivery.outcomes import Concluder, DeliveryMetrics
 from smtpraft.delivery.retry import RetrySchedule
@@ -75,7 +75,7 @@ def test_an_attempt_of_the_most_recipients_with_the_longest_answers_fits_an_entr
         1,
         [(recipient, refused) for recipient in job.recipients],
         destination=queue.destination,
-        peer=Peer("192.0.2.1:25"),
+        peer=RemoteHost("192.0.2.1:25"),
         content=(b"Subject: x\r\n\r\n", "\u6728".encode() * 16_000),
         now_ms=1000,
     )

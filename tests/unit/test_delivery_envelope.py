@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace as changed
 
-from smtpraft.delivery.attempt import Transaction
+from smtpraft.delivery.attempt import OutgoingMail
 from smtpraft.delivery.content.text import MailText
 from smtpraft.delivery.smtp.client import EnvelopePlan
 from smtpraft.delivery.smtp.pipeline import usual_envelope
@@ -35,7 +35,7 @@ def test_the_usual_envelope_is_that_of_the_plan(sender: str, to: str, extensions
     text = MailText([CONTENT])
     form = text.form(extensions.eight_bit, extensions.smtputf8)
     assert form is not None
-    transaction = Transaction(info.id, sender, [to], text, lambda: True, lambda: True, info.dsn)
+    transaction = OutgoingMail(info.id, sender, [to], text, lambda: True, lambda: True, info.dsn)
     if usual:
         assert usual == b"".join([*EnvelopePlan(transaction, form, extensions, "peer").commands, b"DATA\r\n"])
     else:

@@ -9,7 +9,7 @@ import pytest
 
 from smtpraft.config import parse_nameserver
 from smtpraft.delivery.attempt import DestinationFailed, Undeliverable
-from smtpraft.delivery.internet.exchangers import Plan, plan
+from smtpraft.delivery.internet.exchangers import HostOrder, plan
 from smtpraft.delivery.internet.reserved import is_reserved
 from smtpraft.delivery.internet.resolver import Exchanger, Found, Kind, absolute
 from smtpraft.delivery.tls.demand import Tlsa
@@ -34,7 +34,7 @@ class OneAnswer:
         raise AssertionError
 
 
-def planned(kind: Kind, *records: Exchanger, ours: str = "") -> Plan:
+def planned(kind: Kind, *records: Exchanger, ours: str = "") -> HostOrder:
     return asyncio.run(
         plan(OneAnswer(kind, *records), "example.org", is_us=lambda name: name == ours, rng=random.Random(1))
     )

@@ -13,7 +13,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smtpraft.delivery.attempt import Transaction, Verdict
+from smtpraft.delivery.attempt import OutgoingMail, Verdict
 from smtpraft.delivery.content.text import MailText
 from smtpraft.delivery.maildir import Deposit, MaildirWriter, _local_text, mailbox_path
 from smtpraft.delivery.routes import parse_destination
@@ -30,7 +30,7 @@ def deposit(
     may_send: Callable[[], bool] = lambda: True,
 ) -> Deposit:
     return Deposit(
-        str(path), recipient, Transaction("00000000000A", sender, (), MailText(content), may_send, lambda: True)
+        str(path), recipient, OutgoingMail("00000000000A", sender, (), MailText(content), may_send, lambda: True)
     )
 
 

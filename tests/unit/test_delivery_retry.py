@@ -7,7 +7,7 @@ import random
 import pytest
 
 from smtpraft.delivery.attempt import deferred
-from smtpraft.delivery.destination import KEEP_WAITING_S, DestinationQueue, Verge
+from smtpraft.delivery.destination import KEEP_WAITING_S, DestinationQueue, FailureEffect
 from smtpraft.delivery.retry import RetrySchedule
 from smtpraft.delivery.routes import parse_destination
 
@@ -58,7 +58,7 @@ def test_a_dead_destination_is_probed_less_and_less_often() -> None:
     pauses = []
     for _ in range(9):
         assert dead.slots_allowed(now) == 1
-        assert dead.session_failed(REFUSED, now) is Verge.DOWN
+        assert dead.session_failed(REFUSED, now) is FailureEffect.DOWN
         assert dead.outage is not None
         assert dead.slots_allowed(now) == 0
         pauses.append(dead.outage.retry_at - now)
@@ -81,7 +81,7 @@ def test_a_refused_connection_beside_open_ones_is_a_limit_and_no_outage() -> Non
     busy = queue()
     for _ in range(3):
         busy.connected()
-    assert busy.session_failed(REFUSED, 0) is Verge.CROWDED
+    assert busy.session_failed(REFUSED, 0) is FailureEffect.CROWDED
     assert busy.outage is None
     assert busy.slots_allowed(1) == 3
     assert busy.slots_allowed(61) == 8
@@ -91,9 +91,9 @@ def test_three_broken_sessions_in_a_row_are_an_outage() -> None:
     flaky = queue()
     flaky.connected()
     verges = [flaky.session_broke(REFUSED, 0) for _ in range(3)]
-    assert verges == [Verge.STILL_UP, Verge.STILL_UP, Verge.DOWN]
+    assert verges == [FailureEffect.STILL_UP, FailureEffect.STILL_UP, FailureEffect.DOWN]
     flaky.succeeded()
-    assert flaky.session_broke(REFUSED, 0) is Verge.STILL_UP
+    assert flaky.session_broke(REFUSED, 0) is FailureEffect.STILL_UP
 
 
 def test_an_operator_can_hurry_a_probe() -> None:

@@ -20,7 +20,7 @@ from smtpraft.delivery.addresses import (
     path_piece,
     split,
 )
-from smtpraft.delivery.routes import DISCARD, Destination, Routes, Transport, parse_destination
+from smtpraft.delivery.routes import DISCARD, Destination, RouteKind, Routes, parse_destination
 from smtpraft.delivery.smtp.login import Login, read_password
 from smtpraft.delivery.tls.demand import Check, Use
 
@@ -32,15 +32,15 @@ def routes(*table: tuple[str, str]) -> Routes:
 @pytest.mark.parametrize(
     ("url", "destination"),
     [
-        ("smtp://mx.example.org:2600", Destination(Transport.SMTP, "mx.example.org", 2600)),
-        ("smtp://mx.example.org", Destination(Transport.SMTP, "mx.example.org", 25)),
-        ("smtp://[::1]:2525", Destination(Transport.SMTP, "::1", 2525)),
-        ("smtps://mx.example.org", Destination(Transport.SMTP, "mx.example.org", 465, smtps=True)),
-        ("lmtp://127.0.0.1", Destination(Transport.LMTP, "127.0.0.1", 24)),
-        ("lmtp+unix:///run/dovecot/lmtp", Destination(Transport.LMTP, path="/run/dovecot/lmtp")),
+        ("smtp://mx.example.org:2600", Destination(RouteKind.SMTP, "mx.example.org", 2600)),
+        ("smtp://mx.example.org", Destination(RouteKind.SMTP, "mx.example.org", 25)),
+        ("smtp://[::1]:2525", Destination(RouteKind.SMTP, "::1", 2525)),
+        ("smtps://mx.example.org", Destination(RouteKind.SMTP, "mx.example.org", 465, smtps=True)),
+        ("lmtp://127.0.0.1", Destination(RouteKind.LMTP, "127.0.0.1", 24)),
+        ("lmtp+unix:///run/dovecot/lmtp", Destination(RouteKind.LMTP, path="/run/dovecot/lmtp")),
         (
             "maildir:///var/mail/{domain}/{local_part}",
-            Destination(Transport.MAILDIR, path="/var/mail/{domain}/{local_part}"),
+            Destination(RouteKind.MAILDIR, path="/var/mail/{domain}/{local_part}"),
         ),
         ("discard:", DISCARD),
     ],

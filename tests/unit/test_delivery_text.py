@@ -17,13 +17,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smtpraft.delivery.content import asciiheader, header, lines
-from smtpraft.delivery.content.mime import Limits, fitted
+from smtpraft.delivery.content.mime import ContentLimits, fitted
 from smtpraft.delivery.content.text import QUICK_BYTES_MAX, MailText, suits_all
 
 TRACE = b"Received: from client ([192.0.2.1])\r\n\tby mx; Thu, 26 Nov 2026 12:00:00 +0000\r\n"
 GRUESSE = "Grüße aus Köln".encode()
-SEVEN_BIT = Limits(eight_bit=True)
-REPORT = Limits(certainly=True)
+SEVEN_BIT = ContentLimits(eight_bit=True)
+REPORT = ContentLimits(certainly=True)
 
 
 def text(*rows: str | bytes) -> bytes:
@@ -349,7 +349,7 @@ def test_large_text_is_converted_in_pieces() -> None:
 def test_whatever_comes_fits_and_says_the_same(body: bytes, kind: str) -> None:
     body = body.replace(b"\r", b"").replace(b"\0", b"").replace(b"\n", b"\r\n")
     message = TRACE + text(f"Content-Type: {kind}", "", body * 4)
-    assert b"".join(fitted(message, Limits())) == message or longest(message) > 998
+    assert b"".join(fitted(message, ContentLimits())) == message or longest(message) > 998
     assert b"".join(fitted(message, REPORT)).isascii()
     if kind in ("text/plain", "application/x"):
         assert leaf(b"".join(fitted(message, SEVEN_BIT))).get_payload(decode=True) == body * 4 + b"\r\n"

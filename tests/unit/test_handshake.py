@@ -12,7 +12,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smtpraft.cluster.network.handshake import Acceptor, Channel, Dialler, HandshakeRefused, Kind, NodeIdentity, Reason
+from smtpraft.cluster.network.handshake import (
+    Acceptor,
+    Channel,
+    Dialler,
+    HandshakeKind,
+    HandshakeRefused,
+    NodeIdentity,
+    Reason,
+)
 from smtpraft.types import NodeId
 
 CLUSTER = bytes(range(16))
@@ -149,7 +157,7 @@ def test_an_acceptor_that_does_not_know_the_secret_is_found_out() -> None:
     dialler = dial()
     acceptor = Acceptor(replace(TWO, secret=b"another secret!!"), {NodeId("node-1"): 0})
     proof = dialler.receive(acceptor.receive(dialler.start()))
-    forged = proof[:8] + bytes([Kind.ACCEPT]) + proof[9:]
+    forged = proof[:8] + bytes([HandshakeKind.ACCEPT]) + proof[9:]
     with pytest.raises(HandshakeRefused) as caught:
         dialler.receive(forged)
     assert caught.value.reason is Reason.SECRET
@@ -169,7 +177,7 @@ def test_a_nodes_own_proof_sent_back_proves_nothing() -> None:
         own_acceptor.receive(proof)
     assert caught.value.reason is Reason.SECRET
     with pytest.raises(HandshakeRefused):
-        dialler.receive(proof[:8] + bytes([Kind.ACCEPT]) + proof[9:])
+        dialler.receive(proof[:8] + bytes([HandshakeKind.ACCEPT]) + proof[9:])
 
 
 def test_a_recorded_handshake_is_worth_nothing_later() -> None:
@@ -247,7 +255,7 @@ def test_a_foreign_protocol_is_refused_at_its_first_byte() -> None:
 def test_a_large_message_is_refused_before_it_is_waited_for() -> None:
     for size in (513, 0xFFFF):
         with pytest.raises(HandshakeRefused, match=f"{size} bytes"):
-            accept().receive(b"SMTPRAFT" + struct.pack(">BH", Kind.HELLO, size))
+            accept().receive(b"SMTPRAFT" + struct.pack(">BH", HandshakeKind.HELLO, size))
 
 
 def test_a_message_out_of_turn_is_refused() -> None:
@@ -293,7 +301,7 @@ def test_later_versions_may_add_fields() -> None:
 def test_a_refusal_from_a_later_version_is_understood_as_one() -> None:
     for body in (b"", b"\xc8something new", b"\x07\xff\xfe"):
         with pytest.raises(HandshakeRefused) as caught:
-            dial().receive(b"SMTPRAFT" + struct.pack(">BH", Kind.REFUSE, len(body)) + body)
+            dial().receive(b"SMTPRAFT" + struct.pack(">BH", HandshakeKind.REFUSE, len(body)) + body)
         assert caught.value.by_peer
 
 

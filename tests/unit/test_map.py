@@ -14,7 +14,7 @@ PACKAGE: Final = Path(__file__).parents[2] / "smtpraft"
 LINES_MAX: Final = 600  # Beyond, a stranger scrolls for minutes.
 FILES_MAX: Final = 25
 
-BOTTOM: Final = {"types", "errors", "versions", "mailbox", "lineends", "hostdomain", "lane"}
+BOTTOM: Final = {"types", "errors", "versions", "mailbox", "lineends", "hostdomain", "lane", "histogram"}
 LIBRARY: Final = {"consensus", "storage", "cluster", "fastlog", "config", *BOTTOM}
 
 # What each room may import of ours. A name that is missing here has no place in the house yet.
@@ -52,6 +52,7 @@ MAY_IMPORT: Final = {
     "hostdomain": set(),
     "version": set(),
     "half": set(),
+    "histogram": set(),
     "lane": set(),
 }
 
@@ -153,6 +154,17 @@ def test_every_module_says_what_it_is_for() -> None:
         for node in ast.walk(tree):
             if isinstance(node, ast.ImportFrom) and any(alias.name == "*" for alias in node.names):
                 assert path.name == "fastlog.py", f"{path}: a star hides where names come from"
+
+
+def test_a_class_name_has_one_meaning() -> None:
+    """A protocol may have the name of the class that fulfils it. Three names are released in two packages each."""
+    names = Counter(
+        node.name
+        for path in PACKAGE.rglob("*.py")
+        for node in ast.parse(path.read_text()).body
+        if isinstance(node, ast.ClassDef) and node.name[0] != "_" and "Protocol" not in map(ast.unparse, node.bases)
+    )
+    assert {name for name, count in names.items() if count > 1} == {"Config", "HardState", "PeerStatus"}
 
 
 def test_no_modules_import_each_other_in_a_circle() -> None:

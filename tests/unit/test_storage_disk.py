@@ -13,7 +13,7 @@ from smtpraft.fastlog import ENTRY_NORMAL, Log
 from smtpraft.storage import Disk, HardState, RealDisk, Wal
 from smtpraft.storage.disk import RealFile
 from smtpraft.storage.segments.spares import SparePool
-from smtpraft.storage.simdisk import Operation, Outcome, SimulatedDisk
+from smtpraft.storage.simdisk import DiskOperation, PowerLoss, SimulatedDisk
 
 # ----------------------------------------------------------------------------------------------------------- both disks
 
@@ -147,7 +147,7 @@ def test_a_file_system_that_cannot_reserve_gets_zeros_all_the_same(
 # --------------------------------------------------------------------------------------------------- the simulated disk
 
 
-def outcomes(disk: SimulatedDisk, outcome: Outcome, path: str, seeds: int = 200) -> set[bytes]:
+def outcomes(disk: SimulatedDisk, outcome: PowerLoss, path: str, seeds: int = 200) -> set[bytes]:
     """Return what each of many power cuts leaves of a file."""
     found = set()
     for seed in range(seeds):
@@ -173,29 +173,29 @@ def test_what_is_not_synced_may_be_lost_in_any_part() -> None:
     file.pwritev([b"B" * 1024], 0)
     old, new = b"A" * 512, b"B" * 512
     assert file.pread(2048, 0) == new + new
-    assert outcomes(disk, Outcome.NOTHING, "/d/a") == {old + old}
-    assert outcomes(disk, Outcome.ALL, "/d/a") == {new + new}
-    assert outcomes(disk, Outcome.SECTORS, "/d/a") == {old + old, old + new, new + old, new + new}
-    assert len(outcomes(disk, Outcome.TORN, "/d/a")) > 20
+    assert outcomes(disk, PowerLoss.NOTHING, "/d/a") == {old + old}
+    assert outcomes(disk, PowerLoss.ALL, "/d/a") == {new + new}
+    assert outcomes(disk, PowerLoss.SECTORS, "/d/a") == {old + old, old + new, new + old, new + new}
+    assert len(outcomes(disk, PowerLoss.TORN, "/d/a")) > 20
     file.sync()
-    assert outcomes(disk, Outcome.TORN, "/d/a") == {new + new}
+    assert outcomes(disk, PowerLoss.TORN, "/d/a") == {new + new}
 
 
 def test_a_file_may_end_up_longer_than_what_is_stored_of_it() -> None:
     disk = simulated()
     disk.open("/d/a").pwritev([b"B" * 512], 1024 + 512)
-    assert outcomes(disk, Outcome.SECTORS, "/d/a") == {b"A" * 1024, b"A" * 1024 + bytes(512) + b"B" * 512}
+    assert outcomes(disk, PowerLoss.SECTORS, "/d/a") == {b"A" * 1024, b"A" * 1024 + bytes(512) + b"B" * 512}
 
 
 def test_a_name_that_is_not_synced_may_be_the_old_or_the_new() -> None:
     disk = simulated()
     disk.rename("/d/a", "/d/b")
-    assert outcomes(disk, Outcome.SECTORS, "/d/a") == {b"A" * 1024, b"absent"}
-    assert outcomes(disk, Outcome.NOTHING, "/d/b") == {b"absent"}
+    assert outcomes(disk, PowerLoss.SECTORS, "/d/a") == {b"A" * 1024, b"absent"}
+    assert outcomes(disk, PowerLoss.NOTHING, "/d/b") == {b"absent"}
     disk.unlink("/d/b")
-    assert outcomes(disk, Outcome.ALL, "/d/b") == {b"absent"}
+    assert outcomes(disk, PowerLoss.ALL, "/d/b") == {b"absent"}
     disk.sync_directory("/d")
-    assert outcomes(disk, Outcome.SECTORS, "/d/a") == {b"absent"}
+    assert outcomes(disk, PowerLoss.SECTORS, "/d/a") == {b"absent"}
 
 
 def test_a_failed_sync_forgets_and_the_next_one_lies() -> None:
@@ -203,7 +203,7 @@ def test_a_failed_sync_forgets_and_the_next_one_lies() -> None:
     file = disk.open("/d/a")
     file.pwritev([b"B" * 1024], 0)
 
-    def fail(operation: Operation) -> None:
+    def fail(operation: DiskOperation) -> None:
         raise OSError(errno.EIO, os.strerror(errno.EIO))
 
     disk.hook = fail
@@ -212,7 +212,7 @@ def test_a_failed_sync_forgets_and_the_next_one_lies() -> None:
     disk.hook = None
     file.sync()
     assert file.pread(1, 0) == b"B"
-    assert outcomes(disk, Outcome.ALL, "/d/a") == {b"A" * 1024}
+    assert outcomes(disk, PowerLoss.ALL, "/d/a") == {b"A" * 1024}
     file.drop_cache()
     assert file.pread(1, 0) == b"A"
 
@@ -261,7 +261,7 @@ def test_nobody_waits_for_a_spare_that_is_being_made_unless_it_took_the_last_roo
     spares = pool(disk)
     making, go_on = threading.Event(), threading.Event()
 
-    def hold(operation: Operation) -> None:
+    def hold(operation: DiskOperation) -> None:
         if operation.kind == "sync" and threading.current_thread() is maker:
             making.set()
             assert go_on.wait(10)
@@ -286,7 +286,7 @@ def test_a_spare_that_cannot_be_made_is_tried_again_later(kind: str) -> None:
     disk = SimulatedDisk()
     spares = pool(disk)
 
-    def fail(operation: Operation) -> None:
+    def fail(operation: DiskOperation) -> None:
         if operation.kind == kind:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
@@ -304,7 +304,7 @@ def test_a_directory_that_cannot_grow_gives_room_instead() -> None:
     spares = pool(disk)
     disk.create("/d/old").pwritev([bytes(65536)], 0)
 
-    def fail(operation: Operation) -> None:
+    def fail(operation: DiskOperation) -> None:
         if operation.kind == "rename":
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 

@@ -13,7 +13,7 @@ from smtpraft.storage import HardState, Recovery, Wal, WalCorrupt
 from smtpraft.storage.healing import DAMAGED_SUFFIX
 from smtpraft.storage.promises import BEHIND_MAX, SLOT_BYTES, Promise, Promises, decode_promise, encode_promise
 from smtpraft.storage.segments.spares import LOST_SUFFIX
-from smtpraft.storage.simdisk import Operation, Outcome, PowerCut, SimulatedDisk
+from smtpraft.storage.simdisk import DiskOperation, PowerCut, PowerLoss, SimulatedDisk
 
 CLUSTER = b"0123456789abcdef"
 SEGMENT_BYTES = 64 * 1024
@@ -180,7 +180,7 @@ def test_damage_anywhere_is_harmless_or_noticed(seed: int) -> None:
             verdict = check(past, log, recovery)
             assert (recovery.damage is not None) == (verdict == "healed" and life == 0)
             wal.close()
-            past.disk = past.disk.crash(Outcome.NOTHING)
+            past.disk = past.disk.crash(PowerLoss.NOTHING)
         seen[verdict] = seen.get(verdict, 0) + 1
     assert seen["healed"] > 5
     assert seen["whole"] > 5
@@ -197,7 +197,7 @@ def test_a_crash_while_healing_forgets_nothing_that_matters(seed: int) -> None:
     for number in range(1, 60):
         disk = past.disk.copy()
 
-        def cut(operation: Operation, number: int = number) -> None:
+        def cut(operation: DiskOperation, number: int = number) -> None:
             if operation.number == number:
                 raise PowerCut
 
@@ -206,7 +206,7 @@ def test_a_crash_while_healing_forgets_nothing_that_matters(seed: int) -> None:
             open_wal(disk)
         except PowerCut:
             log = Log()
-            _, recovery = open_wal(disk.crash(random.choice(tuple(Outcome)), number), log)
+            _, recovery = open_wal(disk.crash(random.choice(tuple(PowerLoss)), number), log)
             check(past, log, recovery)
         else:
             break
@@ -344,7 +344,7 @@ def test_a_vote_is_promised_in_one_slot_before_it_is_told_and_in_the_other_soon_
         wal.write([], 0, 0, HardState(1, "n1", 0))
         synced: list[str] = []
 
-        def hook(operation: Operation, synced: list[str] = synced) -> None:
+        def hook(operation: DiskOperation, synced: list[str] = synced) -> None:
             if operation.kind == "sync":
                 synced.append(operation.path)
 
@@ -369,18 +369,18 @@ def test_a_vote_that_a_power_cut_left_to_the_promises_alone_is_in_the_log_too_af
     wal, _ = open_wal(disk)
     wal.write([entry(1, 1, 10)], 1, 1, HardState(1, "", 0))
 
-    def cut(operation: Operation) -> None:
+    def cut(operation: DiskOperation) -> None:
         if operation.kind == "write" and operation.path.endswith(".wal"):
             raise PowerCut
 
     disk.hook = cut
     with pytest.raises(PowerCut):
         wal.write([], 0, 0, HardState(2, "n2", 0))
-    disk = disk.crash(Outcome.NOTHING)
+    disk = disk.crash(PowerLoss.NOTHING)
     _, recovery = open_wal(disk)
     assert recovery.hard_state == HardState(2, "n2", 0)
 
-    disk = disk.crash(Outcome.NOTHING)
+    disk = disk.crash(PowerLoss.NOTHING)
     disk.lose("/data/promises")
     _, recovery = open_wal(disk)
     assert recovery.hard_state == HardState(2, "n2", 0)
@@ -390,7 +390,7 @@ def test_a_slot_of_promises_that_is_behind_is_made_good_at_the_next_start() -> N
     disk = SimulatedDisk()
     wal, _ = open_wal(disk)
     wal.write([], 0, 0, HardState(2, "n3", 0))
-    disk = disk.crash(Outcome.NOTHING)
+    disk = disk.crash(PowerLoss.NOTHING)
     wal, recovery = open_wal(disk)
     assert (recovery.hard_state.term, recovery.hard_state.vote) == (2, "n3")
     wal.close()

@@ -16,7 +16,7 @@ from smtpraft.errors import NewerFormat
 from smtpraft.storage import DirectoryInUse, Identity, IdentityMismatch, Standing
 from smtpraft.storage.identity import Facts, claim_directory
 from smtpraft.storage.segments.segment import segment_name
-from smtpraft.storage.simdisk import Outcome, PowerCut, SimulatedDisk
+from smtpraft.storage.simdisk import PowerCut, PowerLoss, SimulatedDisk
 
 CLUSTER = b"0123456789abcdef"
 WANTED = Facts(CLUSTER, "node-1", "raft")
@@ -151,7 +151,7 @@ def test_a_power_cut_leaves_it_whole_or_absent() -> None:
             finished = False
         else:
             finished = True
-        for image in (disk.crash(outcome, seed) for outcome in Outcome for seed in range(5)):
+        for image in (disk.crash(outcome, seed) for outcome in PowerLoss for seed in range(5)):
             assert not finished or "identity.json" in image.list_directory("/data")
             claim_directory(image, "/data", WANTED)
         if finished:

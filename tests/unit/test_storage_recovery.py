@@ -12,7 +12,7 @@ from smtpraft.storage import HardState, Recovery, Wal, WalCorrupt, WalNewer
 from smtpraft.storage.batch import BatchHeader, decode_header, encode_header, survey
 from smtpraft.storage.recovery import TORN_COPIES_MAX
 from smtpraft.storage.segments.segment import SegmentHeader, decode_segment_header, encode_segment_header
-from smtpraft.storage.simdisk import Operation, Outcome, PowerCut, SimulatedDisk
+from smtpraft.storage.simdisk import DiskOperation, PowerCut, PowerLoss, SimulatedDisk
 
 CLUSTER = b"0123456789abcdef"
 SEGMENT_BYTES = 64 * 1024
@@ -89,7 +89,7 @@ def test_a_torn_batch_is_cut_and_a_copy_is_kept() -> None:
     assert recovery.torn_copy == f"/wal/torn/000001-{path.removeprefix('/wal/')}-8192"
     assert disk.contents(path)[2 * PAGE :] == bytes(SEGMENT_BYTES - 2 * PAGE)
     wal.write([entry(2)], 2, 2, HardState(2, "", 1))
-    assert open_wal(disk.crash(Outcome.NOTHING))[1].last_index == 2
+    assert open_wal(disk.crash(PowerLoss.NOTHING))[1].last_index == 2
 
 
 def test_a_batch_that_survived_where_one_before_it_did_not_is_cut_too() -> None:
@@ -106,7 +106,7 @@ def test_an_old_batch_never_continues_a_new_one() -> None:
     disk.damage(segments(disk)[0], 2 * PAGE, bytes(PAGE))
     wal, _ = open_wal(disk)
     wal.write([entry(2)], 2, 2, HardState(1, "", 1))
-    assert open_wal(disk.crash(Outcome.NOTHING))[1].last_index == 2
+    assert open_wal(disk.crash(PowerLoss.NOTHING))[1].last_index == 2
 
 
 def test_a_compaction_whose_word_was_torn_away_did_not_happen() -> None:
@@ -118,7 +118,7 @@ def test_a_compaction_whose_word_was_torn_away_did_not_happen() -> None:
     wal.write([entry(5)], 5, 5, HardState(1), False)
     before = disk.operations
 
-    def cut(operation: Operation) -> None:
+    def cut(operation: DiskOperation) -> None:
         if operation.number == before + 2:  # the sync of the mark
             raise PowerCut
 
@@ -130,7 +130,7 @@ def test_a_compaction_whose_word_was_torn_away_did_not_happen() -> None:
     for _ in range(2):
         _, recovery = open_wal(disk)
         assert (recovery.first_index, recovery.last_index) == (1, 4)
-        disk = disk.crash(Outcome.NOTHING)
+        disk = disk.crash(PowerLoss.NOTHING)
 
 
 def test_only_the_newest_torn_copies_are_kept() -> None:
@@ -195,7 +195,7 @@ def test_a_clean_end_vouches_for_what_nobody_asked_to_sync() -> None:
     wal, _ = open_wal(disk)
     wal.write([entry(1)], 1, 1, HardState(1), False)
     wal.close()
-    disk = disk.crash(Outcome.NOTHING)
+    disk = disk.crash(PowerLoss.NOTHING)
     assert open_wal(disk.copy())[1].last_index == 1
     disk.flip(segments(disk)[0], (PAGE + 160) * 8)
     assert refuse(disk).lost_last == 1

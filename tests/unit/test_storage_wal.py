@@ -12,7 +12,7 @@ import pytest
 from smtpraft.errors import Stopped
 from smtpraft.fastlog import ENTRY_NORMAL, Compacted, Log, Unavailable
 from smtpraft.storage import HardState, Recovery, Wal, WalCorrupt, WalFailed, WalForeign, WalFull
-from smtpraft.storage.simdisk import Operation, Outcome, PowerCut, SimulatedDisk
+from smtpraft.storage.simdisk import DiskOperation, PowerCut, PowerLoss, SimulatedDisk
 
 CLUSTER = b"0123456789abcdef"
 SEGMENT_BYTES = 64 * 1024
@@ -47,8 +47,8 @@ def names(disk: SimulatedDisk) -> list[str]:
     return disk.list_directory("/data/wal")
 
 
-def fail(kind: str, code: int, path: str = "") -> Callable[[Operation], None]:
-    def hook(operation: Operation) -> None:
+def fail(kind: str, code: int, path: str = "") -> Callable[[DiskOperation], None]:
+    def hook(operation: DiskOperation) -> None:
         if operation.kind == kind and path in operation.path:
             raise OSError(code, os.strerror(code), operation.path)
 
@@ -67,7 +67,7 @@ def test_what_was_written_is_there_after_a_power_loss() -> None:
     wal.write([], 0, 0, HardState(3, "node-2", 2))
 
     found = Log()
-    _, recovery = open_wal(disk.crash(Outcome.NOTHING), found)
+    _, recovery = open_wal(disk.crash(PowerLoss.NOTHING), found)
     assert recovery == Recovery(HardState(3, "node-2", 2), 1, 3, 1, 3, 0, "")
     assert found.entries(1, 3) == log.entries(1, 3)
 
@@ -86,9 +86,9 @@ def test_an_unsynced_write_is_durable_with_the_next_synced_one() -> None:
     disk, log = SimulatedDisk(), Log()
     wal, _ = open_wal(disk, log)
     append(wal, log, b"a", sync=False)
-    assert open_wal(disk.crash(Outcome.NOTHING))[1].last_index == 0
+    assert open_wal(disk.crash(PowerLoss.NOTHING))[1].last_index == 0
     wal.write([], 0, 0, HardState(1))
-    assert open_wal(disk.crash(Outcome.NOTHING))[1].last_index == 1
+    assert open_wal(disk.crash(PowerLoss.NOTHING))[1].last_index == 1
 
 
 def test_entries_from_the_first_index_on_are_replaced() -> None:
@@ -101,7 +101,7 @@ def test_entries_from_the_first_index_on_are_replaced() -> None:
     assert (wal.first_index, wal.last_index) == (1, 2)
     assert wal.read(1, 2, log) == b"".join(log.spans(1, 2))
     found = Log()
-    open_wal(disk.crash(Outcome.NOTHING), found)
+    open_wal(disk.crash(PowerLoss.NOTHING), found)
     assert found.entries(1, 2) == log.entries(1, 2)
 
 
@@ -199,7 +199,7 @@ def test_a_batch_larger_than_a_segment_gets_a_segment_of_its_own_size() -> None:
     assert sizes[0] == SEGMENT_BYTES
     assert sizes[1] > 3 * SEGMENT_BYTES
     found = Log()
-    open_wal(disk.crash(Outcome.NOTHING), found)
+    open_wal(disk.crash(PowerLoss.NOTHING), found)
     assert found.entries(1, 3) == log.entries(1, 3)
 
 
@@ -227,7 +227,7 @@ def test_compaction_recycles_what_lies_before_and_nothing_else() -> None:
     assert wal.read(4, 6, log) == b"".join(log.spans(4, 6))
     assert wal.compact(3) == 4
     found = Log()
-    _, recovery = open_wal(disk.crash(Outcome.NOTHING), found)
+    _, recovery = open_wal(disk.crash(PowerLoss.NOTHING), found)
     assert (recovery.first_index, recovery.last_index) == (4, 6)
     assert (found.prev_index, found.prev_term) == (3, 1)
     assert found.entries(4, 6) == log.entries(4, 6)
@@ -264,7 +264,7 @@ def test_recycled_segments_keep_nothing_of_what_they_held() -> None:
     for _ in range(12):
         append(wal, log, b"new" * 5000)
         found = Log()
-        open_wal(disk.crash(Outcome.NOTHING), found)
+        open_wal(disk.crash(PowerLoss.NOTHING), found)
         assert found.last_index == log.last_index
     assert all(not name.endswith(".tmp") for name in names(disk))
 
@@ -358,7 +358,7 @@ def test_recovery_after_a_failed_sync_does_not_trust_what_the_kernel_still_shows
     wal, _ = open_wal(disk, found)
     assert found.last_index == 1
     append(wal, found, b"B")
-    assert open_wal(disk.crash(Outcome.NOTHING))[1].last_index == 2
+    assert open_wal(disk.crash(PowerLoss.NOTHING))[1].last_index == 2
 
 
 @pytest.mark.parametrize("kind", ["sync directory", "rename", "sync", "write"])
@@ -370,8 +370,8 @@ def test_a_failed_roll_is_the_end(kind: str) -> None:
     disk.hook = fail(kind, errno.EIO)
     with pytest.raises(WalFailed):
         append(wal, log, bytes(40000))
-    assert open_wal(disk.crash(Outcome.ALL))[1].last_index in (1, 2)
-    assert open_wal(disk.crash(Outcome.NOTHING))[1].last_index == 1
+    assert open_wal(disk.crash(PowerLoss.ALL))[1].last_index in (1, 2)
+    assert open_wal(disk.crash(PowerLoss.NOTHING))[1].last_index == 1
 
 
 def test_a_process_that_dies_leaves_what_the_kernel_has_and_recovery_makes_it_durable() -> None:
@@ -383,7 +383,7 @@ def test_a_process_that_dies_leaves_what_the_kernel_has_and_recovery_makes_it_du
     found = Log()
     _, recovery = open_wal(disk, found)
     assert recovery.last_index == 2
-    assert open_wal(disk.crash(Outcome.NOTHING))[1].last_index == 2
+    assert open_wal(disk.crash(PowerLoss.NOTHING))[1].last_index == 2
 
 
 def test_a_full_disk_stops_writing_only_when_the_spares_are_used_up_and_goes_on_when_there_is_room() -> None:
@@ -407,7 +407,7 @@ def test_a_full_disk_stops_writing_only_when_the_spares_are_used_up_and_goes_on_
     assert not wal.full
     wal.write([block], 5, 5)
     found = Log()
-    open_wal(disk.crash(Outcome.NOTHING), found)
+    open_wal(disk.crash(PowerLoss.NOTHING), found)
     assert found.entries(2, 5) == log.entries(2, 5)
 
 
@@ -457,7 +457,7 @@ def test_a_closed_log_does_nothing_more() -> None:
         wal.read(1, 1, log)
     with pytest.raises(Stopped):
         wal.compact(1)
-    assert open_wal(disk.crash(Outcome.NOTHING))[1].last_index == 1
+    assert open_wal(disk.crash(PowerLoss.NOTHING))[1].last_index == 1
 
 
 # ---------------------------------------------------------------------------------------------------------------- whose
@@ -535,14 +535,14 @@ def test_a_restarted_log_goes_on_after_the_snapshot() -> None:
     append(wal, log, b"next", term=4)
     wal.close()
     recovered = Log()
-    wal, recovery = open_wal(disk.crash(Outcome.NOTHING), recovered)
+    wal, recovery = open_wal(disk.crash(PowerLoss.NOTHING), recovered)
     assert recovery.hard_state == HardState(4, "", 0)
     assert (recovered.prev_index, recovered.term(100), recovered.last_index) == (100, 3, 101)
     assert wal.read(101, 101, None)
 
 
-@pytest.mark.parametrize("outcome", [Outcome.NOTHING, Outcome.ALL, Outcome.SECTORS, Outcome.TORN])
-def test_a_crash_during_a_restart_leaves_the_old_log_or_the_new_one(outcome: Outcome) -> None:
+@pytest.mark.parametrize("outcome", [PowerLoss.NOTHING, PowerLoss.ALL, PowerLoss.SECTORS, PowerLoss.TORN])
+def test_a_crash_during_a_restart_leaves_the_old_log_or_the_new_one(outcome: PowerLoss) -> None:
     """At every operation, and then once more during the recovery's own work."""
     seen = set()
     for number in range(1, 100):
@@ -552,7 +552,7 @@ def test_a_crash_during_a_restart_leaves_the_old_log_or_the_new_one(outcome: Out
             append(wal, log, bytes(20_000))
         begin = disk.operations
 
-        def cut(operation: Operation, stop: int = begin + number) -> None:
+        def cut(operation: DiskOperation, stop: int = begin + number) -> None:
             if operation.number == stop:
                 raise PowerCut
 
@@ -572,7 +572,7 @@ def test_a_crash_during_a_restart_leaves_the_old_log_or_the_new_one(outcome: Out
     else:
         raise AssertionError("it never came to an end")
     assert (0, 6, 1) in seen
-    assert (100, 100, 4) in seen or outcome is Outcome.NOTHING
+    assert (100, 100, 4) in seen or outcome is PowerLoss.NOTHING
 
 
 def test_a_restart_without_room_changes_nothing() -> None:

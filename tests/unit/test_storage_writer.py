@@ -14,7 +14,7 @@ import pytest
 from smtpraft.errors import Stopped
 from smtpraft.fastlog import ENTRY_NORMAL, Log
 from smtpraft.storage import HardState, Wal, WalFailed, WalWriter
-from smtpraft.storage.simdisk import Operation, Outcome, SimulatedDisk
+from smtpraft.storage.simdisk import DiskOperation, PowerLoss, SimulatedDisk
 from smtpraft.storage.stats import WalStats
 
 CLUSTER = b"0123456789abcdef"
@@ -48,7 +48,7 @@ class Bench:
         self.disk.hook = self.hook
         self.writer = WalWriter(self.wal, deliver=self.deliver, on_failure=self.failures.append)
 
-    def hook(self, operation: Operation) -> None:
+    def hook(self, operation: DiskOperation) -> None:
         self.operations.append(operation.kind)
         if operation.kind == "sync":
             self.syncing.set()
@@ -75,7 +75,7 @@ class Bench:
     def recovered(self) -> Log:
         log = Log()
         Wal.open(
-            self.disk.crash(Outcome.NOTHING),
+            self.disk.crash(PowerLoss.NOTHING),
             "/wal",
             cluster_id=CLUSTER,
             node_id="node-1",
@@ -210,7 +210,7 @@ def test_a_disk_that_finishes_one_write_after_another_does_not_hang() -> None:
     reached = [threading.Event(), threading.Event()]
     turns = iter(zip(gates, reached, strict=True))
 
-    def hold(operation: Operation) -> None:
+    def hold(operation: DiskOperation) -> None:
         if operation.kind == "sync":
             gate, here = next(turns)
             here.set()
@@ -235,7 +235,7 @@ def test_after_a_failure_nothing_is_answered_any_more() -> None:
     bench.submit(b"a")
     bench.wait(lambda: bench.done == [1])
 
-    def fail(operation: Operation) -> None:
+    def fail(operation: DiskOperation) -> None:
         if operation.kind == "sync":
             raise OSError(errno.EIO, os.strerror(errno.EIO))
 
@@ -332,7 +332,7 @@ def test_a_log_that_may_not_be_written_waits_and_vouches_later(monkeypatch: pyte
     bench.submit(b"a")
     bench.wait(lambda: bench.done == [1])
 
-    def refuse(operation: Operation) -> None:
+    def refuse(operation: DiskOperation) -> None:
         if operation.kind == "write":
             raise OSError(errno.EROFS, os.strerror(errno.EROFS))
 
@@ -354,7 +354,7 @@ def test_a_sync_that_a_read_only_file_system_refuses_ends_the_writer(path: str) 
     bench.submit(b"a")
     bench.wait(lambda: bench.done == [1])
 
-    def refuse(operation: Operation) -> None:
+    def refuse(operation: DiskOperation) -> None:
         if operation.kind == "sync" and path in operation.path:
             raise OSError(errno.EROFS, os.strerror(errno.EROFS))
 

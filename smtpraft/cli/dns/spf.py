@@ -1,4 +1,4 @@
-"""Whether an address may send mail of a domain. The part of SPF (RFC 7208) that tells an operator whether his nodes are named.
+"""The part of SPF (RFC 7208) that tells an operator whether his nodes may send the mail of a domain.
 
 Macros, `exists` and `ptr` depend on the message, or are not for use any more: here they name nobody.
 """

@@ -32,7 +32,7 @@ VERSION_MIN: Final = 2
 RETRY_S: Final = 1.0
 
 
-class Dialler(Protocol):
+class ChannelOpener(Protocol):
     """What is needed of the transport."""
 
     def who(self, peer: NodeId) -> Established | None: ...
@@ -45,7 +45,7 @@ class Acknowledging:
 
     def __init__(
         self,
-        transport: Dialler,
+        transport: ChannelOpener,
         writer: WalWriter,
         in_a_hurry: Callable[[], bool],
         on_failure: Callable[[BaseException], None],

@@ -94,7 +94,7 @@ class Channel(enum.IntEnum):
 KEPT_CHANNELS: Final = (Channel.CONTROL, Channel.BULK)
 
 
-class Kind(enum.IntEnum):
+class HandshakeKind(enum.IntEnum):
     """Handshake messages."""
 
     HELLO = 1
@@ -214,7 +214,7 @@ class Dialler:
         if identity.directory:
             more = _pack_directory(identity) + _U64.pack(wanted) + _pack_address(identity.address, dialled)
         self._hello = _message(
-            Kind.HELLO,
+            HandshakeKind.HELLO,
             _HELLO.pack(
                 identity.version_min,
                 identity.version_max,
@@ -246,18 +246,18 @@ class Dialler:
         assert self.established is None
         self._buffer += data
         if not self._challenge:
-            challenge = self._take(Kind.CHALLENGE)
+            challenge = self._take(HandshakeKind.CHALLENGE)
             if challenge is None:
                 return b""
             self._check_challenge(challenge)
             self._challenge = challenge
             self._proof = _message(
-                Kind.PROOF, _prove(self._identity.secret, _DIALLER_LABEL, self._hello, self._challenge)
+                HandshakeKind.PROOF, _prove(self._identity.secret, _DIALLER_LABEL, self._hello, self._challenge)
             )
             answer = self._proof
         else:
             answer = b""
-        accept = self._take(Kind.ACCEPT)
+        accept = self._take(HandshakeKind.ACCEPT)
         if accept is not None:
             expected = _prove(self._identity.secret, _ACCEPTOR_LABEL, self._hello, self._challenge, self._proof)
             if not hmac.compare_digest(accept[_HEADER.size :], expected):
@@ -274,7 +274,7 @@ class Dialler:
             self._buffer = b""
         return answer
 
-    def _take(self, kind: Kind) -> bytes | None:
+    def _take(self, kind: HandshakeKind) -> bytes | None:
         message, self._buffer = _split(self._buffer, kind)
         return message
 
@@ -367,7 +367,7 @@ class Acceptor:
         assert self.established is None
         self._buffer += data
         if not self._hello:
-            hello, self._buffer = _split(self._buffer, Kind.HELLO)
+            hello, self._buffer = _split(self._buffer, HandshakeKind.HELLO)
             if hello is None:
                 return b""
             self._check_hello(hello)
@@ -378,10 +378,10 @@ class Acceptor:
             ) + _pack_id(own.node)
             if own.directory:
                 body += _pack_directory(own)
-            self._challenge = _message(Kind.CHALLENGE, body)
+            self._challenge = _message(HandshakeKind.CHALLENGE, body)
             # Whatever follows HELLO now was sent before our nonce was known, and so cannot be a valid proof.
             return self._challenge
-        proof, self._buffer = _split(self._buffer, Kind.PROOF)
+        proof, self._buffer = _split(self._buffer, HandshakeKind.PROOF)
         if proof is None:
             return b""
         assert self.claimed is not None
@@ -403,7 +403,7 @@ class Acceptor:
         )
         self._buffer = b""
         return _message(
-            Kind.ACCEPT, _prove(self._identity.secret, _ACCEPTOR_LABEL, self._hello, self._challenge, proof)
+            HandshakeKind.ACCEPT, _prove(self._identity.secret, _ACCEPTOR_LABEL, self._hello, self._challenge, proof)
         )
 
     def _check_hello(self, message: bytes) -> None:
@@ -500,11 +500,11 @@ def _check_auth(own: NodeIdentity, auth: int, node: NodeId) -> None:
     raise _refusal(Reason.SECRET, f"{own.node} has a secret, {node} has none (cluster.secret_file)")
 
 
-def _message(kind: Kind, body: bytes) -> bytes:
+def _message(kind: HandshakeKind, body: bytes) -> bytes:
     return _HEADER.pack(_MAGIC, kind, len(body)) + body
 
 
-def _split(buffer: bytes, expected: Kind) -> tuple[bytes | None, bytes]:
+def _split(buffer: bytes, expected: HandshakeKind) -> tuple[bytes | None, bytes]:
     """Return the whole first message in `buffer` (None: not all of it is here yet) and what follows it.
 
     Refuses as soon as a byte is wrong, and a size before waiting for that much.
@@ -516,20 +516,20 @@ def _split(buffer: bytes, expected: Kind) -> tuple[bytes | None, bytes]:
     _, kind, size = _HEADER.unpack_from(buffer)
     if size > _BODY_BYTES_MAX:
         raise _refusal(Reason.GARBAGE, f"a handshake message of {size} bytes")
-    if kind not in (expected, Kind.REFUSE):
+    if kind not in (expected, HandshakeKind.REFUSE):
         raise _refusal(Reason.GARBAGE, f"handshake message {kind} instead of {expected.name}")
     end = _HEADER.size + size
     if len(buffer) < end:
         return None, buffer
     message = buffer[:end]
-    if kind == Kind.REFUSE:
+    if kind == HandshakeKind.REFUSE:
         raise _refusal_from(message[_HEADER.size :])
     return message, buffer[end:]
 
 
 def _refusal(reason: Reason, text: str) -> HandshakeRefused:
     body = bytes([reason]) + text.encode("utf-8", "backslashreplace")[:_REFUSAL_TEXT_BYTES_MAX]
-    return HandshakeRefused(reason, text, answer=_message(Kind.REFUSE, body))
+    return HandshakeRefused(reason, text, answer=_message(HandshakeKind.REFUSE, body))
 
 
 def _refusal_from(body: bytes) -> HandshakeRefused:

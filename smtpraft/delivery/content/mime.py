@@ -38,7 +38,7 @@ _MIME_FIELDS: Final = frozenset((b"mime-version", b"content-type", b"content-tra
 
 
 @dataclass(frozen=True, slots=True)
-class Limits:
+class ContentLimits:
     """What a server does not take, besides lines that are too long."""
 
     eight_bit: bool = False
@@ -56,7 +56,7 @@ class _Part(NamedTuple):
     is_ascii: bool
 
 
-def fitted(message: bytes, limits: Limits) -> list[bytes]:
+def fitted(message: bytes, limits: ContentLimits) -> list[bytes]:
     """Return the message as blocks that keep to `limits`, with no line over 998 octets."""
     section_end, body_start = header.end_of(message)
     fields = header.fields(message[:section_end])
@@ -72,7 +72,7 @@ def fitted(message: bytes, limits: Limits) -> list[bytes]:
 class _Converter:
     """Works on one message; its parts are ranges of its bytes."""
 
-    def __init__(self, message: bytes, limits: Limits) -> None:
+    def __init__(self, message: bytes, limits: ContentLimits) -> None:
         self._message = message
         self._certainly = limits.certainly
         self._seven_bit = limits.eight_bit or limits.certainly

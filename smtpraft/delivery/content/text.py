@@ -19,7 +19,7 @@ QUICK_BYTES_MAX: Final = 32 * 1024
 """A message up to this size is converted in a millisecond or two: the loop can do that itself."""
 
 _LINE_WITH_END_BYTES_MAX: Final = lines.LINE_BYTES_MAX + 2
-_NONE: Final = mime.Limits()
+_NONE: Final = mime.ContentLimits()
 
 
 class Form(NamedTuple):
@@ -68,7 +68,7 @@ class MailText:
         self._suits_all = suits_all(content)
         self.blocks = content if self._suits_all else header.mended(content)
         self._as_it_is = Form(content, len(content[0]), False, False) if self._suits_all else None
-        self._forms: dict[mime.Limits, Form] = {}
+        self._forms: dict[mime.ContentLimits, Form] = {}
 
     def form(self, eight_bit: bool, smtputf8: bool) -> Form | None:
         """Return the form for a server that offers 8BITMIME and SMTPUTF8, or not.
@@ -98,16 +98,16 @@ class MailText:
         limits = self._limits(eight_bit, smtputf8)
         return as_it_is if limits is None else self._made(limits)
 
-    def _limits(self, eight_bit: bool, smtputf8: bool) -> mime.Limits | None:
+    def _limits(self, eight_bit: bool, smtputf8: bool) -> mime.ContentLimits | None:
         """Return what must be changed for such a server; None: nothing."""
         as_it_is = self.as_it_is
         takes_eight_bit = eight_bit or smtputf8  # a server that offers SMTPUTF8 has to take both (RFC 6531 §3.1)
-        limits = mime.Limits(
+        limits = mime.ContentLimits(
             eight_bit=as_it_is.eight_bit and not takes_eight_bit, utf8_header=as_it_is.utf8_header and not smtputf8
         )
         return limits if self._too_long or limits != _NONE else None
 
-    def _made(self, limits: mime.Limits) -> Form:
+    def _made(self, limits: mime.ContentLimits) -> Form:
         blocks = mime.fitted(b"".join(self.blocks), limits)
         form = _form(blocks, self._smtputf8 and not limits.utf8_header)
         self._forms[limits] = form

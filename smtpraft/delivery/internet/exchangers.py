@@ -27,7 +27,7 @@ HOSTS_MAX: Final = 100  # a stranger's zone decides how many there are
 COMMAND: Final = "connect"
 
 
-class Plan(NamedTuple):
+class HostOrder(NamedTuple):
     """The hosts of a domain, in the order in which they are tried."""
 
     hosts: tuple[Exchanger, ...]
@@ -37,7 +37,7 @@ class Plan(NamedTuple):
     """The only host is an address, which stood in the place of a domain."""
 
 
-async def plan(dns: Dns, domain: str, *, is_us: Callable[[str], bool], rng: random.Random) -> Plan:
+async def plan(dns: Dns, domain: str, *, is_us: Callable[[str], bool], rng: random.Random) -> HostOrder:
     """Return where mail for `domain` goes; `is_us` tells the names of our own cluster.
 
     Raises:
@@ -50,7 +50,7 @@ async def plan(dns: Dns, domain: str, *, is_us: Callable[[str], bool], rng: rand
             ipaddress.ip_address(address)
         except ValueError:
             raise Undeliverable(failed("5.1.2", f"{domain} is no address", COMMAND)) from None
-        return Plan(_without_us(domain, [Exchanger(0, address)], is_us), is_literal=True)
+        return HostOrder(_without_us(domain, [Exchanger(0, address)], is_us), is_literal=True)
     found = await dns.exchangers(domain)
     match found.kind:
         case Kind.FAILED:
@@ -64,7 +64,7 @@ async def plan(dns: Dns, domain: str, *, is_us: Callable[[str], bool], rng: rand
             hosts = _in_order(found, rng)
     if not hosts:
         raise Undeliverable(failed("5.1.10", f"{domain} takes no mail", COMMAND))  # RFC 7505
-    return Plan(_without_us(domain, hosts, is_us), found.secure)
+    return HostOrder(_without_us(domain, hosts, is_us), found.secure)
 
 
 def comes_back(domain: str) -> Undeliverable:

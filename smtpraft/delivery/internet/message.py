@@ -34,7 +34,7 @@ class Odd(ValueError):
     """The message is not one that this module reads."""
 
 
-class Answer(NamedTuple):
+class DnsAnswer(NamedTuple):
     """What a name server said."""
 
     code: int
@@ -69,7 +69,7 @@ def wire_name(name: str) -> bytes:
     return b"".join(bytes((len(label),)) + label for label in labels) + b"\0"
 
 
-def read(message: bytes, id: int, name: str, type: str) -> Answer:
+def read(message: bytes, id: int, name: str, type: str) -> DnsAnswer:
     """Return what `message` answers to that question.
 
     Raises:
@@ -81,7 +81,7 @@ def read(message: bytes, id: int, name: str, type: str) -> Answer:
         raise Odd(str(error)) from None
 
 
-def _read(message: bytes, id: int, name: str, type: int) -> Answer:
+def _read(message: bytes, id: int, name: str, type: int) -> DnsAnswer:
     found_id, flags, questions, answers, authorities, _ = _HEADER.unpack_from(message)
     if found_id != id or flags & 0xFA00 != 0x8000 or questions != 1:  # an answer, a plain query, not truncated
         raise Odd("no whole answer")
@@ -111,8 +111,8 @@ def _read(message: bytes, id: int, name: str, type: int) -> Answer:
     code, authentic = flags & 15, bool(flags & 0x20)
     if name in data:
         ttls += [ttl_s for ttl_s, _ in data[name]]
-        return Answer(code, authentic, name, tuple(content for _, content in data[name]), min(ttls))
-    return Answer(code, authentic, name, (), _denied_s(message, at, authorities))
+        return DnsAnswer(code, authentic, name, tuple(content for _, content in data[name]), min(ttls))
+    return DnsAnswer(code, authentic, name, (), _denied_s(message, at, authorities))
 
 
 def _denied_s(message: bytes, at: int, authorities: int) -> int:

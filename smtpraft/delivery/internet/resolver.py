@@ -173,7 +173,7 @@ class Resolver:
         kind = Kind.NO_NAME if no_name else Kind.FOUND if records else Kind.NO_DATA
         return Found(kind, records, self._trusted and answer.authentic, answer.name), kept_s
 
-    async def _answer_of(self, name: str, type: str) -> message.Answer:
+    async def _answer_of(self, name: str, type: str) -> message.DnsAnswer:
         """Return what a name server says: the first, if it answers at once and in a few words, else any.
 
         Raises:
@@ -234,7 +234,7 @@ def absolute(name: str) -> dns.name.Name | None:
         return None
 
 
-async def _ask_one(server: str, port: int, name: str, type: str) -> message.Answer:
+async def _ask_one(server: str, port: int, name: str, type: str) -> message.DnsAnswer:
     """Ask a name server from a port that nobody knows before (RFC 5452).
 
     Raises:
@@ -253,7 +253,7 @@ async def _ask_one(server: str, port: int, name: str, type: str) -> message.Answ
                 return message.read(data, id, name, type)
 
 
-async def _ask_all(resolver: dns.asyncresolver.Resolver, name: str, type: str) -> message.Answer:
+async def _ask_all(resolver: dns.asyncresolver.Resolver, name: str, type: str) -> message.DnsAnswer:
     """Ask all name servers, by TCP too, until one has an answer.
 
     Raises:
@@ -265,13 +265,13 @@ async def _ask_all(resolver: dns.asyncresolver.Resolver, name: str, type: str) -
         found = await resolver.resolve(question, type, raise_on_no_answer=False, search=False, lifetime=LIFETIME_S)
     except dns.resolver.NXDOMAIN as error:
         untyped: Any = error
-        return message.Answer(message.NO_NAME, False, name, (), _denied_s(untyped.response(question)))
+        return message.DnsAnswer(message.NO_NAME, False, name, (), _denied_s(untyped.response(question)))
     authentic = bool(found.response.flags & dns.flags.AD)
     place = found.canonical_name.to_text(omit_final_dot=True).lower()
     if found.rrset is None:
-        return message.Answer(message.NO_ERROR, authentic, place, (), _denied_s(found.response))
+        return message.DnsAnswer(message.NO_ERROR, authentic, place, (), _denied_s(found.response))
     records = tuple(record.to_wire() or b"" for record in found.rrset)
-    return message.Answer(message.NO_ERROR, authentic, place, records, int(found.chaining_result.minimum_ttl))
+    return message.DnsAnswer(message.NO_ERROR, authentic, place, records, int(found.chaining_result.minimum_ttl))
 
 
 def _denied_s(response: dns.message.Message) -> int:

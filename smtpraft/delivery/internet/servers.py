@@ -24,7 +24,7 @@ from typing import Final
 from smtpraft.config import DeliverySettings
 from smtpraft.delivery.attempt import LOOKUP_STATUS, DestinationFailed, Undeliverable, deferred, failed
 from smtpraft.delivery.internet.demands import StrictPolicy, demand_of
-from smtpraft.delivery.internet.exchangers import COMMAND, Plan, comes_back, plan
+from smtpraft.delivery.internet.exchangers import COMMAND, HostOrder, comes_back, plan
 from smtpraft.delivery.internet.policies import Policies
 from smtpraft.delivery.internet.policy_fetch import PolicyFetcher
 from smtpraft.delivery.internet.reserved import is_reserved
@@ -127,7 +127,7 @@ class DomainServers:
         return connection
 
     async def _connected(
-        self, found: Plan, hostname: str, timeouts: Timeouts, tls: TlsClient, avoided: Collection[Server]
+        self, found: HostOrder, hostname: str, timeouts: Timeouts, tls: TlsClient, avoided: Collection[Server]
     ) -> SmtpConnection:
         internet = self._internet
 
@@ -158,7 +158,7 @@ class DomainServers:
         """`server` did not serve, or stopped to: the others come first for a while."""
         self._failures.add(server)
 
-    async def _candidates(self, found: Plan, avoided: Collection[Server]) -> AsyncGenerator[Candidate, None]:
+    async def _candidates(self, found: HostOrder, avoided: Collection[Server]) -> AsyncGenerator[Candidate, None]:
         """Yield whom to try, those that failed lately last.
 
         Raises:
@@ -211,7 +211,7 @@ class DomainServers:
         if not tried:
             raise self._nobody(refusals, reserved)
 
-    async def _demand(self, found: Plan, host: str, names: tuple[str, ...], *, secure: bool) -> TlsDemand:
+    async def _demand(self, found: HostOrder, host: str, names: tuple[str, ...], *, secure: bool) -> TlsDemand:
         return await demand_of(
             self._internet.dns,
             host,

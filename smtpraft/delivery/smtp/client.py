@@ -35,8 +35,8 @@ from smtpraft.delivery.attempt import (
     Abandoned,
     Answer,
     Concern,
+    OutgoingMail,
     Reply,
-    Transaction,
     Verdict,
     answer_of,
     deferred,
@@ -44,7 +44,7 @@ from smtpraft.delivery.attempt import (
     gone,
 )
 from smtpraft.delivery.content.text import Form, MailText
-from smtpraft.delivery.smtp.session import Extensions, Server, SmtpSession, Timeouts
+from smtpraft.delivery.smtp.session import Extensions, OutgoingSession, Server, Timeouts
 from smtpraft.delivery.tls.failure import UNSUPPORTED_STATUS
 from smtpraft.spool.types import DsnRequest
 from smtpraft.tls.layer import RECORD_BYTES_MAX
@@ -77,7 +77,7 @@ class Stage(enum.Enum):
     """The final dot has left."""
 
 
-class SmtpConnection(SmtpSession):
+class SmtpConnection(OutgoingSession):
     """One session, for one coroutine at a time: `open`, then `send` as often as `usable`, then `quit` or `abort`."""
 
     def __init__(self, server: Server, *, lmtp: bool, timeouts: Timeouts) -> None:
@@ -105,7 +105,7 @@ class SmtpConnection(SmtpSession):
 
     # --- One transaction
 
-    async def send(self, transaction: Transaction, stage: Stage = Stage.NEW, unsent: bytes = b"") -> list[Answer]:
+    async def send(self, transaction: OutgoingMail, stage: Stage = Stage.NEW, unsent: bytes = b"") -> list[Answer]:
         """Try to deliver; return one answer a recipient, in order. Up to 100 recipients at a time.
 
         `stage`: how far `pipeline` has brought it, who found something unusual; in the middle of the text `unsent` is
@@ -144,7 +144,7 @@ class SmtpConnection(SmtpSession):
     async def verify(self, recipients: Sequence[str]) -> list[Answer]:
         """Ask whether a notification for each of `recipients` would be taken, and send none; up to 100 at a time."""
         self.messages += 1
-        transaction = Transaction("", "", recipients, MailText(()), lambda: True, lambda: True)
+        transaction = OutgoingMail("", "", recipients, MailText(()), lambda: True, lambda: True)
         plan = EnvelopePlan(transaction, transaction.text.as_it_is, self.extensions, self.peer)
         if plan.commands:
             commands = [*([b"RSET\r\n"] if self.in_transaction else []), *plan.commands, b"RSET\r\n"]
@@ -174,7 +174,7 @@ class SmtpConnection(SmtpSession):
         return answer._replace(verdict=Verdict.DEFERRED, status=UNSUPPORTED_STATUS, concern=Concern.SESSION)
 
     async def _transact(
-        self, plan: EnvelopePlan, transaction: Transaction, blocks: Sequence[bytes], *, has_begun: bool
+        self, plan: EnvelopePlan, transaction: OutgoingMail, blocks: Sequence[bytes], *, has_begun: bool
     ) -> None:
         """Settle every recipient of the plan, whose commands have left if it `has_begun`."""
         _check(transaction)
@@ -211,7 +211,7 @@ class SmtpConnection(SmtpSession):
         plan.read(replies[: len(plan.commands)], self._why)
         return replies[-1] if len(replies) == len(commands) else None
 
-    async def _envelope_stepwise(self, plan: EnvelopePlan, transaction: Transaction) -> Reply | None:
+    async def _envelope_stepwise(self, plan: EnvelopePlan, transaction: OutgoingMail) -> Reply | None:
         """Send one command at a time, and DATA only if somebody is accepted; return the reply to DATA, if any."""
         if self.in_transaction:
             await self._command(b"RSET\r\n", self.timeouts.command_s)
@@ -236,7 +236,7 @@ class SmtpConnection(SmtpSession):
         self.write(FINAL_DOT)
         await self._answers(1, self.timeouts.dot_s)
 
-    async def _text(self, plan: EnvelopePlan, transaction: Transaction, blocks: Sequence[bytes]) -> None:
+    async def _text(self, plan: EnvelopePlan, transaction: OutgoingMail, blocks: Sequence[bytes]) -> None:
         """Send the text and the final dot, and settle those accepted by the replies."""
         stuffer = DotStuffer()
         since_turn = 0
@@ -278,7 +278,7 @@ class SmtpConnection(SmtpSession):
         else:
             plan.settle(answers[0])
 
-    async def _end_text(self, last: bytes | memoryview, transaction: Transaction) -> bool:
+    async def _end_text(self, last: bytes | memoryview, transaction: OutgoingMail) -> bool:
         """Send the last piece of the text and the final dot. Return False, and no dot, if the server speaks or leaves.
 
         In one system call if the kernel takes both: a segment, and a wake-up of the server, less for each message. What
@@ -298,7 +298,7 @@ class SmtpConnection(SmtpSession):
         """Return how many of the last bytes make the server take the message: inside TLS all of the record."""
         return len(FINAL_DOT) if self._layer is None else len(rest)
 
-    async def _hand_over(self, rest: bytes, dot_bytes: int, transaction: Transaction) -> bool:
+    async def _hand_over(self, rest: bytes, dot_bytes: int, transaction: OutgoingMail) -> bool:
         """As `_end_text`, of the bytes that are left; the last `dot_bytes` make the server take the message."""
         until = self._loop.time() + self.timeouts.block_s
         while self._socket is not None and not self._is_cut_short():
@@ -338,7 +338,7 @@ class SmtpConnection(SmtpSession):
         return answer
 
 
-def _check(transaction: Transaction) -> None:
+def _check(transaction: OutgoingMail) -> None:
     if not transaction.may_send():
         raise Abandoned
 
@@ -366,7 +366,7 @@ class EnvelopePlan:
 
     __slots__ = ("_answers", "_asked", "_passes_dsn", "all_refused", "commands")
 
-    def __init__(self, transaction: Transaction, form: Form, extensions: Extensions, peer: str) -> None:
+    def __init__(self, transaction: OutgoingMail, form: Form, extensions: Extensions, peer: str) -> None:
         self._answers: list[Answer | None] = [None] * len(transaction.recipients)
         self._asked: list[int] = []
         self._passes_dsn = extensions.dsn and transaction.dsn is not None
@@ -378,7 +378,7 @@ class EnvelopePlan:
             self._answers = [answer or refusal for answer in self._answers]
             self.commands = []
 
-    def _plan(self, transaction: Transaction, form: Form, extensions: Extensions, peer: str) -> Answer | None:
+    def _plan(self, transaction: OutgoingMail, form: Form, extensions: Extensions, peer: str) -> Answer | None:
         """Fill in the commands, or return why the message as a whole cannot be offered to this server."""
         size_bytes = form.size_bytes
         if 0 < extensions.size_bytes_max < size_bytes:

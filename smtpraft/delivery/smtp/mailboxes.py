@@ -16,7 +16,7 @@ from typing import Final
 from smtpraft.config import DeliverySettings
 from smtpraft.delivery.addresses import canonical_domain
 from smtpraft.delivery.attempt import RCPT, Answer, Concern, DestinationFailed, Verdict
-from smtpraft.delivery.routes import Destination, Routes, Transport
+from smtpraft.delivery.routes import Destination, RouteKind, Routes
 from smtpraft.delivery.smtp.client import RECIPIENTS_PER_TRANSACTION, SmtpConnection
 from smtpraft.delivery.smtp.servers import Servers
 from smtpraft.delivery.smtp.session import Timeouts
@@ -40,7 +40,7 @@ class Mailboxes:
         self._settings = settings
         self._hostname = canonical_domain(hostname)
         self._routes = Routes(
-            settings.routes, default=Destination(Transport.MAILDIR, path="/"), local_domains=local_domains
+            settings.routes, default=Destination(RouteKind.MAILDIR, path="/"), local_domains=local_domains
         )
         self._servers: dict[Destination, _Server] = {}
 
@@ -56,7 +56,7 @@ class Mailboxes:
         """
         destination = self._routes.find(address)
         assert destination is not None, address
-        assert destination.transport is Transport.LMTP, address
+        assert destination.transport is RouteKind.LMTP, address
         server = self._servers.get(destination)
         if server is None:
             server = self._servers[destination] = _Server(destination, self._hostname, self._settings)

@@ -19,7 +19,7 @@ from contextlib import suppress
 from types import coroutine
 from typing import Any, Final, TypeVar
 
-from smtpraft.delivery.attempt import END_OF_DATA, Peer, answer_of
+from smtpraft.delivery.attempt import END_OF_DATA, RemoteHost, answer_of
 from smtpraft.delivery.content.text import suits_all
 from smtpraft.delivery.destination import DestinationQueue, Job
 from smtpraft.delivery.smtp.client import (
@@ -65,7 +65,7 @@ class Attempt:
 class Pipeline:
     """The usual mail of one connection."""
 
-    def __init__(self, desk: Desk, queue: DestinationQueue, connection: SmtpConnection, peer: Peer) -> None:
+    def __init__(self, desk: Desk, queue: DestinationQueue, connection: SmtpConnection, peer: RemoteHost) -> None:
         self._desk = desk
         self._queue = queue
         self._connection = connection

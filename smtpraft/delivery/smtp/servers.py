@@ -12,7 +12,7 @@ from typing import Protocol
 
 from smtpraft.delivery.attempt import LOOKUP_STATUS, DestinationFailed, deferred
 from smtpraft.delivery.names import look_up
-from smtpraft.delivery.routes import Destination, Transport
+from smtpraft.delivery.routes import Destination, RouteKind
 from smtpraft.delivery.smtp.client import SmtpConnection
 from smtpraft.delivery.smtp.first_server import Candidate, Failures, first_session
 from smtpraft.delivery.smtp.session import Server, Timeouts, reason
@@ -52,7 +52,7 @@ class Servers:
     ) -> SmtpConnection:
         """As `ServerSet.connect`."""
         self._known = await self._looked_up(timeouts.connect_s)
-        lmtp = self._destination.transport is Transport.LMTP
+        lmtp = self._destination.transport is RouteKind.LMTP
 
         def open_one(candidate: Candidate) -> Coroutine[None, None, SmtpConnection]:
             return SmtpConnection.open(

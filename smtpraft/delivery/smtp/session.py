@@ -52,7 +52,7 @@ REPLIES_HEARD_MAX: Final = 8
 _REPLY_LINE: Final = re.compile(rb"([2-5][0-9][0-9])(?:([ \t-])(.*))?", re.DOTALL)
 
 
-class SmtpSession(asyncio.Protocol):
+class OutgoingSession(asyncio.Protocol):
     """`open`, and then `quit` or `abort`. For one coroutine at a time, or for `on_event`."""
 
     def __init__(self, server: Server, *, lmtp: bool, timeouts: Timeouts) -> None:

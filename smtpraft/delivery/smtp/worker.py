@@ -17,13 +17,13 @@ from smtpraft.delivery.attempt import (
     Answer,
     Concern,
     DestinationFailed,
-    Peer,
-    Transaction,
+    OutgoingMail,
+    RemoteHost,
     Undeliverable,
     Verdict,
 )
 from smtpraft.delivery.content.text import MailText
-from smtpraft.delivery.destination import DestinationQueue, Verge
+from smtpraft.delivery.destination import DestinationQueue, FailureEffect
 from smtpraft.delivery.internet.sites import SiteFull
 from smtpraft.delivery.schedule import Job
 from smtpraft.delivery.smtp.client import RECIPIENTS_PER_TRANSACTION, SmtpConnection, Stage
@@ -129,7 +129,7 @@ class SmtpWorker:
             self._desk.metrics.abandoned += 1
             log.info("abandoned id=%s destination=%s", info.id, self._queue.destination)
         except DestinationFailed as error:
-            crowded = self._desk.session_failed(self._queue, error.answer) is Verge.CROWDED
+            crowded = self._desk.session_failed(self._queue, error.answer) is FailureEffect.CROWDED
             if answered or not crowded:
                 answered += [(recipient, error.answer) for recipient in pending]
         except SiteFull as full:
@@ -181,7 +181,7 @@ class SmtpWorker:
                 info.dsn.envelope_id,
                 tuple([(info.dsn.notify(r.ordinal), info.dsn.original(r.ordinal)) for r in batch]),
             )
-            transaction = Transaction(info.id, info.sender_for(batch[0]), addresses, text, may_send, in_contact, dsn)
+            transaction = OutgoingMail(info.id, info.sender_for(batch[0]), addresses, text, may_send, in_contact, dsn)
             if begun is None:
                 answers = await connection.send(transaction)
             else:
@@ -233,7 +233,7 @@ class SmtpWorker:
             self._desk.metrics.connections_failed += 1
             raise
         self._connection = connection
-        self._peer = Peer(connection.peer, connection.security, connection.host)
+        self._peer = RemoteHost(connection.peer, connection.security, connection.host)
         self._desk.metrics.connections_opened += 1
         self._desk.metrics.connections += 1
         self._queue.connected()

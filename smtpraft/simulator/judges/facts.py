@@ -53,7 +53,7 @@ class Process(Protocol):
 
 
 @dataclass(slots=True)
-class Batch:
+class LogWrite:
     """What one submission to the log's writer holds."""
 
     hard_state: HardState | None
@@ -90,7 +90,7 @@ class Mirror:
     hard_state: HardState = field(default_factory=HardState)
     reached: dict[int, int] = field(default_factory=dict)
     """By term: the last index that was durable when that was this node's term, and had not been replaced in it."""
-    writing: tuple[Batch, ...] = ()
+    writing: tuple[LogWrite, ...] = ()
     """What is being written: after a crash it is there, or it is not."""
     lost: dict[int, Mark] = field(default_factory=dict)
     """What was synced, and the disk has lost by itself: until it is back this node helps to elect nobody."""

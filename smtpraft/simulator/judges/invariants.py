@@ -21,7 +21,7 @@ from smtpraft.consensus.election import TRANSFER
 from smtpraft.consensus.leader import _lease_stands as lease_stands
 from smtpraft.consensus.messages import SnapshotMeta
 from smtpraft.fastlog import Log
-from smtpraft.simulator.judges.facts import Batch, Before, Machine, Mirror, Process
+from smtpraft.simulator.judges.facts import Before, LogWrite, Machine, Mirror, Process
 from smtpraft.simulator.records import Committed, Mark
 from smtpraft.simulator.violation import Violation
 from smtpraft.storage import HardState
@@ -65,7 +65,7 @@ class Invariants:
 
     # What goes to the disk, and what is there.
 
-    def handed_out(self, process: Process, batch: Batch) -> None:
+    def handed_out(self, process: Process, batch: LogWrite) -> None:
         """The core wants entries stored: what the log held from `batch.first` on is replaced."""
         mirror, first = process.host.mirror, batch.first
         log = mirror.log
@@ -113,7 +113,7 @@ class Invariants:
                 if (index, self.committed[index].term) in self._changes:
                     raise Violation("R15", f"{process.id} campaigns, and has not applied the committed change {index}")
 
-    def _truncated(self, process: Process, batch: Batch) -> None:
+    def _truncated(self, process: Process, batch: LogWrite) -> None:
         mirror, first = process.host.mirror, batch.first
         if first <= process.seen_commit:
             raise Violation("R13", f"{process.id} replaces {first}, committed there is {process.seen_commit}")
@@ -122,7 +122,7 @@ class Invariants:
         if process.led_term == process.core.term and process.core.role is Role.LEADER:
             raise Violation("R2", f"{process.id} leads term {process.led_term} and replaces its entry {first}")
 
-    def synced(self, host: Machine, batches: Sequence[Batch]) -> None:
+    def synced(self, host: Machine, batches: Sequence[LogWrite]) -> None:
         """The write of these has returned from its sync."""
         mirror = host.mirror
         durable = mirror.durable
@@ -510,7 +510,7 @@ class Invariants:
             self.voted(process, process.id, message.term)
 
 
-def _after(mirror: Mirror, batches: Sequence[Batch]) -> tuple[dict[int, Mark], int, HardState]:
+def _after(mirror: Mirror, batches: Sequence[LogWrite]) -> tuple[dict[int, Mark], int, HardState]:
     durable, last, hard = dict(mirror.durable), mirror.durable_last, mirror.hard_state
     for batch in batches:
         hard = batch.hard_state or hard

@@ -1,4 +1,4 @@
-"""Check that a history of operations is linearizable. The search of Wing and Gong, with Lowe's memory of what was tried.
+"""Check that a history is linearizable. The search of Wing and Gong, with Lowe's memory of what was tried.
 
 A history is linearizable if each operation can be given one moment between its call and its return such that, one
 after the other at these moments, all answer what they did answer. An operation whose outcome nobody knows (its client
@@ -51,7 +51,7 @@ class Operation(Generic[Call]):
 
 
 @dataclass(frozen=True, slots=True)
-class Violation(Generic[Call]):
+class Counterexample(Generic[Call]):
     """Where it breaks: `linearized` is the longest order found, and `stuck` returned before any that could follow."""
 
     key: Hashable
@@ -69,7 +69,7 @@ class Violation(Generic[Call]):
 
 def check(
     model: Model[State, Call], history: Iterable[Operation[Call]], *, steps_max: int = STEPS_MAX
-) -> Violation[Call] | None:
+) -> Counterexample[Call] | None:
     """Return None if `history` is linearizable, else the violation on the first key that has one.
 
     Raises:
@@ -111,7 +111,7 @@ class _Search(Generic[State, Call]):
             if not self._is_call[place]:
                 self._return_of[self._operation[place]] = place
 
-    def run(self, steps_max: int) -> Violation[Call] | None:
+    def run(self, steps_max: int) -> Counterexample[Call] | None:
         """Search, depth first; what was reached once with the same operations done and the same state is not again."""
         tried: set[tuple[int, int, State]] = set()
         stack: list[tuple[int, Iterator[State], State, int, int]] = []
@@ -165,14 +165,14 @@ class _Search(Generic[State, Call]):
             self._previous[self._next[place]] = place
         self._open += returned != 0
 
-    def _violation(self, best: Sequence[int], stuck: int) -> Violation[Call]:
+    def _violation(self, best: Sequence[int], stuck: int) -> Counterexample[Call]:
         operations = self._operations
         end = operations[stuck].returned_at
         assert end is not None, "only what returned can be stuck"
         done = {*best, stuck}
         pending = [op for number, op in enumerate(operations) if number not in done and op.called_at <= end]
         linearized = tuple(operations[number] for number in best)
-        return Violation(operations[stuck].key, linearized, operations[stuck], tuple(pending))
+        return Counterexample(operations[stuck].key, linearized, operations[stuck], tuple(pending))
 
 
 def _mark(below: int, above: int, number: int) -> tuple[int, int]:

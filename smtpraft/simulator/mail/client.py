@@ -33,11 +33,11 @@ class Say:
 Talk = Generator[Say, list[str], None]
 
 
-class Client(Party):
+class MailClient(Party):
     """One session. `over` is called when it has ended, however."""
 
     def __init__(
-        self, timeline: Timeline, random: Random, judge: MailJudge, node: str, over: Callable[[Client], object]
+        self, timeline: Timeline, random: Random, judge: MailJudge, node: str, over: Callable[[MailClient], object]
     ) -> None:
         self._timeline = timeline
         self._random = random

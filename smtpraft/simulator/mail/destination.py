@@ -18,7 +18,7 @@ _NOTIFICATION: Final = re.compile(rb"\r\nMessage-ID: ([^\r\n]+)")
 SOON, NEVER_AGAIN = b"451 4.3.0 not now\r\n", b"550 5.1.1 never\r\n"
 
 
-class Destination:
+class RemoteServer:
     """One server. `calm` says whether it is to fail no more; `hold_up` may trouble a node in mid-letter,
     and returns the microseconds that the `354` is to be late.
     """
@@ -53,7 +53,7 @@ class Destination:
 class _Session(Party):
     """One connection of a node's."""
 
-    def __init__(self, destination: Destination) -> None:
+    def __init__(self, destination: RemoteServer) -> None:
         self._destination = destination
         self._random = destination.random
         self._judge = destination.judge

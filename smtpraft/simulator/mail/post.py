@@ -7,8 +7,8 @@ from typing import Final
 
 from smtpraft.cluster.machine import Command
 from smtpraft.simulator.cluster import Cluster
-from smtpraft.simulator.mail.client import Client
-from smtpraft.simulator.mail.destination import Destination
+from smtpraft.simulator.mail.client import MailClient
+from smtpraft.simulator.mail.destination import RemoteServer
 from smtpraft.simulator.mail.judge import MailJudge
 from smtpraft.simulator.mail.node import DESTINATIONS, smtp_address
 from smtpraft.simulator.timeline import S
@@ -26,10 +26,10 @@ class Post:
         self._world = world
         self._random = Random(f"mail {world.plan.seed}")
         self.judge = judge
-        self._clients: dict[Client, None] = {}
+        self._clients: dict[MailClient, None] = {}
         self._going = False
         for number, address in enumerate(DESTINATIONS.values()):
-            destination = Destination(
+            destination = RemoteServer(
                 self._random, self.judge, lambda: world.calm, self._hold_up, pipelining=number > 0
             )
             world.internet.answer(address, destination.called)
@@ -72,7 +72,7 @@ class Post:
         world, random = self._world, self._random
         world.timeline.after(random.randrange(2 * world.plan.mail_every_us), self._come_again)
         host = random.choice(list(world.hosts.values()))
-        client = Client(world.timeline, random, self.judge, host.id, self._clients.pop)
+        client = MailClient(world.timeline, random, self.judge, host.id, self._clients.pop)
         self._clients[client] = None
         world.internet.call(client, ("127.0.0.1", 40_000), smtp_address(host.number))
 

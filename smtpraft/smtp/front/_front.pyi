@@ -8,7 +8,7 @@ from smtpraft.config import SmtpSettings
 from smtpraft.recipients.found import Recipients
 from smtpraft.smtp.fast import CommandSession
 from smtpraft.smtp.handler import MailHandler
-from smtpraft.smtp.host import Host
+from smtpraft.smtp.host import SessionHost
 from smtpraft.smtp.policy import RelayPolicy
 from smtpraft.spool.client import SpoolClient
 
@@ -28,4 +28,4 @@ class Front:
     ) -> None: ...
 
 class FastFrontSession(CommandSession, asyncio.BufferedProtocol):
-    def __init__(self, host: Host, loop: asyncio.AbstractEventLoop, front: Front) -> None: ...
+    def __init__(self, host: SessionHost, loop: asyncio.AbstractEventLoop, front: Front) -> None: ...

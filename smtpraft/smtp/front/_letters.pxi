@@ -243,7 +243,7 @@ cdef class Letter(LaneProposal):
         return 0
 
     def info(self):
-        """Return the message as delivery sees it from its commit on; as `Message.accepted(…).info()`."""
+        """Return the message as delivery sees it from its commit on; as `QueuedMessage.accepted(…).info()`."""
         cdef char id[12]
         cdef Origin origin = self._origin
         write_id(id, self._index)

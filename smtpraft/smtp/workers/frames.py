@@ -5,7 +5,7 @@ Frame, big endian: `length u32 | kind u8 | body`; the length counts kind and bod
     node → worker                                    worker → node
     RELEASE   text, the first frame, once            READY     (empty) it listens
     BEGIN     `Begin`, the second, once
-    STATE     `State`, whenever it changes           SUBMIT    number u64 | deadline_ms u32 | an ACCEPT command
+    STATE     `NodeState`, whenever it changes           SUBMIT    number u64 | deadline_ms u32 | an ACCEPT command
     SETTINGS  `Given`                                LONG      number u64 | deadline_ms u32 | envelope
     ANSWERS   [[number, outcome, text], …]           PART      number u64 | bytes of the message begun with LONG
     DRAIN     seconds, a float                       END       number u64: that was all of it
@@ -46,7 +46,7 @@ NUMBER: Final = struct.Struct(">Q")
 MESSAGE: Final = struct.Struct(">QI")
 
 
-class Kind(enum.IntEnum):
+class FrameKind(enum.IntEnum):
     """What a frame is."""
 
     BEGIN = 1
@@ -65,7 +65,7 @@ class Kind(enum.IntEnum):
     ASK = 22
 
 
-class Outcome(enum.IntEnum):
+class CommitOutcome(enum.IntEnum):
     """What became of a message; the text beside it is its queue id, or the reason."""
 
     QUEUED = 0
@@ -78,7 +78,7 @@ class FrameError(ValueError):
     """What came is no frame, or has no place here. The other end is broken: part with it."""
 
 
-class State(msgspec.Struct, array_like=True, frozen=True):
+class NodeState(msgspec.Struct, array_like=True, frozen=True):
     """What of the node its workers must know at every moment."""
 
     ready: bool
@@ -116,7 +116,7 @@ class Begin(msgspec.Struct, array_like=True, frozen=True):
     workers: int
     node: str
     loop: str
-    state: State
+    state: NodeState
     given: Given
     listeners: list[tuple[str, int]]
     """Names, as metrics have them, and descriptors of sockets that are bound."""
@@ -156,7 +156,7 @@ OTHER_RELEASE: Final = 76
 
 _FIELDS: Final = [
     each.__struct_fields__
-    for each in (State, SmtpSettings, DkimKey, Shown, Certificates, Given, Begin, Report, Envelope)
+    for each in (NodeState, SmtpSettings, DkimKey, Shown, Certificates, Given, Begin, Report, Envelope)
 ]
 RELEASE: Final = f"{__version__}-{zlib.crc32(repr(_FIELDS).encode()):08x}"
 """What must be the same at both ends: the version, and what the frames hold."""
@@ -165,7 +165,7 @@ AnswerRow = tuple[int, int, str]
 
 encode: Final = msgspec.msgpack.Encoder().encode
 decode_begin: Final = msgspec.msgpack.Decoder(Begin).decode
-decode_state: Final = msgspec.msgpack.Decoder(State).decode
+decode_state: Final = msgspec.msgpack.Decoder(NodeState).decode
 decode_settings: Final = msgspec.msgpack.Decoder(Given).decode
 decode_answers: Final = msgspec.msgpack.Decoder(list[AnswerRow]).decode
 decode_envelope: Final = msgspec.msgpack.Decoder(Envelope).decode
@@ -173,7 +173,7 @@ decode_drain: Final = msgspec.msgpack.Decoder(float).decode
 decode_report: Final = msgspec.msgpack.Decoder(Report).decode
 
 
-def frame(kind: Kind, body: bytes = b"") -> bytes:
+def frame(kind: FrameKind, body: bytes = b"") -> bytes:
     """Return a frame. One that carries a message is made in pieces, where it is sent."""
     return HEAD.pack(1 + len(body), kind) + body
 
@@ -181,22 +181,22 @@ def frame(kind: Kind, body: bytes = b"") -> bytes:
 def answer_of(number: int, message: str | None, error: Exception | None) -> AnswerRow:
     """Return how a worker hears what became of its message."""
     if message is not None:
-        return (number, Outcome.QUEUED, message)
+        return (number, CommitOutcome.QUEUED, message)
     match error:
         case NotReplicated():
-            return (number, Outcome.NOT_REPLICATED, str(error))
+            return (number, CommitOutcome.NOT_REPLICATED, str(error))
         case Stopped():
-            return (number, Outcome.STOPPED, str(error))
+            return (number, CommitOutcome.STOPPED, str(error))
         case _:
-            return (number, Outcome.UNKNOWN, str(error) if isinstance(error, OutcomeUnknown) else repr(error))
+            return (number, CommitOutcome.UNKNOWN, str(error) if isinstance(error, OutcomeUnknown) else repr(error))
 
 
 def error_of(outcome: int, text: str) -> Exception:
     """Return the error that an answer other than QUEUED tells of."""
     match outcome:
-        case Outcome.NOT_REPLICATED:
+        case CommitOutcome.NOT_REPLICATED:
             return NotReplicated(text)
-        case Outcome.STOPPED:
+        case CommitOutcome.STOPPED:
             return Stopped(text)
         case _:
             return OutcomeUnknown(text)

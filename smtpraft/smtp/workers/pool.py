@@ -42,10 +42,10 @@ from smtpraft.smtp.workers.frames import (
     AnswerRow,
     Begin,
     FrameError,
+    FrameKind,
     Given,
-    Kind,
+    NodeState,
     Report,
-    State,
     add_report,
     answer_of,
     decode_envelope,
@@ -119,35 +119,35 @@ class _Line(WorkerLine):
 
     def take_frame(self, kind: int, body: memoryview) -> None:
         match kind:
-            case Kind.SUBMIT:
+            case FrameKind.SUBMIT:
                 number, deadline_ms = MESSAGE.unpack_from(body)
                 command = bytes(body[MESSAGE.size :])
                 done = self._begin(number, len(command))
                 self._workers.submit_encoded(command, deadline_s=deadline_ms / 1000, done=done)
-            case Kind.LONG:
+            case FrameKind.LONG:
                 number, deadline_ms = MESSAGE.unpack_from(body)
                 self._uploads[number] = _Upload(decode_envelope(body[MESSAGE.size :]), deadline_ms / 1000)
-            case Kind.PART:
+            case FrameKind.PART:
                 upload = self._upload(body)
                 upload.content.append(bytes(body[NUMBER.size :]))
                 upload.size_bytes += len(upload.content[-1])
                 self._uploads_bytes += len(upload.content[-1])
                 if self._uploads_bytes > self._workers.uploads_bytes_max:
                     raise FrameError(f"{self._uploads_bytes} bytes of unfinished messages")
-            case Kind.END:
+            case FrameKind.END:
                 upload = self._upload(body)
                 (number,) = NUMBER.unpack_from(body)
                 del self._uploads[number]
                 self._uploads_bytes -= upload.size_bytes
                 done = self._begin(number, upload.size_bytes)
                 self._workers.submit(SubmissionCall(upload.envelope, upload.content, upload.deadline_s, done))
-            case Kind.ASK:
+            case FrameKind.ASK:
                 self._answering.take(body)
-            case Kind.REPORT:
+            case FrameKind.REPORT:
                 self.report = decode_report(body)
                 self.heard_at = monotonic()
                 self._workers.counted()
-            case Kind.READY:
+            case FrameKind.READY:
                 self.heard_at = monotonic()
                 self._workers.listens(self.number)
             case _:
@@ -203,7 +203,7 @@ class _Line(WorkerLine):
         answers, self._answers = self._answers, []
         if not answers:
             return  # told at once
-        self.send(frame(Kind.ANSWERS, encode(answers)))
+        self.send(frame(FrameKind.ANSWERS, encode(answers)))
         self.flush()
 
 
@@ -234,7 +234,7 @@ class SmtpWorkers:
         loop_name: str,
         submit: SubmitMail,
         submit_encoded: SubmitEncoded,
-        state: Callable[[], State],
+        state: Callable[[], NodeState],
         command: Sequence[str],
         environ: Mapping[str, str],
         on_failure: Callable[[BaseException], None],
@@ -364,14 +364,14 @@ class SmtpWorkers:
         self._keys = list(keys)
         self._certificates = certificates
         self._set_bounds()
-        self._tell_all(frame(Kind.SETTINGS, encode(Given(settings, self._keys, certificates))))
+        self._tell_all(frame(FrameKind.SETTINGS, encode(Given(settings, self._keys, certificates))))
         for server in self._servers_here():
             server.configure(share(settings, settings.workers), self._keys, certificates)
 
     async def drain(self, timeout_s: float) -> None:
         """Have all workers drain as `SmtpServer.drain` does, and end."""
         self._stop()
-        self._tell_all(frame(Kind.DRAIN, encode(float(timeout_s))))
+        self._tell_all(frame(FrameKind.DRAIN, encode(float(timeout_s))))
         here = [server.drain(timeout_s) for server in self._servers_here()]
         if running := [place.line.gone for place in self._places if place.line is not None]:
             await asyncio.gather(asyncio.wait(running, timeout=timeout_s + 1.0), *here)
@@ -525,8 +525,8 @@ class SmtpWorkers:
             connection_counts=self._connection_counts.fd,
             connection_counts_key=self._connection_counts.key,
         )
-        line.send(frame(Kind.RELEASE, RELEASE.encode()))
-        line.send(frame(Kind.BEGIN, encode(begin)))
+        line.send(frame(FrameKind.RELEASE, RELEASE.encode()))
+        line.send(frame(FrameKind.BEGIN, encode(begin)))
         return line
 
     def _launch(self, place: _Place) -> tuple[subprocess.Popen[bytes], socket.socket]:
@@ -571,7 +571,7 @@ class SmtpWorkers:
             state = self._state()
             if state != self._told:
                 self._told = state
-                self._tell_all(frame(Kind.STATE, encode(state)))
+                self._tell_all(frame(FrameKind.STATE, encode(state)))
             before, now = now, monotonic()
             was_asleep = now - before > SILENT_S / 2  # this process stood still: they may have spoken meanwhile
             for place in self._places:

@@ -18,7 +18,7 @@ import msgspec
 from smtpraft.logins.bans import network_of
 from smtpraft.logins.conversation import Conversation, LoginResult, Logins, Step
 from smtpraft.recipients.found import RecipientAnswer, Recipients
-from smtpraft.smtp.workers.frames import NUMBER, Kind, State, encode, frame
+from smtpraft.smtp.workers.frames import NUMBER, FrameKind, NodeState, encode, frame
 
 log = logging.getLogger(__name__)
 
@@ -104,7 +104,7 @@ class Answering:
 
         def answer(what: Any) -> None:
             if not self._line.lost:
-                self._line.send(frame(Kind.TOLD, NUMBER.pack(number) + encode(what)))
+                self._line.send(frame(FrameKind.TOLD, NUMBER.pack(number) + encode(what)))
                 self._line.flush()
 
         match question:
@@ -174,7 +174,7 @@ class _Talk:
 class NodePeople:
     """The worker's end: `Logins` and `Recipients`, by way of the node."""
 
-    def __init__(self, line: Line, state: Callable[[], State]) -> None:
+    def __init__(self, line: Line, state: Callable[[], NodeState]) -> None:
         """`state` returns what the node told last."""
         self._line = line
         self._state = state
@@ -224,7 +224,7 @@ class NodePeople:
         self._last = number = self._last + 1
         if told is not None:
             self._waiting[number] = (decode, told, gone)
-        self._line.send(frame(Kind.ASK, NUMBER.pack(number) + encode(question)))
+        self._line.send(frame(FrameKind.ASK, NUMBER.pack(number) + encode(question)))
         self._line.flush()  # a client waits
 
     def take(self, body: memoryview) -> None:

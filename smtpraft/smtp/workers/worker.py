@@ -30,11 +30,11 @@ from smtpraft.smtp.workers.frames import (
     NUMBER,
     PART_BYTES,
     Begin,
+    CommitOutcome,
     FrameError,
+    FrameKind,
     Given,
-    Kind,
-    Outcome,
-    State,
+    NodeState,
     decode_answers,
     decode_drain,
     decode_settings,
@@ -61,9 +61,9 @@ class NodeLine(WorkerLine):
     def __init__(
         self,
         loop: asyncio.AbstractEventLoop,
-        state: State,
+        state: NodeState,
         *,
-        on_state: Callable[[State], None],
+        on_state: Callable[[NodeState], None],
         on_settings: Callable[[Given], None],
         on_drain: Callable[[float], None],
         on_lost: Callable[[], None],
@@ -93,17 +93,17 @@ class NodeLine(WorkerLine):
         self._waiting[number] = mail
         head = MESSAGE.pack(number, int(mail.deadline_s * 1000))
         if command is not None:
-            self.send(HEAD.pack(1 + len(head) + len(command), Kind.SUBMIT) + head, command)
+            self.send(HEAD.pack(1 + len(head) + len(command), FrameKind.SUBMIT) + head, command)
             if len(self._waiting) == 1:
                 self.flush()  # nobody else's is likely to come in this turn
             return
-        self._long.append(frame(Kind.LONG, head + encode(mail.envelope)))
+        self._long.append(frame(FrameKind.LONG, head + encode(mail.envelope)))
         own = NUMBER.pack(number)
         for block in mail.content:
             view = memoryview(block)
             for at in range(0, len(view), PART_BYTES):
-                self._long.append(frame(Kind.PART, b"".join((own, view[at : at + PART_BYTES]))))
-        self._long.append(frame(Kind.END, own))
+                self._long.append(frame(FrameKind.PART, b"".join((own, view[at : at + PART_BYTES]))))
+        self._long.append(frame(FrameKind.END, own))
         self.send()
 
     def ready(self) -> bool:
@@ -123,24 +123,24 @@ class NodeLine(WorkerLine):
 
     def take_frame(self, kind: int, body: memoryview) -> None:
         match kind:
-            case Kind.ANSWERS:
+            case FrameKind.ANSWERS:
                 waiting = self._waiting
                 for number, outcome, text in decode_answers(body):
                     mail = waiting.pop(number, None)
                     if mail is None:
                         raise FrameError(f"an answer to message {number}, which does not wait for one")
-                    if outcome == Outcome.QUEUED:
+                    if outcome == CommitOutcome.QUEUED:
                         mail.done(MessageId(text), None)
                     else:
                         mail.done(None, error_of(outcome, text))
-            case Kind.TOLD:
+            case FrameKind.TOLD:
                 self.people.take(body)
-            case Kind.STATE:
+            case FrameKind.STATE:
                 self.state = decode_state(body)
                 self._on_state(self.state)
-            case Kind.SETTINGS:
+            case FrameKind.SETTINGS:
                 self._on_settings(decode_settings(body))
-            case Kind.DRAIN:
+            case FrameKind.DRAIN:
                 self._on_drain(decode_drain(body))
             case _:
                 raise FrameError(f"a frame of kind {kind} from the node")
@@ -191,7 +191,7 @@ class Worker:
         self,
         begin: Begin,
         line: socket.socket,
-        on_state: Callable[[State], None],
+        on_state: Callable[[NodeState], None],
         signer_of: SignerOf = without_keys,
     ) -> None:
         """`on_state` hears of every change of the node's state."""
@@ -237,7 +237,7 @@ class Worker:
         )
         await loop.create_unix_connection(lambda: line, sock=self._socket)
         await server.start()
-        line.send(frame(Kind.READY))
+        line.send(frame(FrameKind.READY))
         reports = loop.create_task(self._report(line), name="worker-reports")
         reports.add_done_callback(self._reports_ended)
         try:
@@ -248,7 +248,7 @@ class Worker:
         finally:
             reports.cancel()
             await server.close()
-            line.send(frame(Kind.REPORT, encode(report_of(server.statistics))))
+            line.send(frame(FrameKind.REPORT, encode(report_of(server.statistics))))
             line.end()
         await asyncio.sleep(0)
 
@@ -265,7 +265,7 @@ class Worker:
     async def _report(self, line: NodeLine) -> None:
         """Tell what is counted, at least to tell that this worker lives."""
         while True:
-            line.send(frame(Kind.REPORT, encode(report_of(self._server.statistics))))
+            line.send(frame(FrameKind.REPORT, encode(report_of(self._server.statistics))))
             await asyncio.sleep(REPORT_S)
 
     def _reports_ended(self, task: asyncio.Task[None]) -> None:

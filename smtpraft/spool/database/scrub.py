@@ -18,7 +18,7 @@ from smtpraft.spool.counters import decode_counters
 from smtpraft.spool.database.store import RotError, each_body, read_messages
 from smtpraft.spool.database.sums import row_sum
 from smtpraft.spool.errors import SpoolDamaged
-from smtpraft.spool.message import Message
+from smtpraft.spool.message import QueuedMessage
 from smtpraft.spool.records import read_records
 from smtpraft.spool.types import ORDINAL_BITS
 
@@ -77,7 +77,7 @@ def check_piece(cursor: apsw.Cursor, place: Place) -> tuple[Place | None, int]:
             return None, 0
 
 
-def _check_copies(cursor: apsw.Cursor, messages: Sequence[Message]) -> None:
+def _check_copies(cursor: apsw.Cursor, messages: Sequence[QueuedMessage]) -> None:
     """Of what the log may have forgotten there is a copy."""
     ((copied_index,),) = cursor.execute("SELECT copied_index FROM meta").fetchall()
     wanted = {

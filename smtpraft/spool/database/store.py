@@ -26,7 +26,7 @@ from smtpraft.spool.database.checkpointer import move_pages
 from smtpraft.spool.database.files import noted_damage, sync_directory
 from smtpraft.spool.database.sums import body_sum, message_sum, owner_sum, row_sum
 from smtpraft.spool.errors import SpoolDamaged, SpoolNewer, SpoolUnusable
-from smtpraft.spool.message import Message
+from smtpraft.spool.message import QueuedMessage
 from smtpraft.spool.types import ORDINAL_BITS, BodyPart, DsnRequest, Forwarded, Recipient
 from smtpraft.types import NodeId
 
@@ -220,7 +220,7 @@ class Store:
         self._cursor.execute("BEGIN IMMEDIATE")
 
     def refused(self, error: apsw.Error) -> bool:
-        """True if `error` is a write that a read-only file system refused. SQLite undoes the transaction, as on a full disk.
+        """True if a read-only file system refused the write. SQLite undoes the transaction, as on a full disk.
 
         A sync that fails is something else: what was written before may be gone, and to ask again would get a lie.
         """
@@ -285,7 +285,7 @@ class Store:
 
     # Messages
 
-    def upsert_messages(self, messages: Sequence[Message]) -> None:
+    def upsert_messages(self, messages: Sequence[QueuedMessage]) -> None:
         rows: list[tuple[int | str, ...]] = []
         for message in messages:
             row = message_row(message)
@@ -309,7 +309,7 @@ class Store:
                 at += count
                 left -= count
 
-    def insert_extras(self, messages: Sequence[Message]) -> None:
+    def insert_extras(self, messages: Sequence[QueuedMessage]) -> None:
         """Store what only few messages have."""
         if messages:
             self._cursor.execute(_EXTRAS_TABLE)
@@ -333,7 +333,7 @@ class Store:
         elif numbers:
             self._cursor.execute(f"{statement} IN (SELECT value FROM json_each(?))", (_json(numbers),))
 
-    def load(self, numbers: Sequence[int]) -> list[Message]:
+    def load(self, numbers: Sequence[int]) -> list[QueuedMessage]:
         """Return those of the messages that exist."""
         if len(numbers) == 1:
             return read_messages(self._cursor, "id = ?", (numbers[0],))
@@ -477,18 +477,18 @@ class Store:
         self._cursor.execute("UPDATE meta SET copied_index = ?, copied_sum = ?", (index, row_sum((index,))))
 
 
-def read_messages(cursor: apsw.Cursor, condition: str, values: tuple[int | str, ...]) -> list[Message]:
+def read_messages(cursor: apsw.Cursor, condition: str, values: tuple[int | str, ...]) -> list[QueuedMessage]:
     """Return the messages that meet `condition` (which may end in ORDER BY and LIMIT), whole, in its order.
 
     Raises:
         RotError: a row is not what was written.
     """
-    messages: list[Message] = []
+    messages: list[QueuedMessage] = []
     sums: list[int | None] = []
     for *row, found in cursor.execute(f"SELECT {_MESSAGE_COLUMNS}, sum FROM messages WHERE {condition}", values):
         if not (isinstance(row[0], int) and isinstance(row[1], str) and isinstance(row[2], int)):
             raise RotError(f"message {row[0]!r} is not what was written")
-        messages.append(Message(*cast(MessageRow, row), recipients=[], open_count=0, chunks=(), stored=True))
+        messages.append(QueuedMessage(*cast(MessageRow, row), recipients=[], open_count=0, chunks=(), stored=True))
         sums.append(cast("int | None", found))
     if not messages:
         return messages
@@ -521,7 +521,7 @@ def read_messages(cursor: apsw.Cursor, condition: str, values: tuple[int | str, 
     return messages
 
 
-def _read_extras(cursor: apsw.Cursor, messages: dict[int, Message]) -> None:
+def _read_extras(cursor: apsw.Cursor, messages: dict[int, QueuedMessage]) -> None:
     """Put into messages what only few have."""
     wanted = {number for number, message in messages.items() if message.flags & FLAG_EXTRAS}
     for *columns, found in cursor.execute(
@@ -554,7 +554,7 @@ def each_body(cursor: apsw.Cursor, condition: str, values: tuple[int | str, ...]
         yield cast(int, part), content
 
 
-def message_row(message: Message) -> MessageRow:
+def message_row(message: QueuedMessage) -> MessageRow:
     return (
         message.number,
         message.owner,

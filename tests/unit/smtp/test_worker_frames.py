@@ -17,10 +17,10 @@ from smtpraft.smtp.workers.frames import (
     FRAME_BYTES_MAX,
     HEAD,
     READ_BYTES,
+    CommitOutcome,
     FrameError,
+    FrameKind,
     FrameReader,
-    Kind,
-    Outcome,
     add_report,
     answer_of,
     decode_answers,
@@ -52,11 +52,12 @@ def read_in_pieces(data: bytes, sizes: Iterator[int]) -> list[tuple[int, bytes]]
 
 @given(
     st.lists(
-        st.tuples(st.sampled_from(Kind), st.one_of(st.binary(max_size=50), st.just(bytes(READ_BYTES + 5)))), max_size=8
+        st.tuples(st.sampled_from(FrameKind), st.one_of(st.binary(max_size=50), st.just(bytes(READ_BYTES + 5)))),
+        max_size=8,
     ),
     st.lists(st.integers(100, 300_000), min_size=1, max_size=8),
 )
-def test_frames_are_whole_wherever_they_are_cut(frames: list[tuple[Kind, bytes]], sizes: list[int]) -> None:
+def test_frames_are_whole_wherever_they_are_cut(frames: list[tuple[FrameKind, bytes]], sizes: list[int]) -> None:
     stream = b"".join(frame(kind, body) for kind, body in frames)
     endless = (sizes[number % len(sizes)] + number for number in range(10**9))
     assert read_in_pieces(stream, endless) == frames
@@ -65,7 +66,7 @@ def test_frames_are_whole_wherever_they_are_cut(frames: list[tuple[Kind, bytes]]
 @pytest.mark.parametrize("length", [0, FRAME_BYTES_MAX + 1, 2**32 - 1])
 def test_a_length_that_no_frame_has_is_refused_before_there_is_room_for_it(length: int) -> None:
     with pytest.raises(FrameError):
-        read_in_pieces(HEAD.pack(length, Kind.SUBMIT), iter([5]))
+        read_in_pieces(HEAD.pack(length, FrameKind.SUBMIT), iter([5]))
 
 
 @pytest.mark.parametrize("error", [NotReplicated("no"), Stopped("stops"), OutcomeUnknown("who knows")])
@@ -77,7 +78,7 @@ def test_an_answer_tells_which_error_it_was(error: Exception) -> None:
 def test_an_error_that_nobody_expects_leaves_the_outcome_unknown() -> None:
     """It is never a refusal: that would promise that the message is not delivered (RFC 5321 §4.2.5)."""
     number, outcome, text = answer_of(7, None, ValueError("x"))
-    assert (number, outcome) == (7, Outcome.UNKNOWN)
+    assert (number, outcome) == (7, CommitOutcome.UNKNOWN)
     assert isinstance(error_of(outcome, text), OutcomeUnknown)
     assert isinstance(error_of(99, ""), OutcomeUnknown)
 

@@ -17,7 +17,7 @@ import apsw
 import pytest
 
 from smtpraft import fastlog, lane
-from smtpraft.cluster.applier import LAZY_S, Applier, Batch, Result
+from smtpraft.cluster.applier import LAZY_S, Applier, ApplyResult, Batch
 from smtpraft.cluster.commands import envelope
 from smtpraft.cluster.level import LEVEL, Level, mark
 from smtpraft.cluster.machine import NoRoom
@@ -170,7 +170,7 @@ class Node:
 
     def __init__(self, path: str, name: NodeId, *, compiled: bool) -> None:
         self.path, self.name, self.compiled = path, name, compiled
-        self.results: list[Result] = []
+        self.results: list[ApplyResult] = []
         self.changes: list[Changes] = []
         self.index = 0
         self.start()
@@ -202,7 +202,7 @@ class Node:
         assert self.applier.work()
 
 
-def facts(result: Result) -> tuple[object, ...]:
+def facts(result: ApplyResult) -> tuple[object, ...]:
     return (result.first, result.last, result.stamp, result.mine, result.cancelled, result.open_sessions, result.digest)
 
 
