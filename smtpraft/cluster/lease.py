@@ -37,7 +37,8 @@ class HeldLease:
 
     def ask(self, now: float) -> int:
         """Return the number to put into the question that leaves now."""
-        self._nonce += 1
+        # From the clock, not from 1: a grant to the process before this one may still be on its way.
+        self._nonce = max(self._nonce + 1, int(now * 1e6))
         self._asked_at[self._nonce] = now
         if len(self._asked_at) > ASKS_KEPT:
             del self._asked_at[next(iter(self._asked_at))]

@@ -95,5 +95,9 @@ PINNED: Final[tuple[tuple[Order, str], ...]] = (
         Order(206, seconds=5),
         "a bug of the simulator: a node that listens for nobody admitted another one, and never spoke to it",
     ),
+    (
+        Order(70, seconds=10),
+        "a node that had restarted took the grant of a lease to its former process for the answer to its own question",
+    ),
 )
 """(what to live, what it showed once)."""

@@ -40,6 +40,13 @@ def test_a_grant_to_an_unknown_question_is_ignored() -> None:
     assert holder.remaining_s(0.0, 7) == 0.0
 
 
+def test_a_grant_to_the_process_before_is_ignored() -> None:
+    before, holder = HeldLease(LEASE_S).ask(10.0), HeldLease(LEASE_S)
+    holder.ask(11.0)
+    holder.granted(before, session=7)
+    assert holder.remaining_s(11.0, 7) == 0.0
+
+
 def test_a_late_grant_for_an_old_question_shortens_nothing() -> None:
     holder = HeldLease(LEASE_S)
     first, second = holder.ask(10.0), holder.ask(11.0)
