@@ -99,5 +99,9 @@ PINNED: Final[tuple[tuple[Order, str], ...]] = (
         Order(70, seconds=10),
         "a node that had restarted took the grant of a lease to its former process for the answer to its own question",
     ),
+    (
+        Order(336, seconds=10),
+        "a leader stopped when it measured the lag of a learner behind which its log had been cut: Compacted",
+    ),
 )
 """(what to live, what it showed once)."""

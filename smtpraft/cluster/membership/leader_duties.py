@@ -113,6 +113,8 @@ class LeaderDuties:
             return "it cannot be reached"
         if row.state is not ProgressState.REPLICATE:
             return "its log does not follow the leader's yet"
+        if row.match_index < self._entries.prev_index:
+            return "it has not acknowledged all that the leader's log has forgotten"
         last = self._entries.last_index
         before = next((length for at, length in self._lengths if at <= now - self._election_timeout_s), None)
         lag_bytes = self._entries.size_bytes(row.match_index + 1, last) if row.match_index < last else 0
