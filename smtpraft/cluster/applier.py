@@ -258,8 +258,8 @@ class Applier:
 
     def _run(self) -> None:
         try:
-            while (work := self._next()) is not None:
-                self._do(work)
+            while self._wait_summoned():
+                self._do(self._next())
         except _Closing:
             pass
         except BaseException as error:
@@ -277,9 +277,7 @@ class Applier:
         with self._wake:
             if not self._work:
                 return False
-        work = self._next()
-        assert work is not None
-        self._do(work)
+        self._do(self._next())
         return True
 
     def _do(self, work: list[Batch] | Callable[[], None]) -> None:
@@ -288,13 +286,19 @@ class Applier:
         else:
             work()
 
-    def _next(self) -> list[Batch] | Callable[[], None] | None:
-        """Wait for work: all batches that stand in a row, up to a bound, or one job; None to end."""
+    def _wait_summoned(self) -> bool:
+        """Wait for work that may wait no longer; return False when the thread is to end.
+
+        Under load there is new work after every transaction. To begin it at once would make all transactions small.
+        """
         with self._wake:
-            while not self._work:
-                if self._closing:
-                    return None
+            while not (self._closing or self._jobs or (self._work and self._summoned_index > self.applied_index)):
                 self._wake.wait()
+            return bool(self._work)
+
+    def _next(self) -> list[Batch] | Callable[[], None]:
+        """Take all batches that stand in a row, up to a bound, or one job."""
+        with self._wake:
             head = self._work.popleft()
             if not isinstance(head, Batch):
                 self._jobs.popleft()

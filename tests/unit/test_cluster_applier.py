@@ -216,3 +216,27 @@ def test_who_waits_for_a_job_hears_that_the_thread_has_ended(tmp_path: Path, err
     applier.close()
     assert isinstance(behind.exception(timeout=10), Stopped)
     assert isinstance(applier.run(lambda: None).exception(timeout=10), Stopped)
+
+
+def test_what_may_wait_gathers_also_right_after_a_transaction(tmp_path: Path) -> None:
+    applied, idle = [], threading.Semaphore(0)
+
+    def submit(index: int, urgent: bool) -> None:
+        block = fastlog.encode_entries(1, index, 0, fastlog.ENTRY_NORMAL, [b""])
+        applier.submit(Batch(index, index, len(block), [block]), urgent=urgent)
+
+    def took(result: ApplyResult) -> None:
+        applied.append((result.first, result.last))
+        if result.last == 1:
+            submit(2, urgent=False)
+
+    machine = Indexes(str(tmp_path / "state"))
+    applier = Applier(machine, ME, deliver=lambda act: act(), on_result=took, on_failure=_raise, read_entries=None)
+    wait = applier._wake.wait
+    applier._wake.wait = lambda: (idle.release(), wait())
+    submit(1, urgent=True)
+    applier.open()
+    assert idle.acquire(timeout=30)
+    submit(3, urgent=True)
+    applier.close()
+    assert applied == [(1, 1), (2, 3)]
