@@ -62,7 +62,7 @@ class VirtualWriter(WalWriter):
     ) -> None:
         log = self._host.mirror.log
         entries = [log[index] for index in range(first_index, last_index + 1)] if spans else []
-        self._batches.append(facts.LogWrite(hard_state, first_index, entries))
+        self._batches.append(facts.LogWrite(hard_state if sync else None, first_index, entries))
         super().submit(spans, first_index, last_index, hard_state, sync, done)
         self._next()
 

@@ -202,6 +202,12 @@ def handle_append_entries_request(at: State, to: State, message: Message, taken:
     need(to.commit_index == commit, action, "the commit index is not what the leader says")
 
 
+def reject_stale_request(at: State, message: Message, answer: Message | None) -> None:
+    """HandleAppendEntriesRequest: a leader of an earlier term is answered with the current one."""
+    told = answer is not None and (answer.to, answer.term) == (message.sender, at.term)
+    need(told, "HandleAppendEntriesRequest", "a leader of an earlier term gets no answer")
+
+
 def handle_append_entries_response(at: State, message: Message, before: int, after: int) -> None:
     """HandleAppendEntriesResponse: the leader notes how far a log matches; `before` and `after` are that index.
 

@@ -264,6 +264,8 @@ class SpecifiedNode(RawNode):
                     specification.answer_pre_vote(at, to, message, answer)
                 else:
                     specification.drop_stale_response(at, to, message)
+                    if kind is APP or kind is HEARTBEAT:
+                        specification.reject_stale_request(at, message, answer)
             elif kind is APP:
                 self._appended(at, to, message, taken)
             elif kind is APP_RESP:

@@ -181,12 +181,14 @@ BANK: Final = (
         "    if message.index:\n"
         "        index = min(message.index, raft.log.last_index)\n"
         "        raft.raftlog.stable_to(index, raft.log.term(index))\n",
+        needs="usurp stall",
     ),
     Bug(
         "stored index without a look at its term",
         "consensus/raftlog.py",
         "(self.last_term if index == self.last_index else self.log.term(index)) != term:\n",
         "False:\n",
+        needs="slow",
     ),
     Bug(
         "stored index stays when entries are replaced",
@@ -273,6 +275,7 @@ BANK: Final = (
         "consensus/leader.py",
         "(not raft.handed_over and raft.lease_held())",
         "raft.lease_held()",
+        needs="transfer",
     ),
     Bug(
         "promise to a lease forgotten",
@@ -374,7 +377,6 @@ BANK: Final = (
         "cluster/appends.py",
         "        return Write(spans, entries.first, entries.last, hard_state, sync=True)",
         "        return Write(spans, entries.first, entries.last, hard_state, sync=bool(entries))",
-        needs="power",
     ),
     Bug(
         "a truncation within a batch",
@@ -382,6 +384,7 @@ BANK: Final = (
         "            if last_index and item.first_index != last_index + 1:\n"
         "                break  # A truncation, which begins a batch.\n",
         "",
+        needs="usurp stall",
     ),
     Bug(
         "all of a long write is taken for done with its first piece",
@@ -415,7 +418,7 @@ BANK: Final = (
         "storage/wal.py",
         "segment.header.salt, number, self._durable, self._floor",
         "segment.header.salt, number, number, self._floor",
-        needs="power",
+        needs="power torn",
     ),
     Bug(
         "corruption taken for a torn tail",
@@ -466,7 +469,7 @@ BANK: Final = (
         "                _end(state, segment, header, following, until)\n"
         "                return\n",
         "",
-        needs="power",
+        needs="damage",
     ),
     # Sessions and proposals.
     Bug(
@@ -514,6 +517,7 @@ BANK: Final = (
         "cluster/commands/commit_replies.py",
         "session not in self._ended and session >= self._reopened_at",
         "session >= self._reopened_at",
+        needs="pause",
     ),
     Bug(
         "what follows on what was not seen is called committed",

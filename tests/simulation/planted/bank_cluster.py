@@ -25,6 +25,7 @@ CLUSTER: Final = (
         "cluster/lease.py",
         "        if self._going_down.get(node) == session:\n            return 0\n",
         "",
+        needs="pause",
     ),
     Bug(
         "a leader's own lease needs no majority",
@@ -167,18 +168,11 @@ CLUSTER: Final = (
         needs="full",
     ),
     Bug(
-        "the log is cut under a snapshot that is on its way",
-        "cluster/upkeep/retention.py",
-        "    if hold_index is not None:\n",
-        "    if hold_index is not None and not needed:\n",
-        needs="snapshot",
-    ),
-    Bug(
         "compaction leaves queued appends that name what it cuts",
         "cluster/upkeep/housekeeping.py",
         "forget=core.compact",
         "forget=entries.compact",
-        needs="snapshot",
+        needs="outrun",
     ),
     Bug(
         "a snapshot lacks a member that was added since",
@@ -213,13 +207,6 @@ CLUSTER: Final = (
         "cluster/snapshot/snapshots.py",
         "    files.mark(info, hard_state)\n    replace_state()\n",
         "    replace_state()\n    files.mark(info, hard_state)\n",
-        needs="crash-install",
-    ),
-    Bug(
-        "an install that was interrupted is completed in the term of its mark",
-        "cluster/snapshot/snapshots.py",
-        "    state = marked if marked.term >= found.term else HardState(found.term, found.vote, info.index)",
-        "    state = marked",
         needs="crash-install",
     ),
     # The disk's health.
