@@ -29,9 +29,10 @@ def relay_inside_tls(plan: BenchPlan) -> None:
     with ExitStack() as stack:
         place = stack.enter_context(plan.place("tls"))
         stack.enter_context(sink(plain_port))
-        stack.enter_context(sink(tls_port, certificate(place)))
+        stack.enter_context(sink(tls_port, file := certificate(place)))
         routes = f"{RELAY_DOMAIN}=smtp://127.0.0.1:{plain_port},{TLS_DOMAIN}=smtp://127.0.0.1:{tls_port},*=discard:"
-        cluster = BenchCluster(place / "nodes", plain_port, environ={"SMTPRAFT_DELIVERY__ROUTES": routes})
+        environ = {"SMTPRAFT_DELIVERY__ROUTES": routes, "SMTPRAFT_TLS__CERT_FILE": str(file)}
+        cluster = BenchCluster(place / "nodes", plain_port, environ=environ)
         stack.callback(cluster.kill)
         cluster.begin()
         targets: dict[str, Target] = {
@@ -41,7 +42,7 @@ def relay_inside_tls(plan: BenchPlan) -> None:
         if reason := postfix.why_not():
             plan.figures.reasons["postfix.relay-tls"] = reason
         else:
-            instance = Postfix(place / "postfix", postfix_port, plain_port, {TLS_DOMAIN: tls_port})
+            instance = Postfix(place / "postfix", postfix_port, plain_port, {TLS_DOMAIN: tls_port}, certificate=file)
             stack.callback(instance.end)
             instance.begin()
             targets["postfix.relay-clear"] = PostfixTarget(instance, "relay")
@@ -50,7 +51,18 @@ def relay_inside_tls(plan: BenchPlan) -> None:
             plan.say(f"round {number}/{plan.rounds}" if number else "once, for the caches")
             for name, target in targets.items():
                 relayed(plan, f"{name}.4k.100", target, note=number > 0)
+                if number and name.endswith("-tls"):
+                    _relayed_from_tls(plan, f"{name}-both.4k.100", target)
         cluster.end()
+
+
+def _relayed_from_tls(plan: BenchPlan, name: str, target: Target) -> None:
+    """As `relayed`, from clients inside TLS; their handshakes are over when the time begins."""
+    load = Load(target.ports(), target.recipient, SIZE_BYTES, trusting_all(), anew=False)
+    found = rate(load, KEPT, plan.seconds(CLIENTS_S), target.wait_delivered)
+    plan.figures.add(f"{name}.rate", found)
+    plan.say(f"{name:36} {found:7.0f}/s")
+    os.sync()
 
 
 def clients_inside_tls(plan: BenchPlan) -> None:

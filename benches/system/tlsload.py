@@ -9,7 +9,7 @@ from __future__ import annotations
 import socket
 import ssl
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from threading import Barrier, BrokenBarrierError
@@ -43,8 +43,8 @@ def trusting_all() -> ssl.SSLContext:
     return context
 
 
-def rate(load: Load, clients: int, seconds: float) -> float:
-    """Return messages a second that were answered with 250, by so many clients at once.
+def rate(load: Load, clients: int, seconds: float, finish: Callable[[], None] = lambda: None) -> float:
+    """Return messages a second that were answered with 250, by so many clients at once; `finish` is timed too.
 
     Raises:
         BenchFailed: a server said something else, or nothing.
@@ -56,7 +56,9 @@ def rate(load: Load, clients: int, seconds: float) -> float:
         try:
             ready.wait(TIMEOUT_S)
             began = time.monotonic()
-            return sum(future.result() for future in found) / (time.monotonic() - began)
+            count = sum(future.result() for future in found)
+            finish()
+            return count / (time.monotonic() - began)
         except (OSError, BrokenBarrierError, _Refused) as error:
             ready.abort()
             raise BenchFailed(f"a client of ports {load.ports} broke off: {error!r}") from None
