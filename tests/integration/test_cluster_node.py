@@ -186,6 +186,20 @@ async def test_members_are_listed_by_the_successor_of_a_leader_that_has_just_die
         await cluster.stop_all()
 
 
+async def test_a_member_that_answers_pings_and_no_heartbeats_does_not_move_the_leader(tmp_path: Path) -> None:
+    cluster = Cluster(tmp_path, 3, election_timeout_ms=900)
+    await cluster.start_all()
+    try:
+        leader = await cluster.leader()
+        await wait_until(lambda: all(node.leader_id == leader.id for node in cluster.nodes.values()))
+        next(node for node in cluster.nodes.values() if node is not leader)._driver.fail(OSError("its disk is gone"))
+        surveys = leader._driver.membership.placement._surveys
+        await wait_until(lambda: len(surveys) == surveys.maxlen or not leader.is_leader)
+        assert leader.is_leader
+    finally:
+        await cluster.stop_all()
+
+
 async def test_every_node_says_why_the_leader_before_was_lost(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path, 3)
     await cluster.start_all()

@@ -131,6 +131,8 @@ class Placement:
         self._spaced: deque[Survey] = deque(maxlen=SURVEYS)
         """Those that are `SURVEY_EVERY_S` apart: urgent ones follow too closely to tell distance from a busy moment."""
         self._task: asyncio.Task[Survey] | None = None
+        self._surveyed: list[NodeId] = []
+        """The members that have answered heartbeats during all of `_surveys`."""
         self._term = 0
         self._surveyed_at = self._spaced_at = 0.0
 
@@ -142,25 +144,26 @@ class Placement:
         if core.term != self._term:
             self.close()
             self._term, self._surveyed_at, self._spaced_at = core.term, now, now
+        heard = self._heard(now)
+        if heard != self._surveyed:  # A member has come or gone: the last surveys were about another outage.
+            self._surveyed = heard
+            self._forget_last()
         if self._task is not None and self._task.done():
-            self._surveys.append(self._task.result())
-            self._task = None
-            if self._surveyed_at - self._spaced_at >= SURVEY_EVERY_S:
-                self._spaced_at = self._surveyed_at
-                self._spaced.append(self._surveys[-1])
-                self._judge(self._spaced, now, urgent=False)
-            self._judge(self._surveys, now, urgent=True)
-        age_s = now - self._surveyed_at
-        if self._task is None and age_s >= URGENT_EVERY_S and len(peers := self._peers()) > 1:
-            heard = self._heard(now)
-            if heard and (age_s >= SURVEY_EVERY_S or heard != peers):
-                self._surveyed_at = now
-                self._task = asyncio.get_running_loop().create_task(self._survey(heard), name="placement-survey")
+            survey, self._task = self._task.result(), None
+            self._take(survey, now)
+        peer_count = len(self._peers())
+        every_s = SURVEY_EVERY_S if len(heard) == peer_count else URGENT_EVERY_S
+        if self._task is None and heard and peer_count > 1 and now - self._surveyed_at >= every_s:
+            self._surveyed_at = now
+            self._task = asyncio.get_running_loop().create_task(self._survey(heard), name="placement-survey")
 
     def close(self) -> None:
         """Forget all surveys, and end the one that is under way."""
-        self._surveys.clear()
         self._spaced.clear()
+        self._forget_last()
+
+    def _forget_last(self) -> None:
+        self._surveys.clear()
         if self._task is not None:
             self._task.cancel()
             self._task = None
@@ -176,12 +179,18 @@ class Placement:
             return []
         return [peer for peer in self._heard(self._clock()) if peer != node and peer not in report.round_trips_s]
 
+    def _take(self, survey: Survey, now: float) -> None:
+        self._surveys.append(survey)
+        if self._surveyed_at - self._spaced_at >= SURVEY_EVERY_S:
+            self._spaced_at = self._surveyed_at
+            self._spaced.append(survey)
+            self._judge(self._spaced, now, urgent=False)
+        self._judge(self._surveys, now, urgent=True)
+
     def _judge(self, surveys: Sequence[Survey], now: float, *, urgent: bool) -> None:
         core = self._core
         if len(surveys) < SURVEYS or core.conf_change_pending or core.hands_over:
             return
-        if surveys[-1][core.id].round_trips_s.keys() != set(self._heard(now)):
-            return  # a member has come or gone since
         for move in choose(core.id, core.conf_state.voters, surveys):
             if move.urgent == urgent and not self._lags(move.to, now):
                 log.info("handing over to a better placed node to=%s reason=%r", move.to, move.reason)
@@ -199,7 +208,10 @@ class Placement:
         round_trip_s, least_s = self._heartbeats.round_trip_s, self._distances.least_s
         own = {node: min(round_trip_s.get(node, inf), least_s(node)) for node in heard}
         voters = [node for node in heard if node in self._core.conf_state.voters]
-        reports = await asyncio.gather(*map(self._report_of, voters))
+        # A member that answers pings and no heartbeats is not cut off: every other leader would miss it too.
+        missed = [node for node in self._peers() if node not in heard]
+        pinged, reports = await asyncio.gather(self._measure(missed), asyncio.gather(*map(self._report_of, voters)))
+        own |= pinged.round_trips_s
         survey = {node: report for node, report in zip(voters, reports, strict=True) if report is not None}
         return survey | {self._core.id: Reach(self._options.election_priority, own)}
 
