@@ -19,7 +19,7 @@ from smtpraft.types import NodeId
 AIMED: Final = frozenset({"crash-persist", "crash-send", "crash-apply", "crash-recovery", "crash-cut", "crash-install"})
 STANDING: Final = frozenset(
     {"delay", "loss", "repeat", "reorder", "slow", "drift", "snapshot", "crawl", "late-mail", "again", "mail"}
-) | {"drills", "exile"}
+) | {"drills", "exile", "slow-copy"}
 """What is there all day, and not an event."""
 
 

@@ -8,7 +8,7 @@ import errno
 import os
 from asyncio import _set_running_loop as set_running_loop
 from collections.abc import Callable, Iterator, Mapping
-from typing import Final
+from typing import Final, cast
 
 from smtpraft.cluster.machine import StateMachine
 from smtpraft.cluster.membership.members import Member
@@ -20,6 +20,7 @@ from smtpraft.errors import Fatal, Removed
 from smtpraft.fastlog import Log
 from smtpraft.simulator.internet import VirtualInternet
 from smtpraft.simulator.judges.facts import Mirror
+from smtpraft.simulator.judges.specification_node import SpecifiedNode
 from smtpraft.simulator.loop import ENDS, VirtualLoop
 from smtpraft.simulator.machine import ObservedMachine, ObservedWal
 from smtpraft.simulator.parts import Cluster
@@ -140,6 +141,13 @@ class Host:
         )
         assert isinstance(wal, ObservedWal)
         wal.host = self
+        last = wal._segments[-1]
+        if (
+            recovery.torn_bytes
+            and recovery.damage is None
+            and any(last.file.pread(recovery.torn_bytes, last.end_offset))
+        ):
+            raise Violation("D5", f"{self.id} leaves a torn tail in place, which a later start may take for damage")
         return wal, recovery
 
     def open_spool(self) -> ObservedMachine:
@@ -501,6 +509,8 @@ class Host:
 
     def compacting(self, to_index: int) -> None:
         """The log is about to be cut at `to_index`."""
+        if self.process is not None and to_index > cast(SpecifiedNode, self.process.core).compacted_index:
+            raise Violation("D8", f"{self.id} cuts its log at {to_index}, and its core may still name those entries")
         if to_index > self.mirror.applied_durable:
             raise Violation("D8", f"{self.id} cuts its log at {to_index}, its spool has {self.mirror.applied_durable}")
         # A snapshot that is about to be installed has taken the place of the log in memory, not yet of that on disk.

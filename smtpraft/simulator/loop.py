@@ -201,7 +201,9 @@ class VirtualLoop:
 class Threads(Executor):
     """Threads of one process: each job takes a while, and then is done at once."""
 
-    def __init__(self, loop: VirtualLoop, count: int, latency_us: Callable[[], int]) -> None:
+    def __init__(self, loop: VirtualLoop, count: int, latency_us: Callable[[], int], late_us: int = 0) -> None:
+        """`late_us`: the result of a job comes so long after the job has looked at the node."""
+        self._late_us = late_us
         self._loop = loop
         self._latency_us = latency_us
         self._free_at = [0] * count
@@ -224,7 +226,10 @@ class Threads(Executor):
             except Exception as error:
                 future.set_exception(error)
             else:
-                future.set_result(result)
+                if self._late_us:
+                    self._loop.after_us(self._late_us, future.set_result, result)
+                else:
+                    future.set_result(result)
 
         self._loop.after_us(at - now, work)
         return future

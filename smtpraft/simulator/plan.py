@@ -56,6 +56,7 @@ LATE: Final = (
     "mail",
     "drills",
     "exile",
+    "slow-copy",
 )
 """Drawn apart: all else on a day without them is as it would be if they did not exist."""
 
@@ -135,6 +136,28 @@ _DAMAGED: Final[Choices] = {
 }
 _FAR: Final[Choices] = {"delay_us": (5_000, 10_000), "jitter_us": (5_000, 20_000), "disk_us": (2_000, 10_000)}
 """Followers commit before their leader does."""
+_REPLACED: Final[Choices] = {
+    "nodes": (5,),
+    "write_every_us": (1_000_000,),
+    "append_bytes": (4_000,),
+    "lease_reads": (0,),
+    "lazy_ppm": (0,),
+    "fault_every_us": (500_000,),
+}
+"""Logs differ by few entries, so that one append replaces all that a disk is still writing."""
+_WAKING: Final[Choices] = {
+    "nodes": (3,),
+    "lazy_ppm": (950_000,),
+    "delay_us": (25_000,),
+    "jitter_us": (1_000,),
+    "tick_us": (25_000,),
+    "election_ticks": (6,),
+    "heartbeat_ticks": (2,),
+    "disk_us": (200,),
+    "apply_us": (2_000,),
+    "fault_every_us": (500_000,),
+}
+"""A leader wakes, and takes in acknowledgements and its successor's entries in one turn."""
 _AIMED: Final[Choices] = {"aimed_ppm": (50_000,), "nodes": (3, 4, 5)}
 
 SHARP: Final[tuple[tuple[str, Choices], ...]] = (
@@ -150,8 +173,8 @@ SHARP: Final[tuple[tuple[str, Choices], ...]] = (
     ("transfer stale-leader", {"nodes": (3, 4, 5), "lease_reads": (1,)}),
     ("partition swizzle isolate-leader transfer", {"nodes": (3, 4, 5), "rounds": (4,)}),
     ("snapshot outrun swizzle crash-install", {**_AIMED, **_CUT, "nodes": (3,)}),
-    ("usurp stall", {**_USURPED, **_BUSY}),
-    ("power crash crash-persist", {"nodes": (3,)}),
+    ("usurp stall", _REPLACED),
+    ("pause delay", {**_USURPED, **_BUSY, **_WAKING}),
     ("snapshot crawl outrun", {"nodes": (3,), **_OUTRUN}),
     ("damage crash", _DAMAGED),
     ("membership stall isolate-leader", {"nodes": (3, 4, 5)}),
@@ -167,7 +190,7 @@ SHARP: Final[tuple[tuple[str, Choices], ...]] = (
     ("isolate-leader usurp power crash", {"nodes": (3,), **_FAR}),
     ("membership isolate-leader", {"nodes": (3,), **_FAR}),
     ("exile mail", {"nodes": (3,), "rounds": (1,), "mail_every_us": (200_000,)}),
-    ("membership snapshot stall", {"nodes": (3,), "fault_every_us": (200_000,), "keep_entries": (3, 20)}),
+    ("membership snapshot stall slow-copy", {"nodes": (3,), "fault_every_us": (200_000,), "keep_entries": (3, 20)}),
 )
 """What opens one window, and what the day is like besides: its values, of which one is drawn. The narrowest stand
 here twice."""

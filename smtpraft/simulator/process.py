@@ -55,6 +55,7 @@ from smtpraft.storage.room import Room
 from smtpraft.types import NodeId
 
 LEASE_MS: Final = 2000
+SLOW_COPY_US: Final = 400_000  # the members may change between the copy of the state and its checksum
 PENDING_BYTES_MAX: Final = 200_000
 SECRET: Final = b"a node that has none, and knows of no others, listens to nobody"
 HEARS: Final = frozenset({MessageType.APP, MessageType.HEARTBEAT, MessageType.SNAP})
@@ -212,6 +213,7 @@ class Process(Driver):
         for response in message.responses:
             self.world.invariants.vote_of(self, response)
         super()._stored(message)
+        self.world.invariants.stored(self)
 
     def _send(self, message: Message) -> None:
         self.world.invariants.sent(self, message)
@@ -392,7 +394,9 @@ def _runtime(host: Host, loop: VirtualLoop) -> Runtime:
     """Return the machine as the node on it sees it."""
 
     def pool(count: int, name: str) -> Threads:
-        return Threads(loop, count, host.apply_latency_us if name == "smtpraft-snapshot-out" else host.read_latency_us)
+        if name != "smtpraft-snapshot-out":
+            return Threads(loop, count, host.read_latency_us)
+        return Threads(loop, count, host.apply_latency_us, SLOW_COPY_US if host.world.plan.has("slow-copy") else 0)
 
     def watch_room(directory: str) -> Callable[[int], Room]:
         return lambda reserve_bytes: host.room()

@@ -103,5 +103,9 @@ PINNED: Final[tuple[tuple[Order, str], ...]] = (
         Order(336, seconds=10),
         "a leader stopped when it measured the lag of a learner behind which its log had been cut: Compacted",
     ),
+    (
+        Order(411, seconds=10),
+        "a survey from a member's restart counted for a link that broke seconds later: the leader moved too soon",
+    ),
 )
 """(what to live, what it showed once)."""

@@ -375,13 +375,18 @@ class Invariants:
             own = raft.tracker.progress.get(process.id)
             if own is not None and own.match_index > mirror.durable_last:
                 raise Violation("R8", f"{process.id} counts {own.match_index}, durable is {mirror.durable_last}")
-        log, stable = raft.log, raftlog.stable_index
+        self.stored(process)
+        if commit > raft.log.last_index or raftlog.applied_index > commit:
+            raise Violation("R11", f"{process.id}: applied, commit, last index are not in this order")
+
+    def stored(self, process: Process) -> None:
+        """D1: the entry that the core takes for stored is on the disk."""
+        raftlog, mirror = process.core.raft.raftlog, process.host.mirror
+        stable = raftlog.stable_index
         if stable > mirror.base and raftlog.snapshot is None:
             mark = mirror.durable.get(stable)
-            if mark is None or mark.term != log.term(stable):
+            if mark is None or mark.term != process.log.term(stable):
                 raise Violation("D1", f"{process.id} takes entry {stable} for stored: its disk has another, or none")
-        if commit > log.last_index or raftlog.applied_index > commit:
-            raise Violation("R11", f"{process.id}: applied, commit, last index are not in this order")
 
     def _new_leader(self, process: Process, term: int) -> None:
         other = self._leaders.setdefault(term, process.id)

@@ -80,6 +80,8 @@ class SpecifiedNode(RawNode):
             snapshot_provider,
             abstains_through=abstains_through,
         )
+        self.compacted_index = log.prev_index
+        """Up to here the core knows that entries have left the log."""
         self.transfers = 0
         """So often somebody was asked to take over."""
         self._at = State(0, NO_NODE, FOLLOWER, 0, 0, 0)
@@ -161,6 +163,10 @@ class SpecifiedNode(RawNode):
         self._hears_all()  # New members count as there.
         self._by_itself()
         return state
+
+    def compact(self, to_index: int) -> None:
+        RawNode.compact(self, to_index)
+        self.compacted_index = to_index
 
     def transfer_leader(self, to: NodeId) -> None:
         self.transfers += 1

@@ -188,7 +188,7 @@ BANK: Final = (
         "consensus/raftlog.py",
         "(self.last_term if index == self.last_index else self.log.term(index)) != term:\n",
         "False:\n",
-        needs="slow",
+        needs="usurp stall",
     ),
     Bug(
         "stored index stays when entries are replaced",
@@ -208,7 +208,7 @@ BANK: Final = (
         "                if not self.config.as_reference:\n                    continue\n",
         "                if not self.config.as_reference:\n                    kept.append(message)\n"
         "                    continue\n",
-        needs="usurp",
+        needs="pause delay",
     ),
     Bug(
         "leader without a quorum leads on",
@@ -343,13 +343,6 @@ BANK: Final = (
         "consensus/raft.py",
         "        self.pending_conf_index = self.log.last_index\n",
         "",
-        needs="membership",
-    ),
-    Bug(
-        "a removed leader stops at the answer of its own disk",
-        "consensus/rawnode.py",
-        "            if message.sender == self.id and not self.raft.as_reference:\n                return",
-        "            if False:\n                return",
         needs="membership",
     ),
     Bug(

@@ -172,7 +172,6 @@ CLUSTER: Final = (
         "cluster/upkeep/housekeeping.py",
         "forget=core.compact",
         "forget=entries.compact",
-        needs="outrun",
     ),
     Bug(
         "a snapshot lacks a member that was added since",
@@ -186,7 +185,7 @@ CLUSTER: Final = (
         "cluster/snapshot/snapshots.py",
         "        return members.conf_state if members.founded else self._core.conf_state",
         "        return self._core.conf_state",
-        needs="snapshot membership",
+        needs="slow-copy",
     ),
     Bug(
         "the vote is forgotten when a snapshot is installed",

@@ -113,7 +113,7 @@ DISTANCE: Final = (
     Bug(
         "a leader that is far away leads on",
         "cluster/membership/placement.py",
-        "                self._judge(self._spaced, now, urgent=False)\n",
+        "            self._judge(self._spaced, now, urgent=False)\n",
         "",
         needs="drills",
     ),
