@@ -25,18 +25,10 @@ pytestmark = [pytest.mark.ops, pytest.mark.timeout(400)]
 
 ROOT: Final = Path(__file__).parents[2]
 BLOCK: Final = re.compile(r"^```(\S*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
-PAGES: Final = (
-    "../README.md",
-    "api.md",
-    "configuration.md",
-    "containers.md",
-    "getting-started.md",
-    "metrics.md",
-    "operations.md",
-    "people.md",
-    "runbooks.md",
-    "three-machines.md",
-)
+BACKGROUND: Final = ("design.md", "performance.md")  # drawings, and benchmarks of many minutes
+PAGES: Final = ("../README.md", *sorted(page.name for page in ROOT.glob("docs/*.md") if page.name not in BACKGROUND))
+FROM_THE_START: Final = ("../README.md", "getting-started.md")
+AT_ONE_NODE: Final = ("api.md", "internet.md", "metrics.md", "people.md")
 APT_GET: Final = """\
 #!/bin/sh
 for name; do case $name in /*.deb) dpkg --install "$name" || exit ;; esac; done
@@ -162,7 +154,7 @@ def packages(directory: Path) -> str:
     return "export PIP_NO_INDEX=1 PIP_FIND_LINKS=/backup/packages SMTPRAFT_NO_EXTENSIONS=1\n"
 
 
-@pytest.mark.parametrize("page", ["../README.md", "getting-started.md"])
+@pytest.mark.parametrize("page", FROM_THE_START)
 def test_a_new_user_types_a_page_from_its_first_line(tmp_path: Path, page: str) -> None:
     """In a clone of the repository."""
     with network(tmp_path, 1) as made:
@@ -172,7 +164,7 @@ def test_a_new_user_types_a_page_from_its_first_line(tmp_path: Path, page: str) 
         made.run(1, f"{given}cd {shlex.quote(str(ROOT))}\n" + "\n".join(blocks))
 
 
-@pytest.mark.parametrize("page", ["api.md", "metrics.md", "operations.md", "people.md"])
+@pytest.mark.parametrize("page", AT_ONE_NODE)
 def test_the_commands_of_a_page_are_answered(tmp_path: Path, page: str) -> None:
     """By a node without a configuration that serves example.org. A password comes from a file: nobody types here."""
     needed("curl", "curl")
@@ -217,3 +209,9 @@ def test_a_command_that_is_not_typed_here_says_so() -> None:
             continue
         for kind, block in BLOCK.findall(text):
             assert kind or "not tested" in block.partition("\n")[0], f"{page}: {block}"
+
+
+@pytest.mark.quick
+def test_every_page_with_commands_is_typed_here() -> None:
+    with_commands = {page for page in PAGES if any(sections(page).values())}
+    assert with_commands == {*FROM_THE_START, *AT_ONE_NODE, "runbooks.md", "three-machines.md"}

@@ -12,7 +12,7 @@ from smtpraft.cli.entry import build_parser
 from smtpraft.node.settings import load
 
 ROOT = Path(__file__).parents[2]
-OPERATIONS = (ROOT / "docs" / "operations.md").read_text()
+REFERENCE = "".join((ROOT / "docs" / page).read_text() for page in ("commands.md", "queue.md"))
 GUIDE = (ROOT / "docs" / "three-machines.md").read_text()
 
 
@@ -45,7 +45,7 @@ def test_the_commands_of_the_guide_are_ours() -> None:
 def test_the_commands_that_are_explained_exist() -> None:
     """Those with places for names in them, which nobody can type as they stand."""
     explained = re.findall(
-        r"^smtpraft (.*)$", "".join(re.findall(r"```text\n(.*?)```", OPERATIONS, re.DOTALL)), re.MULTILINE
+        r"^smtpraft (.*)$", "".join(re.findall(r"```text\n(.*?)```", REFERENCE, re.DOTALL)), re.MULTILINE
     )
     assert len(explained) >= 20
     for command in explained:
