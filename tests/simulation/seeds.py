@@ -107,5 +107,9 @@ PINNED: Final[tuple[tuple[Order, str], ...]] = (
         Order(411, seconds=10),
         "a survey from a member's restart counted for a link that broke seconds later: the leader moved too soon",
     ),
+    (
+        Order(1013, seconds=10),
+        "a leader handed over two seconds after its disk had recovered from one stall",
+    ),
 )
 """(what to live, what it showed once)."""

@@ -167,14 +167,17 @@ class DiskHealth:
             self._slow_since = now
             self._probe()
         elif self._slow_since:
-            quick = pace.last_below(QUICK_WRITES, limit_s) and age_s < limit_s
-            if not quick:
+            if not self._is_quick(age_s):
                 self._slow_since = now
                 self._probe()
             elif now - self._slow_since > QUICK_FOR_S:
                 self._slow_since = 0.0
                 log.warning("disk keeps up again usual_write_ms=%d", pace.usual_s * 1000)
         return hangs
+
+    def _is_quick(self, age_s: float) -> bool:
+        limit_s = self._timeout_s / 2
+        return age_s < limit_s and self._writer.pace.last_below(QUICK_WRITES, limit_s)
 
     def _probe(self) -> None:
         """Have an empty write synced: a disk that nobody asks looks quick."""
@@ -192,6 +195,8 @@ class DiskHealth:
         From a slow disk only to one that is clearly better, its worst beside our best: while a leader hands over it
         takes nothing on, and a new one would have the same load.
         """
+        if self.state is DiskState.SLOW and self._is_quick(self._writer.write_age_s()):
+            return  # The disk has recovered. An idle follower reports 0 ms, and would look better than any disk.
         beats, core = self._heartbeats, self._core
         own_ms = max(self._writer.write_age_s(), self._writer.pace.least_s(SLOW_WRITES)) * 1000
         limit_ms = own_ms / 2 if self.state is DiskState.SLOW else self._timeout_s * 1000 * HANG_TIMEOUTS
