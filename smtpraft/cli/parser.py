@@ -55,10 +55,10 @@ def build_parser() -> _Parser:
     health.set_defaults(command=_remote("health"))
 
     leader = commands.add_parser("leader", help="hand leadership over").add_subparsers(metavar="ACTION", required=True)
-    transfer = leader.add_parser("transfer", parents=[remote], help="to NODE, or to the one that is furthest")
+    transfer = leader.add_parser("transfer", parents=[remote], help="to NODE, or to the most up-to-date voter")
     transfer.add_argument("node", metavar="NODE", nargs="?")
     transfer.set_defaults(command=_remote("transfer"))
-    down = leader.add_parser("step-down", parents=[remote], help="to the one that is furthest, and stand aside")
+    down = leader.add_parser("step-down", parents=[remote], help="hand over, and do not campaign for a while")
     down.add_argument("--seconds", metavar="S", type=seconds, default=10.0, help="do not stand for election (10)")
     down.set_defaults(command=_remote("step_down"))
     forget = leader.add_parser("forget", parents=[remote], help="the first endpoint may vote for another at once")

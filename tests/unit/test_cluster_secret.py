@@ -90,3 +90,11 @@ def test_a_secret_that_others_can_read_is_used_with_a_warning(tmp_path: Path, ca
         read_secret(write(tmp_path / "public", SECRET, 0o640))
     assert "chmod 600" in caplog.text
     assert SECRET.decode() not in caplog.text
+
+
+def test_a_credential_of_systemd_gets_no_warning(tmp_path, caplog, monkeypatch):
+    monkeypatch.setenv("CREDENTIALS_DIRECTORY", str(tmp_path))
+    read_secret(write(tmp_path / "secret", SECRET, 0o440))
+    assert not caplog.records
+    read_secret(write(tmp_path / "public", SECRET, 0o444))
+    assert "chmod 600" in caplog.text

@@ -61,6 +61,8 @@ def read_secret(path: str) -> bytes:
             f"cluster.secret_file: {path!r} must hold {SECRET_BYTES_MIN} to {SECRET_BYTES_MAX} bytes, it has {size}; "
             "make one with `openssl rand -hex 32`"
         )
-    if mode & (stat.S_IRGRP | stat.S_IROTH):
+    # systemd grants a credential by an ACL, whose mask shows as the group's bits.
+    is_credential = str(Path(path).parent) == os.environ.get("CREDENTIALS_DIRECTORY")
+    if mode & stat.S_IROTH or (mode & stat.S_IRGRP and not is_credential):
         log.warning("secret readable by others path=%r mode=%o advice=%r", path, mode, f"chmod 600 {path}")
     return secret
