@@ -22,8 +22,9 @@ export PIP_ROOT_USER_ACTION := ignore
 demo: .venv/.run
 	@$(BIN)/smtpraft demo
 
+# The whole run takes two processes (tests/conftest.py says which tests share one); with TESTS or ARGS it takes one.
 test: .venv/.test
-	@$(BIN)/python -m pytest $(TESTS) $(ARGS)
+	@$(BIN)/python -m pytest $(or $(strip $(TESTS) $(ARGS)),--numprocesses 2 --dist loadgroup)
 
 # aiosmtpd's own tests, which are installed with it, against our two engines in its place; what does not apply to them is
 # listed, each with its reason, in tests/integration/aiosmtpd_suite/left_out.toml.

@@ -41,6 +41,20 @@ def pytest_configure() -> None:
             pytest.exit(f"{name} is not what was compiled: `pip install -e .`, or delete *.so in smtpraft", 4)
 
 
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """With several processes, keep all tests of real nodes in one: two clusters would take each other's ports and time.
+
+    The fault tests come last, when the other process has finished.
+    """
+    if not hasattr(config, "workerinput"):
+        return
+    for item in items:
+        needs_no_node = item.nodeid.startswith(("tests/unit/", "tests/scenarios/", "tests/simulation/"))
+        item.add_marker(pytest.mark.xdist_group(item.path.stem if needs_no_node else "nodes"))
+    items.sort(key=lambda item: item.nodeid.startswith("tests/fault/"))
+
+
 @pytest.fixture(params=["_purelog", "_fastlog"])
 def half(request: pytest.FixtureRequest) -> ModuleType:
     """Each half of `fastlog` in turn: a test that takes this runs once per twin."""
