@@ -12,7 +12,7 @@ from typing import Any, Final, TypeVar
 
 import apsw
 
-from smtpraft.cluster.applier import APPLY_BATCH_BYTES, LAZY_BYTES_MAX, Applier, Batch
+from smtpraft.cluster.applier import APPLY_BATCH_BYTES, BUSY_PERIODS, LAZY_BYTES_MAX, Applier, Batch
 from smtpraft.cluster.snapshot.files import READY, SnapshotFiles
 from smtpraft.cluster.snapshot.format import SnapshotInfo
 from smtpraft.simulator import records
@@ -152,6 +152,7 @@ class VirtualApplier(Applier):
         super().__init__(*arguments, **named)
         # What may wait does so for as long on either half, though only one reads runs: a seed has one history.
         self._is_urgent = None
+        self._periods_max = BUSY_PERIODS
         self._lazy_bytes_max, self._batch_bytes_max = LAZY_BYTES_MAX, APPLY_BATCH_BYTES
 
     def open(

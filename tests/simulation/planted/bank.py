@@ -521,7 +521,7 @@ BANK: Final = (
     Bug(
         "what nobody waits for is not applied until somebody does",
         "cluster/applier.py",
-        "        elif now - self._lazy_since >= LAZY_S:\n            self.hurry()\n",
+        "        elif now - self._lazy_since >= LAZY_S:\n            self._end_period(now)\n",
         "",
     ),
     # The spool.

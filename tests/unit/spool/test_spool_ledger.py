@@ -334,6 +334,25 @@ def test_operators_commands_are_applied_at_once_and_mail_is_not(tmp_path: Path) 
     assert node.results[-1].last == 14, "in one transaction"
 
 
+@pytest.mark.parametrize(
+    "counts", [[63], [64, 64, 0], [64] * 5, [2100, 2100]], ids=["calm", "load ends", "load lasts", "too many"]
+)
+def test_under_load_mail_waits_longer_for_its_transaction_but_within_bounds(tmp_path, counts):
+    """`counts`: the entries of each period of `LAZY_S`; the last period ends the wait."""
+    node = Node(str(tmp_path / "compiled.db"), A, compiled=True)
+    calls = []
+    node.restart(lambda: calls.append(node.index))
+    payload = envelope.encode_command(9, 1, 0, commands.encode_accept(PLAIN, [b"x"]))
+    for period, count in enumerate([1, *counts]):
+        assert not calls
+        for _ in range(count):
+            node.index += 1
+            block = fastlog.encode_entries(3, node.index, START_MS, fastlog.ENTRY_NORMAL, [payload])
+            node.applier.submit(Batch(node.index, node.index, len(block), [block]), urgent=False)
+        node.applier.hurry_old(50.0 + period * 1.1 * LAZY_S)
+    assert calls == [node.index]
+
+
 @pytest.mark.parametrize("seed", range(4))
 def test_damaged_headers_are_to_both_the_same(tmp_path: Path, seed: int) -> None:
     """No release writes them; a node that made something else of one would be found out, and stop."""
