@@ -84,6 +84,7 @@ cdef class Round:
     cdef object watch, driver, log, reads, appends, writer, acknowledging, step
     cdef dict links, waiting, commit_said, held, awaited
     cdef bint direct
+    cdef uint64_t answered_index
     cdef readonly uint64_t taken
     """Turns that were carried out here."""
     cdef readonly uint64_t left
@@ -197,11 +198,13 @@ cdef class Round:
             self.store(entries, spans, answers)
             self.replicate(messages, spans, entries)
         else:
-            if entries.last or news or answers:
+            if self.direct and not answers and raftlog.stable_index == raftlog.last_index:
+                self.answer()  # a commit index alone is not stored
+            elif entries.last or news or answers:
                 message = core._storage_append(entries, True if news else None, None, answers)
                 self.driver._store(message, entries.last != 0)
                 if not entries.last:
-                    self.driver._answer()  # before the peers hear of it
+                    self.answer()  # before the peers hear of it
             for message in messages:
                 self.driver._send(message)
         if committed.last:
@@ -211,8 +214,15 @@ cdef class Round:
             answer.entries = committed
             message.responses = (answer,)
             self.driver._apply(message)
-        self.driver._answer()
+        self.answer()
         return True
+
+    cdef int answer(self) except -1:
+        """Answer whoever waits here for a commit, if there is a new one."""
+        if self.raftlog.commit_index > self.answered_index:
+            self.answered_index = self.raftlog.commit_index
+            self.driver._answer()
+        return 0
 
     # ---------------------------------------------------------------------------------------------------------- store
 
@@ -266,7 +276,8 @@ cdef class Round:
                 commit_synced(self.raft)
         except Exception as error:
             driver.fail(error)
-        driver._do_now()
+        if self.core.has_ready():
+            driver._do_now()
         return 0
 
     # ------------------------------------------------------------------------------------------------------ replicate

@@ -188,7 +188,8 @@ class Concluder:
         if peer.security not in ("", PLAIN_TEXT):  # this stands in the message's trace
             reached = f" [{peer.security}]"
             reply = clipped(reply, REPLY_BYTES_MAX - len(reached)) + reached
-        self._metrics.secured(peer.security)
+        if peer.security:
+            self._metrics.security[peer.security.rpartition(" ")[2]] += 1
         self._metrics.recipients["delivered"] += 1
         log_result(info, recipient, destination, RecipientState.DELIVERED, answer, peer, 0)
         return spool.delivered(recipient, reply, answer.status)
@@ -284,7 +285,7 @@ def log_result(
         info.id,
         info.sender,
         recipient.address,
-        destination,
+        destination.name,
         peer.host or destination.site,
         info.size_bytes,
         answer.code,
@@ -293,7 +294,7 @@ def log_result(
         answer.command,
         peer.address or "-",
         recipient.attempts + 1,
-        round(delay_ms / 1000, 1),
+        round(delay_ms / 1000, 1) if delay_ms else 0.0,
         peer.security or "-",
     )
     tell(log, MessageEvent(_SHAPES[state], values))
@@ -328,16 +329,13 @@ class Outbox:
 
     def put(self, job: Job | None, outcome: Outcome) -> None:
         """Report `outcome`, of a job if the message is in memory. Never refused: what is done is done."""
+        if not self._waiting:
+            self._empty.clear()
+            self._wanted.set()
         self._waiting.append((job, outcome))
         self.unreported += 1
-        self._empty.clear()
-        if self._half_full:
+        if self.unreported * 2 >= UNREPORTED_MAX:
             self._has_room.clear()
-        self._wanted.set()
-
-    @property
-    def _half_full(self) -> bool:
-        return self.unreported * 2 >= UNREPORTED_MAX
 
     async def wait_room(self) -> None:
         """Return when there is room to spare: for results that can wait, so that deliveries go first."""
@@ -390,7 +388,7 @@ class Outbox:
         self.unreported -= count
         if not self.unreported:
             self._empty.set()
-        if not self._half_full:
+        if self.unreported * 2 < UNREPORTED_MAX:
             self._has_room.set()
         if not self.full:
             self._room()
@@ -420,11 +418,6 @@ class DeliveryMetrics:
     connections_failed: int = 0
     connections: int = 0
     """Open now."""
-
-    def secured(self, security: str) -> None:
-        """Count a recipient delivered over a connection that had reached `security`; "": over none."""
-        if security:
-            self.security[security.rpartition(" ")[2]] += 1
 
     def observe(self, transport: str, seconds: float, times: int = 1) -> None:
         """Count `times` attempts that took `seconds` each."""

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from enum import Enum
 from typing import Final
 from urllib.parse import quote, urlsplit
@@ -58,11 +58,23 @@ class Destination:
     login: Login | None = None
     mx: bool = False
     """`host` is a domain, whose mail servers DNS names."""
+    name: str = field(init=False, repr=False, compare=False)
+    """As an operator writes it."""
+    site: str = field(init=False, repr=False, compare=False)
+    """A name of the far side for a log line or a `Remote-MTA`."""
+
+    def __post_init__(self) -> None:
+        place = "" if self.transport is RouteKind.MAILDIR else self.path
+        object.__setattr__(self, "name", self._name())
+        object.__setattr__(self, "site", self.host or place or self.name.removesuffix(":"))
 
     def __hash__(self) -> int:
         return hash((self.host, self.port, self.path))  # asked for with each message: that of an enum is no cheap one
 
     def __str__(self) -> str:
+        return self.name
+
+    def _name(self) -> str:
         match self.transport:
             case RouteKind.DISCARD:
                 return "discard:"
@@ -79,12 +91,6 @@ class Destination:
                 user = f"{quote(self.login.user)}@" if self.login else ""
                 host = f"[{self.host}]" if ":" in self.host else self.host
                 return f"{scheme}://{user}{host}:{self.port}"
-
-    @property
-    def site(self) -> str:
-        """A name of the far side for a log line or a `Remote-MTA`."""
-        place = "" if self.transport is RouteKind.MAILDIR else self.path
-        return self.host or place or str(self).removesuffix(":")
 
     @property
     def demand(self) -> TlsDemand:

@@ -13,6 +13,7 @@ import threading
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import cache
 from typing import Final
 
 import msgspec
@@ -69,6 +70,14 @@ def level_now() -> str:
     return next(name for name, number in _LEVELS.items() if number == now)
 
 
+class _ThreadName(threading.local):
+    def __init__(self) -> None:
+        self.name = threading.current_thread().name
+
+
+_THREAD: Final = _ThreadName()
+
+
 class BackgroundHandler(logging.Handler):
     """Formats at once, but for events of messages, and writes to `fd` from a thread.
 
@@ -111,7 +120,7 @@ class BackgroundHandler(logging.Handler):
         """Put an event of level INFO in the queue; its line is made by the thread."""
         form = self.formatter
         standing = form.standing() if form is not None else NodeStanding()
-        self._put((time.time(), area, event, standing, threading.current_thread().name), EVENT_BYTES)
+        self._put((time.time(), area, event, standing, _THREAD.name), EVENT_BYTES)
 
     def _put(self, what: str | _Event, size: int) -> None:
         with self._guard:
@@ -194,6 +203,7 @@ def _stamp(created: float) -> str:
     return f"{text}.{ms:03d}Z"
 
 
+@cache
 def _area(name: str) -> str:
     return name.removeprefix("smtpraft.")
 
@@ -231,7 +241,8 @@ class TextFormatter(_Formatter):
 
     def event_line(self, created: float, name: str, event: MessageEvent, standing: NodeStanding, thread: str) -> str:
         """Return the line, the same as `format` makes of its record."""
-        text = f"{_stamp(created)} INFO {_area(name)} {event}{_standing_text(event, standing)}"
+        facts = event.shape.template % event.values
+        text = f"{_stamp(created)} INFO {_area(name)} {facts}{_standing_text(event, standing)}"
         return text.replace("\n", "\n    ")
 
 

@@ -15,7 +15,9 @@ import logging
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from smtpraft.spool.types import MessageId, index_of
+import msgspec
+
+from smtpraft.spool.types import ORDINAL_BITS, number_of
 
 _OUTSIDE: Final = frozenset({"sender", "recipient", "content", "command", "helo", "security", "user"})
 
@@ -30,14 +32,11 @@ class Shape:
         self.template = " ".join([kind, *(f"{key}=%{'r' if key in _OUTSIDE else 's'}" for key in keys)])
 
 
-class MessageEvent:
+class MessageEvent(msgspec.Struct, gc=False, eq=False):
     """One event, as a logger takes it: `log.info(MessageEvent(RECEPTION, (…)))`."""
 
-    __slots__ = ("shape", "values")
-
-    def __init__(self, shape: Shape, values: tuple[object, ...]) -> None:
-        self.shape = shape
-        self.values = values
+    shape: Shape
+    values: tuple[object, ...]
 
     def __str__(self) -> str:
         return self.shape.template % self.values
@@ -46,7 +45,7 @@ class MessageEvent:
     def index(self) -> int:
         """The log index of the entry that brought the message; 0 if its id is none of ours."""
         try:
-            return index_of(MessageId(str(self.values[0])))
+            return number_of(str(self.values[0])) >> ORDINAL_BITS
         except ValueError:
             return 0
 

@@ -10,6 +10,7 @@ import asyncio
 import logging
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Sequence
+from operator import itemgetter
 from typing import Final
 
 from smtpraft.errors import NotReplicated, OutcomeUnknown, Stopped
@@ -150,7 +151,7 @@ class Reports:
     def _settle(self, batch: Sequence[_Waiting], answer: object) -> None:
         assert not isinstance(answer, Refusal), f"outcomes refused: {answer!r}"
         assert isinstance(answer, tuple)
-        for (report, place, *_), counted in zip(batch, answer, strict=True):
+        for (report, place, _, _, _), counted in zip(batch, answer, strict=True):
             report.counted[place] = counted
             report.left -= 1
             if report.left == 0 and not report.future.done():
@@ -170,6 +171,6 @@ class Reports:
 
 
 def _tell_committed(batch: Sequence[_Waiting]) -> None:
-    for report, count in Counter(report for report, *_ in batch).items():
+    for report, count in Counter(map(itemgetter(0), batch)).items():
         if report.committed is not None:
             report.committed(count)

@@ -28,7 +28,8 @@ CHUNK_BYTES: Final = 960 * 1024
 
 _ALPHABET: Final = "0123456789ABCDEFGHJKMNPQRSTVWXYZ"
 _PAIRS: Final = tuple(a + b for a in _ALPHABET for b in _ALPHABET)
-_VALUES: Final = {pair: value for value, pair in enumerate(_PAIRS)}
+# For `int`. Whatever is not of the alphabet becomes "!", or signs, blanks and "_" would pass.
+_AS_BASE_32: Final = bytes(b"0123456789abcdefghijklmnopqrstuv!"[_ALPHABET.find(chr(octet))] for octet in range(256))
 _LENIENT: Final = str.maketrans("ILO", "110")  # Crockford: what the eye confuses, the reader forgives
 
 
@@ -70,18 +71,10 @@ def number_of(message: str) -> int:
     """
     if len(message) != MESSAGE_ID_CHARS:
         raise ValueError(f"{message!r} is no message id: {MESSAGE_ID_CHARS} characters of 0-9 A-Z without I, L, O, U")
-    values = _VALUES
     try:
-        number = (
-            values[message[:2]] << 50
-            | values[message[2:4]] << 40
-            | values[message[4:6]] << 30
-            | values[message[6:8]] << 20
-            | values[message[8:10]] << 10
-            | values[message[10:]]
-        )
-    except KeyError as error:
-        raise ValueError(f"{message!r} is no message id: {error.args[0]!r} is not made of {_ALPHABET}") from None
+        number = int(message.encode("ascii").translate(_AS_BASE_32), 32)
+    except ValueError:
+        raise ValueError(f"{message!r} is no message id: it is not made of {_ALPHABET}") from None
     if number >> ORDINAL_BITS == 0:
         raise ValueError(f"{message!r} is no message id: there is no log index 0")
     return number

@@ -28,3 +28,4 @@ cdef class Lane:
 
 
 cdef double passed_s() noexcept nogil
+cdef int observe(histogram, double value) except -1

@@ -9,7 +9,7 @@ given back what is not usual any more: see `lane.py`, whose `PlainLane` is the s
 
 from __future__ import annotations
 
-from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_Check, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
+from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
 from libc.stdint cimport uint8_t, uint32_t, uint64_t
 
 from smtpraft.fastlog import CorruptEntry
@@ -50,6 +50,20 @@ cdef double passed_s() noexcept nogil:
     cdef timespec now
     clock_gettime(PASSED_CLOCK, &now)
     return now.tv_sec + now.tv_nsec * 1e-9
+
+
+cdef int observe(histogram, double value) except -1:
+    """As `Histogram.observe`."""
+    cdef list counts = histogram.counts
+    cdef Py_ssize_t place = 0
+    cdef double bound
+    for bound in histogram.bounds:
+        if value <= bound:
+            break
+        place += 1
+    counts[place] += 1
+    histogram.sum += value
+    return 0
 
 
 cdef class LaneProposal:
@@ -181,7 +195,7 @@ cdef class Lane:
 
         Behind an entry that opens or ends a session, or withdraws a command, none is: there `CommitReplies` decides.
         """
-        cdef const uint8_t[::1] view = span if PyBytes_Check(span) else memoryview(span).cast("B")
+        cdef const uint8_t[::1] view = span
         cdef const uint8_t *p
         cdef const uint8_t *end
         cdef const uint8_t *stop
@@ -220,7 +234,7 @@ cdef class Lane:
                         now = passed_s()
                     self.pending_bytes -= PyBytes_GET_SIZE(proposal.payload)
                     self._foreseen[seq] = (index, proposal.commit(index))
-                    self._times.add(now - proposal.began)
+                    observe(self._times, now - proposal.began)
             p = end
         return found
 

@@ -397,7 +397,7 @@ class Proposals:
         """
         if session != self.session:
             return
-        if (proposal := self._of_number(seq)) is not None:
+        if seq not in self._foreseen and (proposal := self._of_number(seq)) is not None:
             del self._by_seq[seq]
             self.commit_times.add(self._clock() - proposal.began)
             self._finish(proposal, result)

@@ -43,7 +43,7 @@ from libc.stdint cimport uint8_t, uint32_t, uint64_t
 from libc.stdio cimport snprintf
 from libc.string cimport memchr, memcpy, memmove
 
-from smtpraft.cluster.commands._lane cimport COMMAND_BYTES, Lane, LaneProposal, passed_s
+from smtpraft.cluster.commands._lane cimport COMMAND_BYTES, Lane, LaneProposal, observe, passed_s
 from smtpraft.smtp.fast cimport CommandSession
 
 cdef extern from "../scan/_fastscan.h" nogil:
@@ -454,7 +454,7 @@ cdef class FrontSession(CommandSession):
         return 0
 
     cdef Py_ssize_t _head_bytes(self, Py_ssize_t trace_bytes) except -1:
-        return self._origin.head_bytes(self._sender, self._recipients, trace_bytes, self._front.date())
+        return self._origin.head_bytes(self._sender, self._recipients, trace_bytes, self._front._date)
 
     # The message.
 
@@ -462,9 +462,9 @@ cdef class FrontSession(CommandSession):
         """Have the message committed: in the lane, or as the rules do it."""
         cdef Front front = self._front
         cdef bytes content
-        front.look(self.loop.time())
+        front.look_at_date()
         self._stage = IDLE
-        if front._lane is not None and not front._full and not (front._signs and self._relay) and self._to_lane():
+        if front._lane is not None and not (front._is_full() or (front._signs and self._relay)) and self._to_lane():
             return 0
         content = PyBytes_FromStringAndSize(bytes_at(self._block) + self._start, self._filled - self._start)
         self._drop_block()
@@ -501,7 +501,7 @@ cdef class FrontSession(CommandSession):
             self._filled = head + size
         letter._flags = self._flags | (FLAG_8BITMIME if self._high else 0)
         self._origin.put_head(
-            <uint8_t *>bytes_at(self._block), self._sender, self._recipients, letter._flags, trace, front.date()
+            <uint8_t *>bytes_at(self._block), self._sender, self._recipients, letter._flags, trace, front._date
         )
         if self._filled != self._capacity:
             self._capacity = 0
@@ -549,8 +549,8 @@ cdef class FrontSession(CommandSession):
         statistics.received_by_listener[self.listener] += 1
         statistics.recipients_received += len(letter._recipients)
         statistics.bytes_received += letter._size_bytes
-        statistics.message_bytes.observe(letter._size_bytes)
-        statistics.ack_seconds.observe(waited_s)
+        observe(statistics.message_bytes, letter._size_bytes)
+        observe(statistics.ack_seconds, waited_s)
         if self._lost:
             statistics.clients_gone += 1
         if self._has_errors:

@@ -133,7 +133,7 @@ cdef class Front:
     cdef Py_ssize_t _trace_bytes  # of the last transaction's id
     cdef dict _domains, _origins
     cdef double _asked_at
-    cdef bint _ready, _full, _asks
+    cdef bint _ready, _asks
     cdef object _date_text
     cdef bytes _date
 
@@ -165,8 +165,8 @@ cdef class Front:
         if now != self._asked_at:
             self._asked_at = now
             self._ready = not self._handler.mail_refusal()
-            self._full = not self._ready and self._is_full()
             self._asks = self._recipients is not None and self._recipients.is_needed
+            self.look_at_date()
         return 0
 
     cdef bint takes(self, bytes domain, bint relay) except -1:
@@ -187,12 +187,12 @@ cdef class Front:
             origin = self._origins[key] = Origin(session, self._hostname)
         return origin
 
-    cdef bytes date(self):
+    cdef int look_at_date(self) except -1:
         text = self._handler.date_now()
         if text is not self._date_text:
             self._date_text = text
             self._date = text.encode()
-        return self._date
+        return 0
 
 
 @cython.final
@@ -235,7 +235,7 @@ cdef class Letter(LaneProposal):
         cdef Origin origin = self._origin
         left = "true" if self._session._lost else "false"
         sender, count = self._sender.decode("ascii"), len(self._recipients)
-        waited_ms = round(waited_s * 1000, 1)
+        waited_ms = <uint64_t>(waited_s * 10000 + 0.5) / 10.0
         values = (
             message, self._trace, origin.client_host, origin.helo, sender, count, self._size_bytes, waited_ms, left
         )
@@ -248,10 +248,11 @@ cdef class Letter(LaneProposal):
         cdef Origin origin = self._origin
         write_id(id, self._index)
         queue = self._queue
+        node = queue.node_id
         recipients = [Recipient(place, address.decode("ascii")) for place, address in enumerate(self._recipients)]
         return MessageInfo(
             PyUnicode_DecodeASCII(id, 12, NULL),
-            queue.node_id,
+            node,
             self._index,
             self._sender.decode("ascii"),
             tuple(recipients),
@@ -261,7 +262,7 @@ cdef class Letter(LaneProposal):
             False,
             False,
             self._flags & FLAG_8BITMIME != 0,
-            queue.node_id,
+            node,
             origin.client_host,
             origin.helo,
             "",

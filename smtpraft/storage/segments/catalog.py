@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from threading import Condition
+from threading import Condition, RLock
 
 from smtpraft.errors import Stopped
 from smtpraft.fastlog import Compacted, Log, Unavailable
@@ -15,7 +15,9 @@ class Catalog:
     """Changed by who holds the log's write lock, read by all. `changed` is its own lock, never held during I/O."""
 
     def __init__(self) -> None:
-        self.changed = Condition()
+        self.lock = RLock()
+        """That of `changed`. Taken directly, it costs two calls less."""
+        self.changed = Condition(self.lock)
         self.index = EntryIndex(0)
         self.segments: list[Segment] = []
         self.closed = False

@@ -51,14 +51,18 @@ class EntryIndex:
 
     def append(self, extent: Extent) -> None:
         """Add an extent, in place of whatever is there from its first entry on (a truncation)."""
+        if not self._extents or self._extents[-1].last + 1 != extent.first:
+            self._make_way(extent)
+        self._firsts.append(extent.first)
+        self._extents.append(extent)
+
+    def _make_way(self, extent: Extent) -> None:
         assert self._first_index <= extent.first <= self.last_index + 1
         while self._extents and self._extents[-1].first >= extent.first:
             self._firsts.pop()
             self._extents.pop()
         if self._extents and self._extents[-1].last >= extent.first:
             self._extents[-1] = self._extents[-1]._replace(last=extent.first - 1)
-        self._firsts.append(extent.first)
-        self._extents.append(extent)
 
     def find(self, lo: int, hi: int) -> list[Extent]:
         """Return the extents that hold `lo..hi`, which are all here."""

@@ -53,6 +53,12 @@ def test_what_is_no_id_is_said_to_be_none(text: str) -> None:
         number_of(text)
 
 
+@pytest.mark.parametrize("text", ["+00000004000", " 00000004000", "0000_0004000", "00000000400\n", "00000000400\udc80"])
+def test_what_python_would_read_as_a_number_is_no_id(text):
+    with pytest.raises(ValueError, match="is no message id"):
+        number_of(text)
+
+
 def test_people_may_write_an_id_carelessly() -> None:
     assert parse_message_id(" 0000epyd2m05\n") == "0000EPYD2M05"
     assert parse_message_id("ooooepyd2mo5") == "0000EPYD2M05"
