@@ -41,7 +41,7 @@ def table(caught: Sequence[tuple[Bug, Catch]]) -> str:
     if seeds:
         headline += f": {sum(seed <= 20 for seed in seeds)} within 20 seeds, {sum(seed <= 200 for seed in seeds)}"
         headline += f" within 200; the median is {median(seeds):.0f}, the worst {max(seeds)}"
-    headline += f". A seed is a day of {SECONDS} simulated seconds."
+    headline += f". A seed is a run of {SECONDS} simulated seconds."
     left = [catch.seeds for _, catch in caught if catch.seed is None]
     if away := [seeds for seeds in left if seeds]:
         headline += f" {len(away)} got away so far, hunted for {_range(away)} seeds."
