@@ -37,7 +37,8 @@ def unpack(ref: str, directory: Path) -> Path:
     done = _git("archive", "--format=tar", f"--output={archive}", ref)
     assert done.returncode == 0, done.stderr
     with tarfile.open(archive) as tar:
-        tar.extractall(source, filter="data")
+        tar.extraction_filter = getattr(tarfile, "data_filter", None)  # Debian 12's Python 3.11.2 has none
+        tar.extractall(source)
     return source
 
 
