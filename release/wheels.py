@@ -149,7 +149,8 @@ def make_wheel(work: Path, sdist: Path, python: Python, epoch: str, **environ: s
     with tempfile.TemporaryDirectory(dir=work) as name:
         place = Path(name)
         with tarfile.open(sdist) as archive:
-            archive.extractall(place, filter="data")
+            archive.extraction_filter = getattr(tarfile, "data_filter", None)  # Debian 12's Python 3.11.2 has none
+            archive.extractall(place)  # noqa: S202 - our own archive
         (tree,) = place.iterdir()
         run(
             *(python.path, "-m", "pip", "wheel", "--no-deps", "--disable-pip-version-check", "-w", place / "w", tree),

@@ -38,7 +38,7 @@ def unpack(ref: str, directory: Path) -> Path:
     assert done.returncode == 0, done.stderr
     with tarfile.open(archive) as tar:
         tar.extraction_filter = getattr(tarfile, "data_filter", None)  # Debian 12's Python 3.11.2 has none
-        tar.extractall(source)
+        tar.extractall(source)  # noqa: S202 - our own archive
     return source
 
 
