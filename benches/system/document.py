@@ -6,6 +6,7 @@ python -m benches.system --read benches/figures.json --write docs/performance.md
 from __future__ import annotations
 
 import re
+import textwrap
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 from statistics import median
@@ -69,6 +70,7 @@ def parts(figures: Figures, verdicts: Sequence[TargetResult]) -> dict[str, str]:
         "conditions": _conditions(figures),
         "targets": _targets(verdicts),
         "peers": _peers(figures),
+        "tls": _tls(figures),
         "logs": _logs(figures),
         "grids": _grids(figures),
         "budget": _budget(figures),
@@ -143,11 +145,24 @@ def _targets(verdicts: Sequence[TargetResult]) -> str:
     return _table(("what", "measured", "target", "stretch", "reached"), rows)
 
 
-_RELAYS: Final = {
-    "relay": "accepted and delivered, 100 sessions",
-    "relay-clear": "the same to a slower sink, in clear text",
-    "relay-tls": "to that sink, inside TLS",
+_RELAYS: Final = {"relay": "accepted and delivered, 100 sessions"}
+_TLS_CASES: Final = {
+    "relay-clear.4k.100": "accepted and delivered, in clear text",
+    "relay-tls.4k.100": "delivered inside TLS",
+    "relay-tls-both.4k.100": "accepted and delivered inside TLS",
+    "clients-clear.4k.100": "accepted in clear text",
+    "clients-tls.4k.100": "accepted inside TLS",
+    "clients-tls.4k.10.anew": "a new TLS session for each message, 10 at a time",
 }
+
+
+def _tls(figures: Figures) -> str:
+    rows = []
+    for case, label in _TLS_CASES.items():
+        rates = [figures.values.get(f"{name}.{case}.rate") for name in ("smtpraft", "postfix")]
+        if any(rates):
+            rows.append((label, *(spread(values, 0) if values else "" for values in rates)))
+    return _table(("messages/s", "smtpraft", "Postfix"), rows) if rows else ""
 
 
 def _peers(figures: Figures) -> str:
@@ -214,7 +229,7 @@ def _floor(figures: Figures) -> str:
     for name, what in (("failover.wait_ms", "Kill to next `250`"), ("handover.pause_ms", "Hand-over, longest pause")):
         if values := figures.values.get(name):
             each = ", ".join(f"{value:.0f}" for value in sorted(values))
-            text += f"\n{what}, each of {len(values)} (ms): {each}.\n"
+            text += "\n" + textwrap.fill(f"{what}, each of {len(values)} (ms): {each}.", 120) + "\n"
     if values := figures.values.get("drain.rate"):
         text += f"\nA queue whose destination is back empties at {values[-1]:.0f} messages/s.\n"
     return text
