@@ -1,4 +1,4 @@
-# make demo | test | test-aiosmtpd | test-faults | test-ops | test-internet | test-scale | test-distance | wheels | deb | docs | site | simulate | fuzz | bench | bench-peers | lint | clean. Each makes its own virtual environment, .venv, on first use.
+# make demo | test | test-slow | test-aiosmtpd | test-faults | test-ops | test-internet | test-scale | test-distance | wheels | deb | docs | site | simulate | fuzz | bench | bench-peers | lint | clean. Each makes its own virtual environment, .venv, on first use.
 #
 # PYTHON=python3.12 make test    another interpreter (make clean first)
 # make test TESTS=tests/unit     a part of the tests; ARGS='-m slow -x' goes to pytest
@@ -16,7 +16,7 @@ export PIP_DISABLE_PIP_VERSION_CHECK := 1
 export PIP_NO_WARN_SCRIPT_LOCATION := 1
 export PIP_ROOT_USER_ACTION := ignore
 
-.PHONY: demo test test-aiosmtpd test-faults test-ops test-internet test-scale test-distance wheels deb docs site simulate fuzz bench bench-peers lint clean
+.PHONY: demo test test-slow test-aiosmtpd test-faults test-ops test-internet test-scale test-distance wheels deb docs site simulate fuzz bench bench-peers lint clean
 .DELETE_ON_ERROR:
 
 demo: .venv/.run
@@ -25,6 +25,10 @@ demo: .venv/.run
 # The whole run takes two processes (tests/conftest.py says which tests share one); with TESTS or ARGS it takes one.
 test: .venv/.test
 	@$(BIN)/python -m pytest $(or $(strip $(TESTS) $(ARGS)),--numprocesses 2 --dist loadgroup)
+
+# The fault tests that take too long for `make test`.
+test-slow: .venv/.test
+	@$(BIN)/python -m pytest -m "slow and not privileged" tests/fault --ignore tests/fault/test_scale.py $(ARGS)
 
 # aiosmtpd's own tests, which are installed with it, against our two engines in its place; what does not apply to them is
 # listed, each with its reason, in tests/integration/aiosmtpd_suite/left_out.toml.

@@ -25,6 +25,7 @@ settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "smtpraft"))
 os.environ["RES_OPTIONS"] = "attempts:0"
 
 MADE_OF = Path(__file__).parents[1] / "build" / "compiled-from.json"
+WITHOUT_NODES = ("tests/unit/", "tests/scenarios/", "tests/simulation/", "tests/fault/test_crash_points.py")
 
 
 def pytest_configure() -> None:
@@ -50,8 +51,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     if not hasattr(config, "workerinput"):
         return
     for item in items:
-        needs_no_node = item.nodeid.startswith(("tests/unit/", "tests/scenarios/", "tests/simulation/"))
-        item.add_marker(pytest.mark.xdist_group(item.path.stem if needs_no_node else "nodes"))
+        item.add_marker(pytest.mark.xdist_group(item.path.stem if item.nodeid.startswith(WITHOUT_NODES) else "nodes"))
     items.sort(key=lambda item: item.nodeid.startswith("tests/fault/"))
 
 

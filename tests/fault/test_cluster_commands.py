@@ -28,6 +28,7 @@ def send(port: int) -> None:
         client.sendmail("a@example.org", ["b@example.net"], b"Subject: x\r\n\r\nhello\r\n")
 
 
+@pytest.mark.slow
 async def test_without_a_majority_reads_tell_what_one_node_knows(tmp_path: Path) -> None:
     """`kv` tells it too, but its exit status keeps a script from building on it (promise 6)."""
     async with Stage(tmp_path) as stage:

@@ -20,6 +20,7 @@ pytestmark = [pytest.mark.fault, pytest.mark.timeout(180)]
 MESSAGES = 1500
 
 
+@pytest.mark.slow
 async def test_a_new_tls_connection_for_each_message_costs_no_leader_its_place(
     directory: Path, figures: Figures
 ) -> None:

@@ -106,7 +106,9 @@ async def mail_refused(talk: Talk) -> bool:
     return True
 
 
-@pytest.mark.parametrize("victim_leads", [True, False], ids=["leader", "follower"])
+@pytest.mark.parametrize(
+    "victim_leads", [True, pytest.param(False, marks=pytest.mark.slow)], ids=["leader", "follower"]
+)
 async def test_the_queue_of_a_dead_node_is_delivered_by_the_others(
     directory: Path, figures: Figures, victim_leads: bool
 ) -> None:

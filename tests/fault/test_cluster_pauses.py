@@ -74,7 +74,9 @@ async def test_a_leader_that_stood_still_under_load_lost_nothing_and_sends_nothi
         figures.add("paused leader: repeats", [len(journal.repeats())], "messages")
 
 
-@pytest.mark.parametrize("victim_leads", [True, False], ids=["leader", "follower"])
+@pytest.mark.parametrize(
+    "victim_leads", [True, pytest.param(False, marks=pytest.mark.slow)], ids=["leader", "follower"]
+)
 async def test_the_queue_of_a_paused_node_is_delivered_by_the_others_and_never_by_it(
     directory: Path, figures: Figures, victim_leads: bool
 ) -> None:

@@ -25,6 +25,7 @@ async def ask(node: DemoNode, method: str, path: str, body: Json | None = None) 
     return json.loads(answer.body)
 
 
+@pytest.mark.slow
 async def test_leadership_returns_to_the_node_of_higher_priority(directory: Path, figures: Figures) -> None:
     """By transfer, after it has been well for a while: nobody at any node is told no."""
     async with Stage(directory, start=False) as stage:

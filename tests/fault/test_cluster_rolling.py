@@ -18,6 +18,7 @@ from .test_cluster_transfers import quiet_waits_ms, small_messages
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(180)]
 
 
+@pytest.mark.slow
 async def test_all_nodes_are_restarted_one_by_one(directory: Path, figures: Figures) -> None:
     """The leader is always the next to go, so each of the stops hands leadership over first."""
     async with Stage(directory) as stage:

@@ -264,6 +264,7 @@ async def test_a_node_whose_mark_of_an_install_is_damaged_gets_all_from_the_othe
         stage.journal.check_mail()
 
 
+@pytest.mark.slow
 async def test_a_majority_whose_databases_are_damaged_stops_and_keeps_its_logs(directory: Path) -> None:
     """What their logs have forgotten only the third may have; what that lacks may be in theirs: so they are kept."""
     async with Stage(directory, settings=SETTINGS, expected=(" ERROR ", "Traceback")) as stage:

@@ -35,7 +35,9 @@ def elections(node: DemoNode) -> int:
     return (node.directory / "log").read_text().count("role=pre-candidate")
 
 
-@pytest.mark.parametrize("victim_leads", [True, False], ids=["leader", "follower"])
+@pytest.mark.parametrize(
+    "victim_leads", [True, pytest.param(False, marks=pytest.mark.slow)], ids=["leader", "follower"]
+)
 async def test_a_node_that_is_told_to_stop_hands_everything_over(
     directory: Path, figures: Figures, victim_leads: bool
 ) -> None:

@@ -69,6 +69,7 @@ async def applied(stage: Stage, node: DemoNode) -> int:
     return int(await stage.cluster.metric(node, "smtpraft_raft_last_applied_index"))
 
 
+@pytest.mark.slow
 async def test_a_follower_that_stands_still_costs_bounded_memory_and_no_latency(
     directory: Path, figures: Figures
 ) -> None:

@@ -43,6 +43,7 @@ async def all_listen(node: DemoNode) -> list[int]:
     return found
 
 
+@pytest.mark.slow
 async def test_workers_and_a_node_are_killed_under_load(directory: Path, figures: Figures) -> None:
     """Each worker of each node once, then the leader: no 250 is lost, and nothing that was refused is delivered."""
     settings = {"SMTP__WORKERS": str(WORKERS)}

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import socket
+import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -62,20 +63,19 @@ class Relay:
 
 
 @pytest.fixture(scope="module")
-def relay(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Relay]:
+def relay() -> Iterator[Relay]:
     if reason := why_not():
         if os.environ.get("SMTPRAFT_REQUIRE_PROGRAMS"):
             pytest.fail(reason)
         pytest.skip(reason)
-    directory = tmp_path_factory.mktemp("relay")
-    for part in (directory, *directory.parents[:2]):
-        part.chmod(0o755)  # Postfix has users of its own
-    relay = Relay(directory)
-    relay.instance.begin()
-    try:
-        yield relay
-    finally:
-        relay.instance.end()
+    with tempfile.TemporaryDirectory(prefix="smtpraft-relay-") as directory:
+        Path(directory).chmod(0o755)  # Postfix has users of its own, who may not enter pytest's directories
+        relay = Relay(Path(directory))
+        relay.instance.begin()
+        try:
+            yield relay
+        finally:
+            relay.instance.end()
 
 
 @pytest.mark.parametrize("size_bytes", [4_000, 10_000_000])
