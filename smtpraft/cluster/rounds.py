@@ -41,7 +41,7 @@ def compiled_round(driver: Parts, outbound: Outbound, acknowledging: Acknowledgi
     if not lane.ENABLED or (type(driver.core) is not RawNode and watch is None):
         return None  # A core that has a `ready` of its own would miss it.
     try:
-        from smtpraft.cluster import _round
+        import smtpraft.cluster._round as _round  # `from … import` would raise a plain ImportError
     except ModuleNotFoundError as error:
         if error.name != "smtpraft.cluster._round":
             raise

@@ -1,0 +1,47 @@
+"""A node starts and delivers with the compiled modules of each smaller wheel, and without being told which it lacks."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import smtpraft
+from release.parts import compiled_modules
+
+ONE_MESSAGE = """
+import smtpraft, sys
+from pathlib import Path
+from smtpraft.bench.cluster import BenchCluster, NodesTarget
+from smtpraft.bench.load import send_mail
+
+assert smtpraft.__file__.startswith(sys.argv[1])
+cluster = BenchCluster(Path(sys.argv[1], "nodes"), 1)
+try:
+    cluster.begin()
+    target = NodesTarget(cluster, "follower")
+    print(send_mail(target.ports(), target.recipient, 1, 4096, messages=1).count)
+    cluster.wait_delivered()
+finally:
+    cluster.kill()
+"""
+
+
+@pytest.mark.parametrize("kept", [(), compiled_modules(abi3=True)], ids=["plain", "abi3"])
+def test_a_cluster_takes_mail_without_the_other_compiled_modules(tmp_path, kept):
+    shutil.copytree(Path(smtpraft.__file__).parent, tmp_path / "smtpraft", ignore=shutil.ignore_patterns("*.c"))
+    for library in tmp_path.rglob("*.so"):
+        if ".".join(library.relative_to(tmp_path).parts).partition(".cpython")[0] not in kept:
+            library.unlink()
+    # -S: the finder of an editable installation would supply what was removed here.
+    paths = os.pathsep.join([str(tmp_path), *(path for path in sys.path if path.endswith("-packages"))])
+    python = tmp_path / "python"
+    python.write_text(f'#!/bin/sh\nPYTHONPATH="{paths}" exec "{sys.executable}" -S -P "$@"\n')
+    python.chmod(0o755)
+    script = f"import sys; sys.executable = {str(python)!r}{ONE_MESSAGE}"
+    done = subprocess.run([python, "-c", script, tmp_path], capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stdout) == (0, "1\n"), done.stderr
