@@ -17,7 +17,7 @@ from typing import Final
 
 import msgspec
 
-from smtpraft.spool.types import ORDINAL_BITS, number_of
+from smtpraft.spool.types import MessageId, index_of
 
 _OUTSIDE: Final = frozenset({"sender", "recipient", "content", "command", "helo", "security", "user"})
 
@@ -45,7 +45,7 @@ class MessageEvent(msgspec.Struct, gc=False, eq=False):
     def index(self) -> int:
         """The log index of the entry that brought the message; 0 if its id is none of ours."""
         try:
-            return number_of(str(self.values[0])) >> ORDINAL_BITS
+            return index_of(MessageId(str(self.values[0])))
         except ValueError:
             return 0
 

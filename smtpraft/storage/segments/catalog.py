@@ -16,7 +16,7 @@ class Catalog:
 
     def __init__(self) -> None:
         self.lock = RLock()
-        """That of `changed`. Taken directly, it costs two calls less."""
+        """The lock of `changed`. Taken directly, it costs two calls less."""
         self.changed = Condition(self.lock)
         self.index = EntryIndex(0)
         self.segments: list[Segment] = []
