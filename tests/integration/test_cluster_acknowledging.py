@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+from collections import Counter
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -21,7 +22,7 @@ pytestmark = pytest.mark.skipif(not COMPILED or not lane.ENABLED, reason="no log
 
 @pytest.fixture
 async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
-    made = Cluster(tmp_path, 3)
+    made = Cluster(tmp_path, 3, election_timeout_ms=1000, lease_ms=10_000)  # a busy disk must not move the leader
     await made.start_all()
     yield made
     await made.stop_all()
@@ -36,14 +37,23 @@ async def wait_connected(node: Node, leader: Node) -> None:
     await wait_until(lambda: node._driver._acknowledging.leader == leader.id)
 
 
-async def wait_acknowledged(node: Node) -> None:
-    """Wait until the thread has acknowledged the last write."""
-    writer = node._driver.writer
-    assert isinstance(writer, CompiledWalWriter)
-    await wait_until(lambda: writer.acknowledged)
+@pytest.fixture
+def acknowledged(monkeypatch: pytest.MonkeyPatch) -> Counter[object]:
+    """The last index that each writer's thread has acknowledged itself. Writes without entries may follow it."""
+    indexes: Counter[object] = Counter()
+    tell = CompiledWalWriter._tell
+
+    def watched(writer, batches) -> None:
+        indexes[writer] = max([indexes[writer], *(batch.last_index for batch in batches if batch.acknowledged)])
+        tell(writer, batches)
+
+    monkeypatch.setattr(CompiledWalWriter, "_tell", watched)
+    return indexes
 
 
-async def test_a_lost_connection_is_replaced_and_nothing_waits_for_it(cluster: Cluster) -> None:
+async def test_a_lost_connection_is_replaced_and_nothing_waits_for_it(
+    cluster: Cluster, acknowledged: Counter[object]
+) -> None:
     leader, others = await followers(cluster)
     for node in others:
         await wait_connected(node, leader)
@@ -53,9 +63,9 @@ async def test_a_lost_connection_is_replaced_and_nothing_waits_for_it(cluster: C
         await leader.replicate(b"cut=%d" % number)
         for node in others:
             await wait_connected(node, leader)
+        before = leader._driver.entries.last_index
         await leader.replicate(b"whole=%d" % number)
-        for node in others:
-            await wait_acknowledged(node)
+        await wait_until(lambda before=before: all(acknowledged[node._driver.writer] > before for node in others))
 
 
 async def test_without_a_free_descriptor_the_loop_acknowledges(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
