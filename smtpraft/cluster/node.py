@@ -309,6 +309,13 @@ class Node:
             payload = fastlog.decode_entries(block)[0][4]
         return self._command_of(index, payload)
 
+    def entry_in_memory(self, index: int) -> bytes | None:
+        """As `read_entry`, without waiting; None if no command of that index is in memory."""
+        try:
+            return self._command_of(index, self._driver.entries.entries(max(index, 0), max(index, 0))[0][4])
+        except LookupError:
+            return None
+
     def read_entry_blocking(self, index: int) -> bytes:
         """As `read_entry`, for threads."""
         return self._command_of(index, fastlog.decode_entries(self._driver.read_entries_blocking(index, index))[0][4])

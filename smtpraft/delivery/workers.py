@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import Executor
 from typing import Final, Protocol
 
@@ -50,6 +50,10 @@ class Desk(Protocol):
     """Nothing more is to be begun."""
     taken_ahead: int
     """Messages that wait behind another one over the same connection."""
+    body: Callable[[MessageInfo], Awaitable[list[bytes]]]
+    """Returns the message. Raises MessageNotFound."""
+    body_in_memory: Callable[[MessageInfo], list[bytes] | None]
+    """Returns the message if it has one part and needs no disk."""
 
     def take(self, queue: DestinationQueue) -> Job | None:
         """Return a job to begin now, or None."""
@@ -76,9 +80,6 @@ class Desk(Protocol):
 
     async def defer(self, job: Job, answer: Answer) -> None:
         """Conclude without an attempt: everybody gets `answer`, a temporary one; an expired message ends."""
-
-    async def body(self, info: MessageInfo) -> list[bytes]:
-        """Return the message. Raises MessageNotFound."""
 
     def session_failed(self, queue: DestinationQueue, answer: Answer) -> FailureEffect:
         """No session could be had."""

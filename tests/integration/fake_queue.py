@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
 from collections.abc import Callable, Sequence
 
@@ -100,11 +101,17 @@ class FakeQueue:
 
     async def body(self, message: MessageId | MessageInfo) -> list[bytes]:
         if not self.in_memory:
-            await asyncio.sleep(0)
+            # As the real queue after a compaction: the read from the log fails in a thread, and a copy serves.
+            with contextlib.suppress(LookupError):
+                await asyncio.to_thread({}.pop, "compacted")
         name = message.id if isinstance(message, MessageInfo) else message
         if name not in self.infos:
             raise MessageNotFound(name)
         return self.bodies[name]
+
+    def body_in_memory(self, message: MessageInfo) -> list[bytes] | None:
+        body = self.bodies[message.id] if self.in_memory and message.id in self.infos else []
+        return body if len(body) == 1 else None
 
     async def owned(
         self, node: NodeId, after: MessageId | None, limit: int, due_by_ms: int = WHENEVER_MS

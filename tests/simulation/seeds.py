@@ -111,5 +111,9 @@ PINNED: Final[tuple[tuple[Order, str], ...]] = (
         Order(1013, seconds=10),
         "a leader handed over two seconds after its disk had recovered from one stall",
     ),
+    (
+        Order(496410134, seconds=10),
+        "a node stopped when its log was cut while a kept connection read a message from it: Compacted",
+    ),
 )
 """(what to live, what it showed once)."""

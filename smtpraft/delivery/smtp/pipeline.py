@@ -14,10 +14,9 @@ coroutines of `worker` and `client`, at the stage that it has reached: its repli
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Coroutine, Generator, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
-from types import coroutine
-from typing import Any, Final, TypeVar
+from typing import Final
 
 from smtpraft.delivery.attempt import END_OF_DATA, RemoteHost, answer_of
 from smtpraft.delivery.content.text import suits_all
@@ -40,21 +39,17 @@ PATIENCE_S: Final = 5.0
 
 ENVELOPE_BYTES_MAX: Final = 1024  # so that a message and the next envelope fit a record of TLS
 
-_T = TypeVar("_T")
-
 
 class Attempt:
     """One message on its way. Without an `envelope` it is unusual, and nothing of it has left."""
 
-    __slots__ = ("content", "envelope", "job", "reading", "stage", "started", "text", "unsent")
+    __slots__ = ("content", "envelope", "job", "stage", "started", "text", "unsent")
 
     def __init__(self, job: Job, started: float) -> None:
         self.job = job
         self.started = started
         self.stage = Stage.NEW
         self.content: Sequence[bytes] | None = None
-        self.reading: Awaitable[list[bytes]] | None = None
-        """Returns the content, if it is not in memory."""
         self.envelope = b""
         self.text = b""
         """As it leaves, the final dot included."""
@@ -243,7 +238,7 @@ class Pipeline:
         envelope = usual_envelope(info, job.recipients[0], connection.extensions)
         if not envelope or len(envelope) > ENVELOPE_BYTES_MAX:
             return
-        content, attempt.reading = _begun(self._desk.body(info))
+        content = self._desk.body_in_memory(info)
         if content is None or not suits_all(content):
             return
         stuffer = DotStuffer()
@@ -295,24 +290,3 @@ def usual_envelope(info: MessageInfo, recipient: Recipient, extensions: Extensio
         return b""
     size = f" SIZE={info.size_bytes}" if extensions.size else ""
     return f"MAIL FROM:<{sender}>{size}\r\nRCPT TO:<{address}>\r\nDATA\r\n".encode("ascii")
-
-
-def _begun(work: Coroutine[Any, Any, _T]) -> tuple[_T | None, Awaitable[_T] | None]:
-    """Run a coroutine up to its first wait: return what it returns, or what to await for that.
-
-    That of a message in memory has none. One that fails at once returns neither, and may be asked again.
-    """
-    try:
-        waits_for = work.send(None)
-    except StopIteration as end:
-        found: _T = end.value
-        return found, None
-    except Exception:
-        return None, None
-    return None, _rest(work, waits_for)
-
-
-@coroutine
-def _rest(work: Coroutine[Any, Any, _T], waits_for: object) -> Generator[object, Any, _T]:
-    yield waits_for
-    return (yield from work.__await__())

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Collection, Sequence
+from collections.abc import Collection, Sequence
 from functools import partial
 
 from smtpraft.delivery.attempt import (
@@ -97,16 +97,16 @@ class SmtpWorker:
     async def _go_on(self, attempt: Attempt, connection: SmtpConnection) -> None:
         """Go on with what `pipeline` has left: from the start, if the connection over which it began is gone."""
         if attempt.stage is Stage.NEW or self._connection is not connection:
-            await self._work(attempt.job, attempt.reading)
+            await self._work(attempt.job)
         else:
             assert attempt.content is not None
             await self._attempt(attempt.job, attempt.job.item.info, attempt.content, attempt)
 
-    async def _work(self, job: Job, reading: Awaitable[list[bytes]] | None = None) -> None:
+    async def _work(self, job: Job) -> None:
         info = job.item.info
         await self._memory.acquire(info.size_bytes)
         try:
-            content = await (reading or self._desk.body(info))
+            content = await self._desk.body(info)
             await self._attempt(job, info, content)
         except MessageNotFound:
             self._desk.doubt(job)
