@@ -31,9 +31,11 @@ log = logging.getLogger(__name__)
 
 MAGIC: Final = b"smtpraft"
 POINT_INTERVAL: Final = 1024  # entries between two comparisons of the nodes, each of which costs a `dump`
+POINT_BYTES: Final = 64 * 1024  # a larger state is compared less often: half as often for each doubling
 POINTS_MAX: Final = 16
 COMPARED_BYTES_MAX: Final = 1024 * 1024  # a larger state takes too long to dump so often
 SINCE_BYTES_MAX: Final = 16 * 1024 * 1024
+_IMMUTABLE: Final = (type(None), bool, int, float, str, bytes)
 _HEADER: Final = struct.Struct(">8sI")
 _FACTS: Final = struct.Struct(">QI")
 
@@ -54,6 +56,7 @@ class MemoryMachine(ABC):
         self._durable_index = 0
         self._points: dict[int, int] = {}
         self._newest = 0
+        self._interval = POINT_INTERVAL
         self._compares = True
         self._state = threading.Lock()  # of one moment: state, index and notes
         self._first = b""  # the state of a machine that has applied nothing
@@ -116,7 +119,7 @@ class MemoryMachine(ABC):
         with self._state:
             for item in items:
                 results.append(self._do(item))
-                if self._compares and item.index % POINT_INTERVAL == self.dump_version % POINT_INTERVAL:
+                if self._compares and item.index % self._interval == self.dump_version % POINT_INTERVAL:
                     self._compare_at(item.index)
             self._applied = Applied(items[-1].index, notes)
         if self._since_bytes > SINCE_BYTES_MAX:
@@ -136,7 +139,9 @@ class MemoryMachine(ABC):
             self._since.append(item)
             self._since_bytes += len(item.data)
             # A caller at this node may change what it gets, while the state goes on.
-            return _own_copy(result) if self._node in (None, item.node) else None
+            if self._node is not None and self._node != item.node:
+                return None
+            return result if isinstance(result, _IMMUTABLE) else _own_copy(result)
         if isinstance(item, NodeUp | NodeDown):
             self.node_changed(item)
             self._since.append(item)
@@ -162,7 +167,10 @@ class MemoryMachine(ABC):
             size_bytes += len(piece)
         self._points[index] = int.from_bytes(digest.digest()[:8], "big")
         self._newest = index
-        self._points.pop(index - POINT_INTERVAL * POINTS_MAX, None)
+        if len(self._points) > POINTS_MAX:
+            del self._points[next(iter(self._points))]
+        # Powers of two: nodes with different intervals, such as one that has just started, still share points.
+        self._interval = POINT_INTERVAL << (size_bytes // POINT_BYTES).bit_length()
         if size_bytes > COMPARED_BYTES_MAX:
             self._compares = False
             log.info("the state is compared with other nodes' no more size_bytes=%d", size_bytes)
@@ -222,9 +230,7 @@ def _pieces(state: bytes | Iterable[bytes]) -> Iterable[bytes]:
 
 
 def _own_copy(result: object) -> object:
-    """Return `result`, or a copy of it if it can be changed."""
-    if result is None or isinstance(result, bool | int | float | str | bytes):
-        return result
+    """Return a copy of `result`."""
     try:
         return copy.deepcopy(result)
     except Exception:  # what cannot be copied is no part of a state

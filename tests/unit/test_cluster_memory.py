@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from smtpraft.cluster import Applied, Command, CommandFailed, Item, MemoryMachine, NodeDown, NodeId, NodeUp, Skipped
-from smtpraft.cluster.memory import POINT_INTERVAL
+from smtpraft.cluster.memory import POINT_BYTES, POINT_INTERVAL
 from smtpraft.errors import Fatal
 
 N1 = NodeId("n1")
@@ -232,3 +232,15 @@ def test_nodes_are_compared_at_indexes_that_all_pass_whatever_their_batches(tmp_
     assert one.digest_at(POINT_INTERVAL) == two.digest_at(POINT_INTERVAL) != wrong.digest_at(POINT_INTERVAL)
     assert one.digest_at(7) is None
     assert Names(str(tmp_path / "4")).digest() == (0, 0)
+
+
+def test_a_larger_state_is_compared_less_often_and_also_with_a_node_that_has_just_started(tmp_path: Path) -> None:
+    names = ["x" * 2 * POINT_BYTES, *["y"] * (5 * POINT_INTERVAL)]
+    running, restarted = Names(str(tmp_path / "1")), Names(str(tmp_path / "2"))
+    running.apply(items(1, names), b"")
+    restarted.apply(items(1, names[:POINT_INTERVAL]), b"")
+    restarted.checkpoint()
+    restarted, _ = reopened(tmp_path / "2")
+    restarted.apply(items(POINT_INTERVAL + 1, names[POINT_INTERVAL:]), b"")
+    assert [n for n in range(1, 6) if running.digest_at(n * POINT_INTERVAL) is not None] == [1, 4]
+    assert restarted.digest() == running.digest()
