@@ -13,7 +13,7 @@ import threading
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, lru_cache
 from typing import Final
 
 import msgspec
@@ -190,17 +190,17 @@ def _loss(count: int) -> logging.LogRecord:
     return logging.LogRecord(log.name, logging.WARNING, __file__, 0, text, (count,), None)
 
 
-_second = (0, "")  # the one that was written last, and how
+_MILLISECONDS: Final = tuple(f".{ms:03d}Z" for ms in range(1000))
 
 
 def _stamp(created: float) -> str:
-    global _second
-    whole, ms = divmod(int(created * 1000), 1000)
-    second, text = _second
-    if second != whole:
-        text = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(whole))
-        _second = whole, text
-    return f"{text}.{ms:03d}Z"
+    ms = int(created * 1000)
+    return _second(ms // 1000) + _MILLISECONDS[ms % 1000]
+
+
+@lru_cache(1)
+def _second(second: int) -> str:
+    return time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(second))
 
 
 @cache
@@ -264,16 +264,24 @@ class JsonFormatter(_Formatter):
             "thread": record.threadName,
         }
         if type(record.msg) is MessageEvent:
-            facts |= _event_facts(record.msg, self.standing())
+            _add_event(facts, record.msg, self.standing())
         if record.exc_info:
             facts["traceback"] = self.formatException(record.exc_info)
         return self._encode(facts).decode()
 
     def event_line(self, created: float, name: str, event: MessageEvent, standing: NodeStanding, thread: str) -> str:
         """Return the line, the same as `format` makes of its record."""
-        facts = {"time": _stamp(created), "level": "INFO", "area": _area(name), "message": str(event), "thread": thread}
-        return self._encode(facts | _event_facts(event, standing)).decode()
+        facts: dict[str, object] = {
+            "time": _stamp(created),
+            "level": "INFO",
+            "area": _area(name),
+            "message": event.shape.template % event.values,
+            "thread": thread,
+        }
+        _add_event(facts, event, standing)
+        return self._encode(facts).decode()
 
 
-def _event_facts(event: MessageEvent, standing: NodeStanding) -> dict[str, object]:
-    return {**event.facts(), "node": standing.node, "term": standing.term, "index": event.index}
+def _add_event(facts: dict[str, object], event: MessageEvent, standing: NodeStanding) -> None:
+    event.add_facts(facts)
+    facts["node"], facts["term"], facts["index"] = standing.node, standing.term, event.index

@@ -20,6 +20,7 @@ import msgspec
 from smtpraft.spool.types import MessageId, index_of
 
 _OUTSIDE: Final = frozenset({"sender", "recipient", "content", "command", "helo", "security", "user"})
+_PLAIN: Final = frozenset({int, float, str})
 
 
 class Shape:
@@ -49,10 +50,13 @@ class MessageEvent(msgspec.Struct, gc=False, eq=False):
         except ValueError:
             return 0
 
-    def facts(self) -> dict[str, object]:
-        """Return everything by name; `type` is the kind."""
-        plain = (value if isinstance(value, int | float | str) else str(value) for value in self.values)
-        return {"type": self.shape.kind, **dict(zip(self.shape.keys, plain, strict=True))}
+    def add_facts(self, facts: dict[str, object]) -> None:
+        """Put every value into `facts`, by name; `type` is the kind."""
+        values = self.values
+        if not _PLAIN.issuperset(map(type, values)):
+            values = tuple(value if isinstance(value, int | float | str) else str(value) for value in values)
+        facts["type"] = self.shape.kind
+        facts.update(zip(self.shape.keys, values, strict=True))
 
 
 Sink = Callable[[str, "MessageEvent"], None]
