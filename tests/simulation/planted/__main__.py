@@ -3,6 +3,9 @@
 With `--results FILE` what was found is kept there, a line each, and a later run goes on where this one ended: in slices
 of `--slice` seconds a bug, on a machine that others need too. What another simulator found counts for nothing: its
 seeds were other days. `--table` hunts nothing and writes the page from the file.
+
+`--again` takes minutes instead of hours: it tries each bug on the seed that the page names, and hunts from seed 0 on
+only if that seed no longer catches it.
 """
 
 from __future__ import annotations
@@ -47,7 +50,7 @@ def table(caught: Sequence[tuple[Bug, Catch]]) -> str:
         headline += f" {len(away)} got away so far, hunted for {_range(away)} seeds."
     if new := left.count(0):
         headline += f" {new} were not hunted yet."
-    lines = [textwrap.fill(headline, 120), "", "| Planted bug | In | Seeds needed | Seen as |", "|---|---|---:|---|"]
+    lines = [textwrap.fill(headline, 120), "", "| Planted bug | In | Caught within | Seen as |", "|---|---|---:|---|"]
     for bug, catch in caught:
         missed = f"not in {catch.seeds} | " if catch.seeds else "not hunted | "
         here = missed if catch.seed is None else f"{catch.seed + 1} | {catch.rule}"
@@ -58,6 +61,12 @@ def table(caught: Sequence[tuple[Bug, Catch]]) -> str:
 def _range(counts: Sequence[int]) -> str:
     least, most = min(counts), max(counts)
     return f"{least}" if least == most else f"{least} to {most}"
+
+
+def _seeds_on_page() -> dict[str, int]:
+    """Return the seed that caught each bug of the page's table."""
+    rows = re.findall(r"^\| (.+) \| `\S+` \| (\d+) \|", PAGE.read_text(), re.MULTILINE)
+    return {name: int(count) - 1 for name, count in rows}
 
 
 def _known(path: Path | None) -> dict[str, Catch]:
@@ -90,15 +99,19 @@ def main() -> int:
     parser.add_argument("--results", type=Path)
     parser.add_argument("--slice", type=float, default=7200.0)
     parser.add_argument("--table", action="store_true", help="only write what the file of results says")
+    parser.add_argument("--again", action="store_true", help="first try the seed that the page names")
     arguments = parser.parse_args()
     bugs = [bug for bug in BANK if not arguments.names or any(name in bug.name for name in arguments.names)]
     known = _known(arguments.results)
+    on_page = _seeds_on_page() if arguments.again else {}
 
     def go_on(bug: Bug) -> Catch:
         before = known.get(bug.name, Catch(None))
         if arguments.table or before.seed is not None or before.seeds >= arguments.seeds:
             return before
-        catch = hunt(bug, first=before.seeds, seeds=arguments.seeds - before.seeds, timeout_s=arguments.slice)
+        catch = hunt(bug, first=on_page[bug.name], seeds=1) if bug.name in on_page else before
+        if catch.seed is None:
+            catch = hunt(bug, first=before.seeds, seeds=arguments.seeds - before.seeds, timeout_s=arguments.slice)
         _keep(arguments.results, bug, catch)
         text = catch.text.splitlines()[0] if catch.text else ""
         print(f"{catch.seed!s:>5} of {catch.seeds}  {catch.took_s:6.1f} s  {bug.name}: {catch.rule} {text}", flush=True)
