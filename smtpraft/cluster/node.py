@@ -18,7 +18,7 @@ from smtpraft.cluster import timekeeping
 from smtpraft.cluster.clock import passed_s
 from smtpraft.cluster.commands import envelope
 from smtpraft.cluster.commands.lane import Lane
-from smtpraft.cluster.commands.proposals import PATIENCE_S, Committed, Done, settle
+from smtpraft.cluster.commands.proposals import GIVE_UP_AFTER_S, PATIENCE_S, Committed, Done, settle
 from smtpraft.cluster.driver import Driver
 from smtpraft.cluster.durations import COMMIT_BUCKETS_S, Durations
 from smtpraft.cluster.heartbeats import Heartbeats
@@ -248,7 +248,7 @@ class Node:
         command: bytes,
         done: Done,
         deadline_s: float = 10.0,
-        give_up_after_s: float = 5.0,
+        give_up_after_s: float = GIVE_UP_AFTER_S,
         foreseen: Callable[[int], object] | None = None,
         committed: Committed | None = None,
     ) -> None:
@@ -265,13 +265,15 @@ class Node:
         bytes_max = self.options.max_command_bytes
         if len(command) > bytes_max:
             raise ValueError(f"a command of {len(command)} bytes; at most {bytes_max} fit an entry")
-        self._driver.proposals.propose(
-            command, done, self._driver.now() + deadline_s, give_up_after_s, foreseen, committed
-        )
+        driver, proposals = self._driver, self._driver.proposals
+        is_usual = committed is None and give_up_after_s == GIVE_UP_AFTER_S
+        if foreseen is not None and is_usual and proposals.propose_in_lane(command, done, deadline_s, foreseen):
+            return
+        proposals.propose(command, done, driver.now() + deadline_s, give_up_after_s, foreseen, committed)
         if committed is None:
-            self._driver.want_turn()
+            driver.want_turn()
         else:
-            self._loop.call_later(PATIENCE_S, self._driver.proposals.hurry, self._driver.want_turn)
+            self._loop.call_later(PATIENCE_S, proposals.hurry, driver.want_turn)
 
     @property
     def lane(self) -> Lane:

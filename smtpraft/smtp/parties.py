@@ -67,6 +67,8 @@ class Transaction(Envelope):
         self.chunks: Chunks | None = None
         """What came of the message by BDAT."""
         self.content_ascii = True
+        self.in_lane = False
+        """True if the front has read all of the message, and left only its signing or its way to the node to Python."""
         self.handed_over = False
         """True if the message may be committed. Then nothing may be said but what the cluster says."""
         self.size_bytes = 0

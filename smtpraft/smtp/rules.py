@@ -294,6 +294,7 @@ class SessionRules(Authentication):
         if reply.startswith("2"):
             statistics = self._statistics
             statistics.messages_received += 1
+            statistics.messages_in_lane += envelope.in_lane
             statistics.received_by_listener[self.listener] += 1
             statistics.recipients_received += len(envelope.rcpt_tos)
             statistics.bytes_received += envelope.size_bytes

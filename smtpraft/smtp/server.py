@@ -24,6 +24,7 @@ from typing import Any, Final, cast
 
 from smtpraft.cluster.commands.lane import COMPILED as LANE_COMPILED
 from smtpraft.cluster.commands.lane import Lane
+from smtpraft.cluster.commands.proposals import ASK_AFTER_S
 from smtpraft.config import ENGINE_AIOSMTPD, Address, ListenerRole, SmtpSettings, parse_listener
 from smtpraft.dkim.keys import DkimKey
 from smtpraft.logins.conversation import Logins
@@ -160,7 +161,7 @@ class SmtpServer:
             takes_dsn=self.takes_dsn,
         )
         self._front = None
-        if Front is not None:
+        if Front is not None and settings.commit_timeout_s >= ASK_AFTER_S:  # the lane looks at no earlier deadline
             self._front = Front(
                 *(self.buffer, self.handler, settings, self._policy, self.recipients, self._full),
                 signs=self._signing is not None,

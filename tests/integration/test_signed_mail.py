@@ -9,8 +9,9 @@ from pathlib import Path
 
 import pytest
 
+from smtpraft.cluster.commands import lane
 from tests.integration.sinks import Sink
-from tests.integration.test_serve import served, wait_for
+from tests.integration.test_serve import metrics_of, served, wait_for
 from tests.unit.signing.judges import key_pair, verdicts
 
 MAIL = b"From: Joe <joe@mail.example.org>\r\nSubject: Dots\r\n\r\n.one\r\n..two  \r\n.\r\nlast\r\n\r\n"
@@ -65,3 +66,18 @@ async def test_mail_of_a_domain_with_a_key_arrives_signed(tmp_path: Path, engine
             assert verdicts(received.content, {NAME: record}) == [True]
             assert verdicts(received.content.replace(b"..two", b".two"), {NAME: record}) == [False]
     assert verdicts(last, {NAME: new_record}) == [True]
+
+
+@pytest.mark.skipif(not lane.COMPILED, reason="the lane is not built, or switched off")
+@pytest.mark.parametrize(("is_signed", "workers"), [(True, 0), (False, 1), (True, 1)])
+def test_signed_mail_and_that_of_workers_takes_the_lane(tmp_path: Path, is_signed: bool, workers: int) -> None:
+    """The long message does not: it travels in several entries."""
+    key_file = tmp_path / "dkim.pem"
+    key_file.touch(0o600)
+    key_file.write_bytes(key_pair("ed25519")[0])
+    keys = {"DKIM__KEYS": f"example.org=s1:{key_file}"} if is_signed else {}
+    with served(tmp_path, SMTP__WORKERS=str(workers), DELIVERY__ROUTES="*=discard:", **keys) as node:
+        port, admin_port = node.serving()
+        send(port, MAIL, MAIL, LONG)
+        wait_for(lambda: metrics_of(admin_port)["smtpraft_recipients_received_total"] == 3)
+        assert metrics_of(admin_port)["smtpraft_messages_in_lane_total"] == 2

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 from collections.abc import Iterator
 
 import pytest
@@ -250,3 +251,32 @@ def test_a_caller_that_gave_up_costs_nothing(proposals: Proposals, loop: asyncio
     proposals.take(0.1)
     proposals.resolved(5, 1, "A")
     assert proposals.pending_bytes == 0
+
+
+@pytest.fixture
+def with_lane(proposals: Proposals) -> Proposals:
+    open_session(proposals, 5)
+    proposals.lane.want_turn = lambda: None
+    return proposals
+
+
+@pytest.mark.parametrize("in_lane", list(itertools.product([True, False], repeat=3)))
+def test_commands_leave_in_the_order_of_their_calls_with_the_lane_too(with_lane: Proposals, in_lane) -> None:
+    for command, takes_lane in zip((b"a", b"b", b"c"), in_lane, strict=True):
+        if takes_lane:
+            assert with_lane.propose_in_lane(command, lambda *_: None, 10.0, int)
+        else:
+            with_lane.propose(command, lambda *_: None, 10.0, 5.0)
+    assert commands(with_lane.take(0.1)) == [(1, b"a"), (2, b"b"), (3, b"c")]
+
+
+def test_a_command_that_was_handed_out_stays_in_the_lane_when_another_is_proposed(with_lane: Proposals) -> None:
+    assert with_lane.propose_in_lane(b"a", lambda *_: None, 10.0, int)
+    with_lane.take(0.1)
+    with_lane.propose(b"b", lambda *_: None, 10.0, 5.0)
+    assert len(with_lane.lane) == 1
+
+
+def test_the_lane_declines_a_deadline_that_it_would_miss(with_lane: Proposals) -> None:
+    assert not with_lane.propose_in_lane(b"a", lambda *_: None, 0.5, int)
+    assert len(with_lane) == 0

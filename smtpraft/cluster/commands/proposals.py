@@ -137,6 +137,7 @@ class Proposals:
         """This node's open session as far as it has applied the log; 0 if none."""
         self.lane = Lane(self, self._foreseen)
         """Has the usual commands of this node, until they are committed or not usual any more."""
+        self._ordered_in_lane = False  # a command of `propose_in_lane` is not handed out yet
         self.failed_count = 0
         """Proposals that were withdrawn, refused or given up."""
 
@@ -190,6 +191,8 @@ class Proposals:
         """
         if (pending_bytes := self.pending_bytes) and pending_bytes + len(command) > self._max_pending_bytes:
             raise NotReplicated(f"{pending_bytes} bytes of commands wait for a majority already")
+        if self._ordered_in_lane:
+            self._take_over()  # or this command would overtake it: `take` hands out the lane's last
         proposal = Proposal(
             command,
             self._clock(),
@@ -205,6 +208,16 @@ class Proposals:
             self._assign(proposal)
         else:
             self._unassigned.append(proposal)
+
+    def propose_in_lane(self, command: bytes, done: Done, deadline_s: float, foreseen: Callable[[int], object]) -> bool:
+        """As `propose`, at less cost; False if the lane does not take the command, and nothing has changed.
+
+        The lane looks at no deadline: `sweep` takes a command over after `ASK_AFTER_S`.
+        """
+        if deadline_s < ASK_AFTER_S or not self.lane.submit(command, done, foreseen, self._clock(), deadline_s):
+            return False
+        self._ordered_in_lane = True
+        return True
 
     def number_for_lane(self, lane_bytes: int) -> int:
         """Return the number of the lane's next command, with which it has `lane_bytes`; 0: it may take none now."""
@@ -268,6 +281,7 @@ class Proposals:
         if self.lane.has_some:
             payloads += self.lane.hand_out(self.session, done_below, now, PROPOSE_BATCH_BYTES - size_bytes)
         self.has_more = bool(outbox) or self.lane.has_some
+        self._ordered_in_lane &= self.has_more
         if self._mark_wanted:
             payloads.append(self._mark(now))
         return payloads
@@ -496,6 +510,7 @@ class Proposals:
 
     def _take_over(self) -> None:
         """Go on with what is in the lane as if it had been proposed here."""
+        self._ordered_in_lane = False
         given = self.lane.give_back()
         if not given:
             return

@@ -12,8 +12,8 @@ the final dot the log's payload is complete (`spool.commands` has its form):
 
     25 octets of the lane | prefix | envelope, MessagePack | Received: … | content
 
-`Letter` is that message on its way through the lane (`cluster.lane`): it writes the `250` when it is committed. Without
-a lane, or when the lane does not take it, the message goes on by `MailHandler.commit`.
+`Letter` is that message on its way through the lane (`commands.lane`): it writes the `250` when it is committed. A
+message that is to be signed, that a worker has received, or that the lane declines goes on by `MailHandler.commit`.
 """
 
 from __future__ import annotations
@@ -461,17 +461,17 @@ cdef class FrontSession(CommandSession):
     cdef int _hand_over(self) except -1:
         """Have the message committed: in the lane, or as the rules do it."""
         cdef Front front = self._front
-        cdef bytes content
+        cdef bint joins_later = front._lane is None or (front._signs and self._relay)  # at `Node.propose`
         front.look_at_date()
         self._stage = IDLE
-        if front._lane is not None and not (front._is_full() or (front._signs and self._relay)) and self._to_lane():
+        if not joins_later and not front._is_full() and self._to_lane():
             return 0
         content = PyBytes_FromStringAndSize(bytes_at(self._block) + self._start, self._filled - self._start)
         self._drop_block()
         self._give_transaction()
         envelope = self.envelope
         envelope.content_blocks = [content] if content else []
-        envelope.content_ascii = not self._high
+        envelope.content_ascii, envelope.in_lane = not self._high, joins_later
         envelope.size_bytes = PyBytes_GET_SIZE(content)
         self._has_errors = True
         self._run(-1, self._commit, envelope)

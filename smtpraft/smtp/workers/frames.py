@@ -149,6 +149,7 @@ class Report(msgspec.Struct, array_like=True, frozen=True):
     logins: int = 0
     tls_sessions: dict[str, int] = {}
     tls_failures: int = 0
+    messages_in_lane: int = 0
 
 
 OTHER_RELEASE: Final = 76
@@ -273,6 +274,7 @@ def report_of(statistics: SmtpStatistics) -> Report:
         statistics.logins,
         dict(statistics.tls_sessions),
         statistics.tls_failures,
+        statistics.messages_in_lane,
     )
 
 
@@ -290,6 +292,7 @@ def add_report(statistics: SmtpStatistics, report: Report, *, ended: bool = Fals
     statistics.connections_by_listener.update(report.connections_by_listener)
     statistics.connections_denied.update(report.connections_denied)
     statistics.messages_received += report.messages_received
+    statistics.messages_in_lane += report.messages_in_lane
     statistics.received_by_listener.update(report.received_by_listener)
     statistics.recipients_received += report.recipients_received
     statistics.bytes_received += report.bytes_received

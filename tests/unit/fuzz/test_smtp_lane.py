@@ -86,6 +86,13 @@ async def test_a_message_is_repeated_to_a_new_leader_and_answered_once(side: Cal
     assert peer.server.statistics.messages_received == 1
 
 
+async def test_a_commit_timeout_below_a_second_is_kept(side: Callable[..., Side]) -> None:
+    """The lane would look at the message only after a second."""
+    peer = side(commit_timeout_s=0.5)
+    say(peer, *WORDS, CONTENT)
+    assert (len(peer.proposals), len(peer.proposals.lane)) == (1, 0)
+
+
 async def test_a_message_that_is_late_is_asked_after_and_not_repeated(side: Callable[..., Side]) -> None:
     peer = side()
     say(peer, *WORDS, CONTENT)
