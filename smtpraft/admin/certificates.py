@@ -14,7 +14,7 @@ from typing import Final, Protocol
 from aiohttp import web
 
 from smtpraft.admin.views import JsonObject
-from smtpraft.cluster.network.requests import Arguments
+from smtpraft.cluster.network.rpc import Arguments
 from smtpraft.errors import SmtpRaftError
 from smtpraft.types import NodeId, node_order
 

@@ -13,7 +13,7 @@ from typing import Final, Protocol
 
 from smtpraft.admin.received import find_received, is_received_id
 from smtpraft.admin.views import JsonObject
-from smtpraft.cluster.network.requests import Arguments
+from smtpraft.cluster.network.rpc import Arguments
 from smtpraft.cluster.status import NodeStatus
 from smtpraft.errors import NotReplicated
 from smtpraft.spool.client import SpoolClient

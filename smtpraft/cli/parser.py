@@ -452,21 +452,21 @@ def _version(arguments: argparse.Namespace) -> int:
     import platform
 
     from smtpraft.client.output import print_json, print_rows
-    from smtpraft.node import halves
+    from smtpraft.node import compiled_parts
 
-    parts = halves.parts()
+    parts = compiled_parts.parts()
     facts: dict[str, object] = {
         "version": __version__,
-        "compiled": halves.complete(parts),
+        "compiled": compiled_parts.complete(parts),
         "compiled_parts": parts,
         "python": platform.python_version(),
     }
     if arguments.write_out == "json":
         print_json(facts)
     elif arguments.write_out == "table":
-        print_rows(("NAME", "VALUE"), list((facts | {"compiled_parts": halves.words(parts)}).items()), "table")
+        print_rows(("NAME", "VALUE"), list((facts | {"compiled_parts": compiled_parts.words(parts)}).items()), "table")
     else:
-        print(f"smtpraft {__version__} (compiled: {halves.words(parts)}, python {facts['python']})")
+        print(f"smtpraft {__version__} (compiled: {compiled_parts.words(parts)}, python {facts['python']})")
     return Exit.OK
 
 

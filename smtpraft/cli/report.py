@@ -26,7 +26,7 @@ from smtpraft._version import __version__
 from smtpraft.client.api import ApiClient, EndpointError
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.output import print_json
-from smtpraft.node import halves
+from smtpraft.node import compiled_parts
 
 _ASKED: Final = {
     "status.json": "/v1/status",
@@ -99,8 +99,8 @@ def _facts(client: ApiClient, endpoint: str) -> Iterator[tuple[str, str]]:
 def _machine() -> dict[str, object]:
     facts: dict[str, object] = {
         "smtpraft": __version__,
-        "compiled": halves.complete(halves.parts()),
-        "compiled_parts": halves.parts(),
+        "compiled": compiled_parts.complete(compiled_parts.parts()),
+        "compiled_parts": compiled_parts.parts(),
         "python": platform.python_version(),
         "platform": platform.platform(),
         "cpus": os.cpu_count(),

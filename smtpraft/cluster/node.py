@@ -24,14 +24,14 @@ from smtpraft.cluster.durations import COMMIT_BUCKETS_S, Durations
 from smtpraft.cluster.heartbeats import Heartbeats
 from smtpraft.cluster.machine import StateDamaged, StateMachine
 from smtpraft.cluster.membership.changes import MembershipChanges, role_of
+from smtpraft.cluster.membership.discovery import with_cluster
 from smtpraft.cluster.membership.handover import hand_over, wait_until
-from smtpraft.cluster.membership.joining import with_cluster
-from smtpraft.cluster.membership.standing import check_standing
+from smtpraft.cluster.membership.identity_check import check_identity
 from smtpraft.cluster.memory import MemoryMachine
 from smtpraft.cluster.network.identify import describe, encode_answer
 from smtpraft.cluster.network.link import PeerStats
 from smtpraft.cluster.network.member_facts import MemberFacts
-from smtpraft.cluster.network.requests import Arguments
+from smtpraft.cluster.network.rpc import Arguments
 from smtpraft.cluster.reporting import node_status
 from smtpraft.cluster.settings import NodeOptions
 from smtpraft.cluster.snapshot import snapshots
@@ -133,7 +133,7 @@ class Node:
                 recovery.damage.reason,
                 recovery.last_index + 1,
             )
-        check_standing(self._identity.facts, entries, options.data_dir)
+        check_identity(self._identity.facts, entries, options.data_dir)
         hard_state = recovery.hard_state
         if pending is not None:
             hard_state = await asyncio.to_thread(snapshots.complete, files, wal, entries, hard_state, pending, heals)

@@ -43,7 +43,7 @@ from smtpraft.config import Config, ConfigError
 from smtpraft.delivery.delivery import Delivery
 from smtpraft.dkim.keys import DkimKey, read_keys
 from smtpraft.errors import NewerFormat, Removed, SmtpRaftError
-from smtpraft.node import garbage, halves, logs, preflight, worker
+from smtpraft.node import compiled_parts, garbage, logs, preflight, worker
 from smtpraft.node.accounts import Accounts
 from smtpraft.node.certificates import ShownCertificates
 from smtpraft.node.configuration import read_secrets
@@ -56,7 +56,7 @@ from smtpraft.node.metrics import (
     smtp_metrics,
     worker_metrics,
 )
-from smtpraft.node.observing import Observing
+from smtpraft.node.monitoring import Monitoring
 from smtpraft.node.ourselves import Ourselves
 from smtpraft.node.reload import compare
 from smtpraft.node.signing import public_records, signer_of
@@ -149,7 +149,7 @@ class Daemon:
         self._signals = 0
         self._serving = False
         self._starting: asyncio.Task[None] | None = None
-        self._stands = logs.NodeStanding(config.node.id)
+        self._logged_term = logs.NodeAndTerm(config.node.id)
         self._signalled_at: float | None = None
         self._quorum_seen_at = -QUORUM_GRACE_S
         self._quorum_met = False
@@ -277,7 +277,7 @@ class Daemon:
                 is_us=Ourselves(config.smtp, names=self.identities.names, addresses=self._node_addresses),
                 tells_all=lambda: self._knows_notices,
             )
-            self.observing = Observing(self.node, self.client, self.smtp, self.delivery, str(self._data_dir))
+            self.monitoring = Monitoring(self.node, self.client, self.smtp, self.delivery, str(self._data_dir))
             self.admin = Admin(
                 config.admin,
                 self.node,
@@ -287,11 +287,11 @@ class Daemon:
                 digest=self.machine.digest_now,
                 workers=self.smtp.view if isinstance(self.smtp, SmtpWorkers) else list,
                 lane=lambda: lane_view(self.smtp.statistics),
-                compiled=halves.complete(halves.parts()),
-                compiled_parts=halves.parts(),
+                compiled=compiled_parts.complete(compiled_parts.parts()),
+                compiled_parts=compiled_parts.parts(),
                 metrics=[self._metrics],
                 routes=[
-                    *self.observing.routes,
+                    *self.monitoring.routes,
                     *self.identities.routes(),
                     *certificates.routes(),
                     *self.accounts.routes(),
@@ -370,7 +370,7 @@ class Daemon:
             await self.node.start()
         if isinstance(self.smtp, SmtpServer):
             self.smtp.use_lane(self.node.lane, self.client)
-        logs.configure(logs.level_now(), config.log.format, self._standing)
+        logs.configure(logs.level_now(), config.log.format, self._node_and_term)
         parts.push_async_callback(self.client.close)
         self.records.start()
         parts.callback(self.records.close)
@@ -382,9 +382,9 @@ class Daemon:
         self._quorum_seen_at = asyncio.get_running_loop().time()  # a first election is waited out like any other
         async with explained("smtp.listen", ", ".join(config.smtp.listen)):
             await self.smtp.start()
-        self.observing.start()
+        self.monitoring.start()
         parts.push_async_callback(self.admin.stop)
-        parts.push_async_callback(self.observing.close)
+        parts.push_async_callback(self.monitoring.close)
         async with explained("admin.listen", config.admin.listen):
             await self.admin.start()
         log.info(
@@ -423,7 +423,7 @@ class Daemon:
         return NodeState(
             self._ready(),
             self._full(),
-            self._stands.term,
+            self._logged_term.term,
             logs.level_now(),
             self.config.log.format,
             self._knows_notices,
@@ -440,8 +440,8 @@ class Daemon:
             if self.node.has_quorum():
                 self._quorum_seen_at = loop.time()
                 self._quorum_met = True
-            if self.node.term != self._stands.term:  # for the log of messages: not made anew for every line
-                self._stands = logs.NodeStanding(self.node.id, self.node.term)
+            if self.node.term != self._logged_term.term:  # for the log of messages: not made anew for every line
+                self._logged_term = logs.NodeAndTerm(self.node.id, self.node.term)
             await asyncio.sleep(QUORUM_SAMPLE_S)
 
     async def _tell_status(self) -> None:
@@ -460,8 +460,8 @@ class Daemon:
             self._manager.alive()
             await asyncio.sleep(self._manager.watchdog_interval_s)
 
-    def _standing(self) -> logs.NodeStanding:
-        return self._stands
+    def _node_and_term(self) -> logs.NodeAndTerm:
+        return self._logged_term
 
     def _full(self) -> bool:
         """True if the disk has too little room for a message."""
@@ -484,7 +484,7 @@ class Daemon:
         return self.smtp.is_listening and (self.node.has_quorum() or (self._quorum_met and self._ready()))
 
     def _metrics(self) -> Iterable[Metric]:
-        yield build_info(halves.complete(halves.parts()), self.config.node.loop)
+        yield build_info(compiled_parts.complete(compiled_parts.parts()), self.config.node.loop)
         yield from raft_metrics(self.node.status())
         yield from node_metrics(self.node)
         yield from queue_metrics(self.client.counts(), QUEUE_STATES)
@@ -492,7 +492,7 @@ class Daemon:
         yield from certificate_metrics(self._shown.now, self._shown.problem, time.time())
         yield from worker_metrics(self.smtp.view() if isinstance(self.smtp, SmtpWorkers) else [])
         yield from delivery_metrics(self.delivery.metrics, self.delivery.destinations)
-        yield from self.observing.metrics()
+        yield from self.monitoring.metrics()
 
     # ---- stop ----
 
@@ -540,7 +540,7 @@ class Daemon:
         if any(name.startswith(("smtp.", "dkim.")) for name in changed) or shown != self._shown.now:
             self._configure_smtp()
         self.accounts.reload(self.config)
-        logs.configure(self.config.log.level, self.config.log.format, self._standing)
+        logs.configure(self.config.log.level, self.config.log.format, self._node_and_term)
         self.admin.set_token(token)
         log.info("reloaded changed=%s", ",".join(changed) or "nothing")
         for doubt in doubts:
@@ -571,7 +571,7 @@ class Daemon:
 
     async def _drain(self) -> None:
         self.admin.draining = True
-        self.observing.draining()
+        self.monitoring.draining()
         if self._leads_others():
             await self._hand_over()  # first, so that the messages under way commit without a pause
         # Balancers look at /readyz now and then: until they have, clients still come, and are served.

@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 from typing import Final
 
 from smtpraft.client.exits import CommandError, Exit
-from smtpraft.cluster.membership.joining import CannotJoin
+from smtpraft.cluster.membership.discovery import CannotJoin
 from smtpraft.config import ConfigError
 from smtpraft.errors import Fatal, NewerFormat
 from smtpraft.smtp import WorkersFailed

@@ -32,11 +32,11 @@ EVENT_BYTES: Final = 600  # a line of the log of messages takes about so much, u
 _QUIET: Final = ("asyncio", "aiohttp", "mail.log")  # libraries: only what deserves a look
 
 
-def configure(level: str, style: str, standing: Callable[[], NodeStanding] | None = None) -> None:
+def configure(level: str, style: str, node_and_term: Callable[[], NodeAndTerm] | None = None) -> None:
     """Send every record to stderr in `style`, `text` or `json`. May be called again."""
     formatter = JsonFormatter() if style == "json" else TextFormatter()
-    if standing is not None:
-        formatter.standing = standing
+    if node_and_term is not None:
+        formatter.node_and_term = node_and_term
     root = logging.getLogger()
     ours = [known for known in root.handlers if isinstance(known, BackgroundHandler)]
     handler = ours[0] if ours else BackgroundHandler(STDERR)
@@ -119,8 +119,8 @@ class BackgroundHandler(logging.Handler):
     def take_event(self, area: str, event: MessageEvent) -> None:
         """Put an event of level INFO in the queue; its line is made by the thread."""
         form = self.formatter
-        standing = form.standing() if form is not None else NodeStanding()
-        self._put((time.time(), area, event, standing, _THREAD.name), EVENT_BYTES)
+        node_and_term = form.node_and_term() if form is not None else NodeAndTerm()
+        self._put((time.time(), area, event, node_and_term, _THREAD.name), EVENT_BYTES)
 
     def _put(self, what: str | _Event, size: int) -> None:
         with self._guard:
@@ -209,21 +209,23 @@ def _area(name: str) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class NodeStanding:
+class NodeAndTerm:
     """Who writes, and in which term: for the log of messages."""
 
     node: str = "-"
     term: int = 0
 
 
-_Event = tuple[float, str, MessageEvent, NodeStanding, str]
+_Event = tuple[float, str, MessageEvent, NodeAndTerm, str]
 """When (seconds since the epoch), by which logger, what, who stood how, in which thread."""
 
 
 class _Formatter(logging.Formatter):
-    standing: Callable[[], NodeStanding] = NodeStanding
+    node_and_term: Callable[[], NodeAndTerm] = NodeAndTerm
 
-    def event_line(self, created: float, name: str, event: MessageEvent, standing: NodeStanding, thread: str) -> str:
+    def event_line(
+        self, created: float, name: str, event: MessageEvent, node_and_term: NodeAndTerm, thread: str
+    ) -> str:
         """Return the line of an event of level INFO."""
         raise NotImplementedError
 
@@ -234,20 +236,22 @@ class TextFormatter(_Formatter):
     def format(self, record: logging.LogRecord) -> str:
         text = f"{_stamp(record.created)} {record.levelname} {_area(record.name)} {record.getMessage()}"
         if type(record.msg) is MessageEvent:
-            text += _standing_text(record.msg, self.standing())
+            text += _node_text(record.msg, self.node_and_term())
         if record.exc_info:
             text = f"{text}\n{self.formatException(record.exc_info)}"
         return text.replace("\n", "\n    ")
 
-    def event_line(self, created: float, name: str, event: MessageEvent, standing: NodeStanding, thread: str) -> str:
+    def event_line(
+        self, created: float, name: str, event: MessageEvent, node_and_term: NodeAndTerm, thread: str
+    ) -> str:
         """Return the line, the same as `format` makes of its record."""
         facts = event.shape.template % event.values
-        text = f"{_stamp(created)} INFO {_area(name)} {facts}{_standing_text(event, standing)}"
+        text = f"{_stamp(created)} INFO {_area(name)} {facts}{_node_text(event, node_and_term)}"
         return text.replace("\n", "\n    ")
 
 
-def _standing_text(event: MessageEvent, standing: NodeStanding) -> str:
-    return f" node={standing.node} term={standing.term} index={event.index}"
+def _node_text(event: MessageEvent, node_and_term: NodeAndTerm) -> str:
+    return f" node={node_and_term.node} term={node_and_term.term} index={event.index}"
 
 
 class JsonFormatter(_Formatter):
@@ -264,12 +268,14 @@ class JsonFormatter(_Formatter):
             "thread": record.threadName,
         }
         if type(record.msg) is MessageEvent:
-            _add_event(facts, record.msg, self.standing())
+            _add_event(facts, record.msg, self.node_and_term())
         if record.exc_info:
             facts["traceback"] = self.formatException(record.exc_info)
         return self._encode(facts).decode()
 
-    def event_line(self, created: float, name: str, event: MessageEvent, standing: NodeStanding, thread: str) -> str:
+    def event_line(
+        self, created: float, name: str, event: MessageEvent, node_and_term: NodeAndTerm, thread: str
+    ) -> str:
         """Return the line, the same as `format` makes of its record."""
         facts: dict[str, object] = {
             "time": _stamp(created),
@@ -278,10 +284,10 @@ class JsonFormatter(_Formatter):
             "message": event.shape.template % event.values,
             "thread": thread,
         }
-        _add_event(facts, event, standing)
+        _add_event(facts, event, node_and_term)
         return self._encode(facts).decode()
 
 
-def _add_event(facts: dict[str, object], event: MessageEvent, standing: NodeStanding) -> None:
+def _add_event(facts: dict[str, object], event: MessageEvent, node_and_term: NodeAndTerm) -> None:
     event.add_facts(facts)
-    facts["node"], facts["term"], facts["index"] = standing.node, standing.term, event.index
+    facts["node"], facts["term"], facts["index"] = node_and_term.node, node_and_term.term, event.index

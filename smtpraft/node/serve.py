@@ -18,7 +18,7 @@ from smtpraft.client.exits import CommandError, Exit
 from smtpraft.cluster.threads import started_pool
 from smtpraft.config import Config, ConfigError
 from smtpraft.dkim.keys import read_keys
-from smtpraft.node import halves, logs
+from smtpraft.node import compiled_parts, logs
 from smtpraft.node.configuration import load_or_fail, read_secrets
 from smtpraft.node.daemon import Daemon
 from smtpraft.node.loops import loop_factory
@@ -55,14 +55,14 @@ def serve(path: str | None, join: str | None = None) -> int:
         sockets = inherited_sockets()
     except ConfigError as error:
         raise CommandError(Exit.CONFIG, *error.problems) from None
-    parts = halves.parts()
+    parts = compiled_parts.parts()
     log.info(
         "smtpraft version=%s compiled=%s config=%s",
         __version__,
-        repr(halves.words(parts)),
+        repr(compiled_parts.words(parts)),
         loaded.path or "(defaults)",
     )
-    if not halves.complete(parts):
+    if not compiled_parts.complete(parts):
         log.warning(
             "running without the compiled half of %s: correct, but slow; install a wheel for this platform",
             ", ".join(name for name, runs in parts.items() if not runs),

@@ -131,15 +131,15 @@ class _Standing:
     """What the node is, for the log."""
 
     def __init__(self, node: str) -> None:
-        self._standing = logs.NodeStanding(node)
+        self._node_and_term = logs.NodeAndTerm(node)
         self._logs: tuple[str, str] = ("", "")
 
     def take(self, state: NodeState) -> None:
         """The node's state is another."""
-        self._standing = logs.NodeStanding(self._standing.node, state.term)
+        self._node_and_term = logs.NodeAndTerm(self._node_and_term.node, state.term)
         if self._logs != (state.log_level, state.log_format):
             self._logs = (state.log_level, state.log_format)
-            logs.configure(state.log_level, state.log_format, lambda: self._standing)
+            logs.configure(state.log_level, state.log_format, lambda: self._node_and_term)
 
 
 def _end_with_node(fd: int) -> None:

@@ -544,7 +544,7 @@ class Host:
             )
 
     async def ask(self, _: object, host: str, port: int, timeout_s: float) -> NodeAnswer:
-        """Ask whoever listens at an address who it is, as `cluster.asking`."""
+        """Ask whoever listens at an address who it is, as `cluster.network.identify`."""
         await asyncio.sleep(2 * self.world.network.delay_us / 1e6)
         other = next(each for each in self.world.hosts.values() if each.member.port == port)
         if other.process is not None and self.world.network.connected(self.id, other.id):

@@ -19,11 +19,11 @@ from smtpraft.cluster.applier import ApplyResult
 from smtpraft.cluster.commands import envelope
 from smtpraft.cluster.driver import Driver
 from smtpraft.cluster.membership.changes import MembershipChanges
+from smtpraft.cluster.membership.identity_check import check_identity
 from smtpraft.cluster.membership.members import Changed
 from smtpraft.cluster.membership.roster import Roster
-from smtpraft.cluster.membership.standing import check_standing
 from smtpraft.cluster.network.identify import NodeAnswer, describe
-from smtpraft.cluster.network.requests import Arguments
+from smtpraft.cluster.network.rpc import Arguments
 from smtpraft.cluster.network.transport import Transport
 from smtpraft.cluster.node import Node
 from smtpraft.cluster.runtime import Runtime
@@ -129,7 +129,7 @@ class Process(Driver):
         first, last = self.log.first_index, self.log.last_index
         found = records.marks([wal.read(first, last, None)] if first <= last else [])
         world.invariants.recovered(host, recovery.hard_state, self.log, found, abstains=wal.abstain_term > 0)
-        check_standing(host.identity.facts, self.log, host.directory)
+        check_identity(host.identity.facts, self.log, host.directory)
         hard_state = recovery.hard_state
         if pending is not None:
             assert isinstance(pending, tuple), pending  # nothing damages the mark of an install here

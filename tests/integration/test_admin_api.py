@@ -18,7 +18,7 @@ from smtpraft.admin.views import QUEUE_STATES
 from smtpraft.cli import queue, status
 from smtpraft.client.api import ApiClient, HttpAnswer
 from smtpraft.client.exits import CommandError, Exit
-from smtpraft.cluster.network.requests import Declined
+from smtpraft.cluster.network.rpc import Declined
 from smtpraft.cluster.snapshot.sender import Copy
 from smtpraft.cluster.snapshot.snapshots import SnapshotUnavailable
 from smtpraft.cluster.status import NodeStatus, PeerStatus

@@ -18,7 +18,7 @@ from smtpraft.spool import recordclient
 from tests.fault.cluster import Stage
 
 from .test_admin_site import daemon
-from .test_cli_looking import typed
+from .test_cli_status import typed
 
 PASSWORD: Final = "correct horse battery"
 ANN: Final = "ann@example.org"

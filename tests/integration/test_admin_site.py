@@ -122,8 +122,8 @@ async def test_events_tell_of_the_queue_and_end_with_the_node(tmp_path: Path) ->
         found = await read_events(stream, "queue")
         assert found[-1][1]["kind"] == "accepted"
         assert found[-1][1]["message"] == message
-        node.observing.draining()
-        await node.observing.close()
+        node.monitoring.draining()
+        await node.monitoring.close()
         assert (await read_events(stream, "closing"))[-1][0] == "closing"
     async with daemon(tmp_path) as (_, session):
         for query in ("topics=nonsense", "after=x"):
@@ -134,7 +134,7 @@ async def test_events_tell_of_the_queue_and_end_with_the_node(tmp_path: Path) ->
 async def test_a_reader_that_is_too_slow_is_told_so_and_let_go(tmp_path: Path) -> None:
     """It keeps nobody waiting, and its queue is bounded."""
     async with daemon(tmp_path) as (node, session), session.get("/v1/events?topics=queue") as stream:
-        feed = node.observing.feed
+        feed = node.monitoring.feed
         for number in range(feeds.WAITING_EVENTS_MAX + 5):  # without a pause: no reader could follow
             feed.publish("queue", "test", str(number))
         found = await read_events(stream, "dropped")

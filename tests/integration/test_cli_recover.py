@@ -13,7 +13,7 @@ from smtpraft.client.exits import Exit
 from smtpraft.spool.types import Envelope, index_of
 
 from .test_admin_site import daemon
-from .test_cli_looking import endpoint, typed
+from .test_cli_status import endpoint, typed
 
 
 async def test_a_restore_that_fails_leaves_nothing_and_is_typed_again(

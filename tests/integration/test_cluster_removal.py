@@ -10,7 +10,7 @@ import pytest
 
 from smtpraft.cluster import Node
 from smtpraft.cluster.commands import envelope
-from smtpraft.cluster.network.requests import Declined
+from smtpraft.cluster.network.rpc import Declined
 from smtpraft.consensus import ChangeSingle, ChangeType, ConfChangeV2
 
 from .test_cluster_node import Cluster, wait_until

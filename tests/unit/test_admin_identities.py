@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from smtpraft.admin.identities import KEYS_BYTES_MAX, Identities, fingerprints
-from smtpraft.cluster.network.requests import ANSWER_BYTES_MAX, Arguments
+from smtpraft.cluster.network.rpc import ANSWER_BYTES_MAX, Arguments
 from smtpraft.types import NodeId
 
 

@@ -12,7 +12,7 @@ import pytest
 from smtpraft import __version__
 from smtpraft.cli import main
 from smtpraft.cli.entry import build_parser
-from smtpraft.node import halves
+from smtpraft.node import compiled_parts
 
 
 @pytest.mark.parametrize(
@@ -34,7 +34,7 @@ def test_version_says_which_half_runs(capsys: pytest.CaptureFixture[str]) -> Non
     assert main(["version", "-w", "json"]) == 0
     facts = json.loads(capsys.readouterr().out)
     assert facts["version"] == __version__
-    assert facts["compiled"] is halves.complete(facts["compiled_parts"])
+    assert facts["compiled"] is compiled_parts.complete(facts["compiled_parts"])
 
 
 def test_config_check_tells_every_problem_on_stderr(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from smtpraft.cluster.membership.priority import AGAIN_S, STEADY_S, LeaderPriority, weigh
-from smtpraft.cluster.network.requests import Declined
+from smtpraft.cluster.network.rpc import Declined
 from smtpraft.errors import NotReplicated
 from smtpraft.types import NO_NODE, NodeId
 

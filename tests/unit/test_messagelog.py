@@ -15,7 +15,7 @@ from smtpraft.node.logs import (
     WAITING_BYTES_MAX,
     BackgroundHandler,
     JsonFormatter,
-    NodeStanding,
+    NodeAndTerm,
     TextFormatter,
 )
 from smtpraft.spool.messagelog import (
@@ -48,7 +48,7 @@ def event_of(shape: Shape) -> MessageEvent:
 @pytest.mark.parametrize("shape", SHAPES, ids=lambda shape: str(shape.kind))
 def test_a_line_names_the_message_the_node_the_term_and_the_index(shape: Shape) -> None:
     text = TextFormatter()
-    text.standing = lambda: NodeStanding("node-3", 5)
+    text.node_and_term = lambda: NodeAndTerm("node-3", 5)
     line = text.format(record(event_of(shape)))
     assert f" {shape.kind} id={message_id(42)} " in line
     assert line.endswith(" node=node-3 term=5 index=42")
@@ -58,7 +58,7 @@ def test_a_line_names_the_message_the_node_the_term_and_the_index(shape: Shape) 
 @pytest.mark.parametrize("shape", SHAPES, ids=lambda shape: str(shape.kind))
 def test_as_json_every_fact_is_a_field(shape: Shape) -> None:
     form = JsonFormatter()
-    form.standing = lambda: NodeStanding("node-3", 5)
+    form.node_and_term = lambda: NodeAndTerm("node-3", 5)
     facts = json.loads(form.format(record(event_of(shape))))
     assert facts.keys() >= {*shape.keys, "type", "node", "term", "index", "time"}
     assert (facts["type"], facts["index"], facts["node"], facts["term"]) == (shape.kind, 42, "node-3", 5)
@@ -72,10 +72,10 @@ def test_an_id_that_is_none_of_ours_has_no_index() -> None:
 @pytest.mark.parametrize("form", [TextFormatter(), JsonFormatter()], ids=lambda form: type(form).__name__)
 @pytest.mark.parametrize("shape", SHAPES, ids=lambda shape: str(shape.kind))
 def test_the_short_way_writes_the_same_line(shape: Shape, form: TextFormatter | JsonFormatter) -> None:
-    form.standing = lambda: NodeStanding("node-3", 5)
+    form.node_and_term = lambda: NodeAndTerm("node-3", 5)
     event = event_of(shape)
     usual = record(event)
-    line = form.event_line(usual.created, usual.name, event, form.standing(), threading.current_thread().name)
+    line = form.event_line(usual.created, usual.name, event, form.node_and_term(), threading.current_thread().name)
     assert line == form.format(usual)
 
 

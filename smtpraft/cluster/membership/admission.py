@@ -1,6 +1,6 @@
 """Whether this node takes part, and how it comes to: with an empty data directory it neither votes nor campaigns.
 
-A fresh node takes part once the cluster is founded with it (`founding.py`), or once a member asks for the very data
+A fresh node takes part once the cluster is founded with it (`bootstrap.py`), or once a member asks for the very data
 directory that it has: then the cluster has admitted it, and its log will say as what. Either is written to the data
 directory before the first message of Raft is looked at. Until then the node's ports are open and its answers honest,
 and it says every few seconds whom it waits for.
@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from smtpraft.cluster.clock import passed_s
-from smtpraft.cluster.membership.founding import Founding
+from smtpraft.cluster.membership.bootstrap import Founding
 from smtpraft.cluster.membership.members import Member, Members
 from smtpraft.cluster.network.transport import Transport
 from smtpraft.cluster.settings import NodeOptions

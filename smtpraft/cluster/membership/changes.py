@@ -21,7 +21,7 @@ from smtpraft.cluster.membership.members import Member, encode_context
 from smtpraft.cluster.network.addresses import parse_peer
 from smtpraft.cluster.network.handshake import NodeIdentity
 from smtpraft.cluster.network.identify import NoAnswer, NodeAnswer, ask
-from smtpraft.cluster.network.requests import Arguments, Declined
+from smtpraft.cluster.network.rpc import Arguments, Declined
 from smtpraft.cluster.upkeep.disk_health import DiskState
 from smtpraft.config import ConfigError
 from smtpraft.consensus import ChangeSingle, ChangeType, ConfChangeV2, ProposalDropped, Role

@@ -27,8 +27,8 @@ import msgspec
 
 from smtpraft.cluster.heartbeats import Heartbeats
 from smtpraft.cluster.network.distance import Distances
-from smtpraft.cluster.network.member_facts import Asking
-from smtpraft.cluster.network.requests import Declined
+from smtpraft.cluster.network.member_facts import Requester
+from smtpraft.cluster.network.rpc import Declined
 from smtpraft.cluster.settings import NodeOptions
 from smtpraft.consensus import RawNode, Role
 from smtpraft.consensus.config import ELECTION_RAFT
@@ -113,7 +113,7 @@ class Placement:
         options: NodeOptions,
         core: RawNode,
         heartbeats: Heartbeats,
-        requests: Asking,
+        requests: Requester,
         distances: Distances,
         lags: Callable[[NodeId, float], str],
         clock: Callable[[], float],

@@ -17,7 +17,7 @@ import logging
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from smtpraft.cluster.network.requests import Declined
+from smtpraft.cluster.network.rpc import Declined
 from smtpraft.errors import SmtpRaftError
 from smtpraft.types import NO_NODE, NodeId
 

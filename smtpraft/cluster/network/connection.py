@@ -6,7 +6,7 @@ belong to the connection itself (the head is all there is, big endian):
     240 PING    nothing         from the dialler, one at a time
     241 PONG    nothing         the answer
     242 CLOSE   text (UTF-8)    either side, before it closes for a reason of its own while its process lives on
-    243 ANSWER  see `asking.py` to a dialler that wants to know who is here, and then the connection is closed
+    243 ANSWER  see `identify.py` to a dialler that wants to know who is here, and then the connection is closed
     244 REMOVED index u64       to a dialler that is a member no more since that entry, likewise
 
 A kernel that answers is no proof of a process that works, and a silent path tells nobody anything. So a connection

@@ -19,7 +19,7 @@ CHALLENGE are ignored, but proven too. A node of a release without directories s
 lost its disk is somebody else, whatever it calls itself. Each side refuses another directory than the one that it knows
 the node by. `wanted directory` 0: the dialler takes any.
 
-Channel 255 asks who is there, and of which cluster: whoever knows the secret is told, in one frame (see `asking.py`).
+Channel 255 asks who is there, and of which cluster: whoever knows the secret is told, in one frame (see `identify.py`).
 
 - The secret never travels. Each side proves it over both nonces and everything said before, so an answer recorded
   earlier is worth nothing, nor can a version, a channel or an id be changed on the way. The labels differ by direction,

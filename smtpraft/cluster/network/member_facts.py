@@ -10,14 +10,14 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Protocol
 
-from smtpraft.cluster.network.requests import Arguments, Declined
+from smtpraft.cluster.network.rpc import Arguments, Declined
 from smtpraft.errors import NotReplicated, OutcomeUnknown
 from smtpraft.types import NodeId
 
 Answering = Callable[[Arguments], Awaitable[object]]
 
 
-class Asking(Protocol):
+class Requester(Protocol):
     """What is needed of `Requests`."""
 
     async def ask(self, peer: NodeId, operation: str, arguments: Arguments, timeout_s: float) -> object: ...
@@ -44,7 +44,7 @@ class MemberFacts:
         return await self._answering[operation](arguments)
 
     async def ask_all(
-        self, requests: Asking, members: Iterable[NodeId], operation: str, arguments: Arguments, timeout_s: float
+        self, requests: Requester, members: Iterable[NodeId], operation: str, arguments: Arguments, timeout_s: float
     ) -> dict[NodeId, object | None]:
         """Return what each of `members` answers within `timeout_s`; None for those that do not."""
 

@@ -5,14 +5,14 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from smtpraft import lane
-from smtpraft.smtp import _half, fast
+from smtpraft.smtp import _compiled, fast
 
 if TYPE_CHECKING:
     from smtpraft.smtp.front._front import FastFrontSession as FrontSession
     from smtpraft.smtp.front._front import Front
 else:
     Front = FrontSession = None
-    if lane.ENABLED and _half.is_compiled(fast):
+    if lane.ENABLED and _compiled.is_compiled(fast):
         try:
             from smtpraft.smtp.front._front import FastFrontSession as FrontSession
             from smtpraft.smtp.front._front import Front

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from smtpraft.cluster.membership.founding import FRAME_FOUNDING, Founding
+from smtpraft.cluster.membership.bootstrap import FRAME_FOUNDING, Founding
 from smtpraft.fastlog import CorruptFrame, FrameDecoder
 from smtpraft.types import NodeId
 

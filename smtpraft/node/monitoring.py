@@ -31,7 +31,7 @@ log = logging.getLogger("smtpraft.cli.observing")
 _NOT_DELIVERED: Final = ("deferred", "bounced", "expired")
 
 
-class Observing:
+class Monitoring:
     """For one node. A bug in here is said and costs the page, not the mail."""
 
     def __init__(

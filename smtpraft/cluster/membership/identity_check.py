@@ -7,7 +7,7 @@ from smtpraft.storage import IdentityMismatch, Standing
 from smtpraft.storage.identity import Facts
 
 
-def check_standing(facts: Facts, entries: fastlog.Log, data_dir: str) -> None:
+def check_identity(facts: Facts, entries: fastlog.Log, data_dir: str) -> None:
     """Let a node start.
 
     Raises:
