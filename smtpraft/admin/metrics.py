@@ -92,7 +92,7 @@ def raft_metrics(status: NodeStatus) -> list[Metric]:
         counter("raft_elections_started", "Elections this node started.", status.elections_started),
         gauge("raft_term", "Current term.", status.term),
         gauge("raft_commit_index", "Last committed index.", status.commit_index),
-        gauge("raft_last_applied_index", "Last index applied to the spool.", status.applied_index),
+        gauge("raft_last_applied_index", "Last index applied to the queue.", status.applied_index),
         gauge("raft_last_written_index", "Last index synced to this node's disk.", status.durable_index),
         gauge("raft_snapshot_index", "Last index that is no longer in the log.", status.first_index - 1),
         gauge("raft_last_index", "Last index in the log.", status.last_index),
@@ -118,7 +118,7 @@ def queue_metrics(counts: dict[str, int], states: Sequence[str]) -> list[Metric]
             "queue_messages", "Messages in the queue.", "state", {state: counts.get(state, 0) for state in states}
         ),
         gauge("queue_bytes", "Bytes of the messages in the queue.", counts.get("bytes", 0)),
-        gauge("queue_recipients", "Open recipients in the queue.", counts.get("recipients", 0)),
+        gauge("queue_recipients", "Recipients that wait for delivery.", counts.get("recipients", 0)),
         gauge("kv_keys", "Keys in the key-value map.", counts.get("keys", 0)),
         gauge("kv_bytes", "Bytes of keys and values in the key-value map.", counts.get("key_bytes", 0)),
         gauge("queue_owned_messages", "Messages that this node has to deliver.", counts.get("owned", 0)),

@@ -121,7 +121,7 @@ def smtp_metrics(statistics: SmtpStatistics) -> Iterable[Metric]:
     yield labelled("messages_received", "Messages answered with 250.", "listener", received, counts=True)
     yield counter(
         "messages_in_lane",
-        "Messages that took the compiled lane for usual mail.",
+        "Messages received on the compiled fast path.",
         statistics.messages_in_lane,
     )
     yield counter("recipients_received", "Recipients of messages answered with 250.", statistics.recipients_received)
@@ -178,9 +178,9 @@ def delivery_metrics(metrics: DeliveryMetrics, destinations: Sequence[Destinatio
     results = {result: float(count) for result, count in metrics.recipients.items()}
     yield labelled("deliveries", "Recipients by the result of an attempt.", "result", results, counts=True)
     reached = {security: float(count) for security, count in metrics.security.items()}
-    yield labelled("delivery_security", "Recipients delivered, by what TLS proved.", "security", reached, counts=True)
+    yield labelled("delivery_security", "Recipients delivered, by TLS verification.", "security", reached, counts=True)
     sessions = {result: float(count) for result, count in metrics.tls.items()}
-    yield labelled("delivery_tls", "Sessions that TLS was wanted for.", "result", sessions, counts=True)
+    yield labelled("delivery_tls", "Outgoing sessions that tried TLS, by result.", "result", sessions, counts=True)
     durations = HistogramMetricFamily(
         "smtpraft_delivery_duration_seconds", "Time of a delivery attempt.", labels=["transport"]
     )
