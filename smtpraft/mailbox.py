@@ -11,20 +11,32 @@ import unicodedata
 from functools import lru_cache
 from typing import Final
 
+
+def or_beyond_ascii(ascii_class: str) -> str:
+    """Return a regular expression for one character: one of `ascii_class`, or any from U+00A0 on (RFC 6531 §3.3).
+
+    The class is negated: `re` takes milliseconds to compile each class that holds the range up to U+10FFFF.
+    """
+    is_member = re.compile(ascii_class).match
+    return "[^" + "".join(f"\\x{code:02x}" for code in range(0xA0) if not is_member(chr(code))) + "]"
+
+
+ATOM: Final = or_beyond_ascii("[A-Za-z0-9!#$%&'*+/=?^_`{|}~-]") + "+"
+QUOTED_STRING: Final = '"(?:' + or_beyond_ascii(r"[ !#-\[\]-~]") + r'|\\[ -~])*"'
+LABEL_CHARACTER: Final = or_beyond_ascii("[A-Za-z0-9_-]")  # no host name has an underscore, but real domains do
+
 _DOTS: Final = re.compile("[.\u3002\uff0e\uff61]")  # RFC 3490 §3.1: all of these separate labels
-_BEYOND_ASCII: Final = "\u00a0-\U0010ffff"
-_ATOM: Final = rf"[A-Za-z0-9!#$%&'*+/=?^_`{{|}}~{_BEYOND_ASCII}-]+"
-_DOT_STRING: Final = re.compile(rf"{_ATOM}(?:\.{_ATOM})*")
-_QUOTED_STRING: Final = re.compile(rf'"(?:[ !#-\[\]-~{_BEYOND_ASCII}]|\\[ -~])*"')
-_DOMAIN: Final = re.compile(rf"[A-Za-z0-9._:\[\]{_BEYOND_ASCII}-]+")
-_QUOTABLE: Final = re.compile(rf"[A-Za-z0-9!#$%&'*+/=?^_`{{|}}~. {_BEYOND_ASCII}-]+")
+_DOT_STRING: Final = re.compile(rf"{ATOM}(?:\.{ATOM})*")
+_QUOTED_STRING: Final = re.compile(QUOTED_STRING)
+_DOMAIN: Final = re.compile(or_beyond_ascii(r"[A-Za-z0-9._:\[\]-]") + "+")
+_QUOTABLE: Final = re.compile(or_beyond_ascii("[A-Za-z0-9!#$%&'*+/=?^_`{|}~. -]") + "+")
 
 _AROUND: Final = (
     "<> \t\u00a0\u00ad\u200b\u200c\u200d\u200e\u200f\u202a\u202b\u202c\u202d\u202e\u2060\u2066\u2067\u2068\u2069\ufeff"
 )
 """Brackets and blanks; those that nobody sees come along when an address is copied from a page or a table."""
 _WRAPPED: Final = re.compile(  # with a whole domain: `"a@b"` alone is the name of somebody here
-    rf"""(?:mailto:)?(?P<quote>["']?)(?P<address>{_DOT_STRING.pattern}@[A-Za-z0-9_{_BEYOND_ASCII}-]+\.{_DOMAIN.pattern})(?P=quote)""",
+    rf"""(?:mailto:)?(?P<quote>["']?)(?P<address>{_DOT_STRING.pattern}@{LABEL_CHARACTER}+\.{_DOMAIN.pattern})(?P=quote)""",
     re.IGNORECASE,
 )
 

@@ -16,7 +16,7 @@ import hmac
 import re
 from typing import Final
 
-from smtpraft.mailbox import canonical_domain, split
+from smtpraft.mailbox import canonical_domain, or_beyond_ascii, split
 
 KEY_BYTES: Final = 32
 VALID_DAYS: Final = 21
@@ -35,7 +35,7 @@ _OURS: Final = (
 _REWRITTEN: Final = re.compile(r"SRS0(?P<rest>[=+-].+)", _ANY_CASE)
 _REWRITTEN_AGAIN: Final = re.compile(r"SRS1[=+-][^=]+=(?P<domain>[^=]+)=(?P<rest>.+)", _ANY_CASE)
 # `%` and `!` could be a route: an address with one would be refused when a notification comes back.
-_ATOM: Final = r"[A-Za-z0-9#$&'*+/=?^_`{|}~\u00a0-\U0010ffff-]+"
+_ATOM: Final = or_beyond_ascii("[A-Za-z0-9#$&'*+/=?^_`{|}~-]") + "+"
 _DOT_STRING: Final = re.compile(rf"{_ATOM}(?:\.{_ATOM})*")
 
 

@@ -17,14 +17,14 @@ import re
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
-from smtpraft.mailbox import complete, repaired
+from smtpraft.mailbox import ATOM, LABEL_CHARACTER, QUOTED_STRING, complete, or_beyond_ascii, repaired
 from smtpraft.smtp.policy import STRANGER, Rights
 from smtpraft.smtp.scan import plain_path
 
 COMMAND_BYTES_MAX: Final = 510  # RFC 5321 §4.5.3.1.4: 512 octets with the CRLF
 
 _KEYWORD: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9-]*")
-_VALUE: Final = re.compile("[!-<>-~\u00a0-\U0010ffff]+")
+_VALUE: Final = re.compile(or_beyond_ascii("[!-<>-~]") + "+")
 
 NO_DSN: Final = ("", "")
 ENVELOPE_ID_CHARS_MAX: Final = 100  # RFC 3461 §4.4
@@ -32,7 +32,7 @@ ORIGINAL_CHARS_MAX: Final = 500  # RFC 3461 §4.2
 _HEX: Final = r"\+[0-9A-F]{2}"
 _XTEXT: Final = re.compile(rf"(?:[!-*,-<>-~]|{_HEX})+")  # RFC 3461 §4
 _ORIGINAL: Final = re.compile(  # RFC 6533 §3 has addresses of the type utf-8, in UTF-8 or as \x{FC}
-    rf"[A-Za-z0-9-]+;(?:[!-*,-<>-~\u00a0-\U0010ffff]|{_HEX})+"
+    rf"[A-Za-z0-9-]+;(?:{or_beyond_ascii('[!-*,-<>-~]')}|{_HEX})+"
 )
 _NOTIFY: Final = re.compile(r"NEVER|(?:SUCCESS|FAILURE|DELAY)(?:,(?:SUCCESS|FAILURE|DELAY))*")
 
@@ -209,12 +209,10 @@ DOMAIN_BYTES_MAX: Final = 255  # RFC 5321 §4.5.3.1.2
 LOCAL_PART_BYTES_MAX: Final = 255
 _LABEL_BYTES_MAX: Final = 63  # RFC 1035 §2.3.4
 
-_U: Final = "\u00a0-\U0010ffff"  # the C1 controls below U+00A0 are out; `isprintable` weeds out the rest
-_ATOM: Final = rf"[A-Za-z0-9!#$%&'*+/=?^_`{{|}}~{_U}-]+"
-_QUOTED: Final = rf'"(?:[ !#-\[\]-~{_U}]|\\[ -~])*"'
-_LOCAL_PART: Final = rf"(?:{_ATOM}(?:\.{_ATOM})*|{_QUOTED})"
-# An underscore is no letter of a host name, but real domains have it.
-_SUBDOMAIN: Final = rf"[A-Za-z0-9_{_U}](?:[A-Za-z0-9_{_U}-]*[A-Za-z0-9_{_U}])?"
+# These exclude the C1 controls below U+00A0; `isprintable` weeds out the other controls.
+_LOCAL_PART: Final = rf"(?:{ATOM}(?:\.{ATOM})*|{QUOTED_STRING})"
+_LABEL_END: Final = or_beyond_ascii("[A-Za-z0-9_]")
+_SUBDOMAIN: Final = rf"{_LABEL_END}(?:{LABEL_CHARACTER}*{_LABEL_END})?"
 _DOMAIN: Final = rf"{_SUBDOMAIN}(?:\.{_SUBDOMAIN})*"
 _LITERAL: Final = r"\[[A-Za-z0-9.:]+\]"
 _ROUTE: Final = rf"@{_DOMAIN}(?:,@{_DOMAIN})*:"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 
@@ -9,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smtpraft.mailbox import canonical_address, canonical_domain, complete, repaired, split, unquoted
+from smtpraft.mailbox import canonical_address, canonical_domain, complete, or_beyond_ascii, repaired, split, unquoted
 from smtpraft.smtp.command import parse_path
 
 SAME_DOMAIN = [
@@ -121,3 +122,10 @@ def test_a_command_that_runs_for_each_mail_loads_little() -> None:
     program = "import sys, smtpraft.mailbox; print(*{'asyncio', 'msgspec', 'idna', 'aiosmtpd'} & set(sys.modules))"
     run = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
     assert run.stdout.strip() == ""
+
+
+@pytest.mark.parametrize("flags", [0, re.IGNORECASE])
+def test_a_class_with_what_is_beyond_ascii_equals_the_written_range(flags: int) -> None:
+    everything = "".join(map(chr, range(0x11000))) + "\U0010ffff"
+    written = re.findall("[A-Za-z^\\]\u00a0-\U0010ffff-]", everything, flags)
+    assert re.findall(or_beyond_ascii(r"[A-Za-z^\]-]"), everything, flags) == written
