@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 import os
+import re
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
@@ -25,7 +26,11 @@ settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "smtpraft"))
 os.environ["RES_OPTIONS"] = "attempts:0"
 
 MADE_OF = Path(__file__).parents[1] / "build" / "compiled-from.json"
-WITHOUT_NODES = ("tests/unit/", "tests/scenarios/", "tests/simulation/", "tests/fault/test_crash_points.py")
+WITHOUT_NODES = re.compile(
+    r"tests/(unit/|scenarios/|simulation/|fault/test_crash_points|integration/smtp_sockets/)"
+    r"|tests/integration/test_delivery_(?!notices|postfix)"
+    r"|benches/bench_(?!system)"
+)
 
 
 def pytest_configure() -> None:
@@ -51,7 +56,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     if not hasattr(config, "workerinput"):
         return
     for item in items:
-        item.add_marker(pytest.mark.xdist_group(item.path.stem if item.nodeid.startswith(WITHOUT_NODES) else "nodes"))
+        item.add_marker(pytest.mark.xdist_group(item.path.stem if WITHOUT_NODES.match(item.nodeid) else "nodes"))
     items.sort(key=lambda item: item.nodeid.startswith("tests/fault/"))
 
 
