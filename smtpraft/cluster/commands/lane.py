@@ -2,8 +2,8 @@
 
 `Proposals` has one, and does for it all that is not usual: it gives numbers, says `done_below`, and goes on with what
 the lane gives back, be it after a change of leader, at the end of the session or because a commit is late. Where
-`_lane` is not built or not asked for, its plain twin stands in its place. Mail then goes by `Proposals` from the
-beginning; the simulator sends commands through either twin, and a seed has one history on both.
+`_lane` is not built or not asked for, its plain twin stands in its place. `Node.propose` and the simulator send
+commands through either twin, and a seed has one history on both. The front of a session needs the compiled one.
 """
 
 from __future__ import annotations
@@ -164,6 +164,6 @@ else:
                 raise
 
 COMPILED: Final = Lane is not PlainLane
-"""True if the lane is the compiled one, which takes mail."""
+"""True if the lane is the compiled one, which takes mail from the front of a session."""
 
 __all__ = ["COMPILED", "Lane", "LaneProposal", "PlainLane"]
