@@ -10,7 +10,7 @@ ARGS ?=
 BIN := .venv/bin
 SOURCES := pyproject.toml setup.py release/parts.py \
 	$(foreach room,smtpraft smtpraft/* smtpraft/*/*,$(wildcard $(addprefix $(room)/*,.pyx .pxi .pxd .h))) \
-	$(wildcard smtpraft/consensus/*.py smtpraft/smtp/*.py)
+	$(patsubst %.pxd,%.py,$(wildcard smtpraft/*/[a-z]*.pxd smtpraft/*/*/[a-z]*.pxd))
 
 export PIP_DISABLE_PIP_VERSION_CHECK := 1
 export PIP_NO_WARN_SCRIPT_LOCATION := 1
@@ -121,7 +121,7 @@ lint: .venv/.lint
 	@echo "lint: mypy" && $(BIN)/mypy
 	@echo "lint: what a release is made of" && $(BIN)/python -m release.wheels --lists
 	@if $(BIN)/python -c "import smtpraft._fastlog" 2>/dev/null; \
-		then echo "lint: stubtest" && $(BIN)/python -m mypy.stubtest --mypy-config-file pyproject.toml smtpraft._fastlog smtpraft.smtp.scan._fastscan smtpraft.storage._fastwal smtpraft.spool._ledger smtpraft.cluster._round; fi
+		then echo "lint: stubtest" && $(BIN)/python -m mypy.stubtest --mypy-config-file pyproject.toml smtpraft._fastlog smtpraft.smtp.scan._fastscan smtpraft.storage._fastwal smtpraft.spool._ledger smtpraft.cluster._round smtpraft.node._lines smtpraft.delivery._laststep; fi
 
 # pip knows dependency groups (PEP 735) since 25.1; Debian 12 brings 23.0.
 .venv/.made:

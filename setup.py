@@ -9,9 +9,11 @@ from __future__ import annotations
 
 import hashlib
 import json
+import multiprocessing
 import os
 import platform
 import sys
+from functools import partial
 from pathlib import Path
 
 from setuptools import Extension, setup
@@ -105,18 +107,30 @@ def extensions() -> list[Extension]:
         if part.in_limited_api or not limited
     ]
     core = [
-        Extension(name, [f"{name.replace('.', '/')}.py"], extra_compile_args=["-O2", "-fno-strict-aliasing", "-g0"])
+        Extension(
+            name,
+            [f"{name.replace('.', '/')}.py"],
+            # The driver waits for memory, not for instructions: -Os is as fast there, and smaller.
+            extra_compile_args=[
+                "-Os" if name.startswith("smtpraft.cluster.") else "-O2",
+                "-fno-strict-aliasing",
+                "-g0",
+            ],
+        )
         for name in plain_modules()
         if not limited
     ]
     if METADATA & set(sys.argv):
         return wanted + core  # pip asks for these before it builds: Cython would do all its work three times
+    # Two at a time only where a worker is a fork: any other would run this file again.
+    workers = min(2, os.cpu_count() or 1) if multiprocessing.get_start_method() == "fork" else 0
     # force: a .c file from another version of Cython or of the source must never be compiled.
-    built: list[Extension] = cythonize(wanted, force=True, language_level=3)  # type: ignore[no-untyped-call]
+    translate = partial(cythonize, force=True, language_level=3, nthreads=workers)
+    built: list[Extension] = translate(wanted)
     get_directive_defaults().update(freelist=0, no_gc=False)  # what is here may be given for a module
-    for extension in core:
-        given = MESSAGES_DIRECTIVES if extension.name.endswith(".messages") else CORE_DIRECTIVES
-        built += cythonize([extension], force=True, language_level=3, build_dir="build/core", compiler_directives=given)
+    for is_messages, given in ((True, MESSAGES_DIRECTIVES), (False, CORE_DIRECTIVES)):
+        some = [extension for extension in core if extension.name.endswith(".messages") == is_messages]
+        built += translate(some, build_dir="build/core", compiler_directives=given)
     for extension in built:
         extension.optional = not REQUIRED  # Said to the template, cythonize() would drop it.
         extension.py_limited_api = bool(limited)

@@ -32,11 +32,16 @@ EXTENSIONS: Final = (
     Extension("smtpraft.smtp.scan._fastscan", ("smtpraft/smtp/scan/_fastscan.h",), "-O3", False),
     Extension("smtpraft.storage._fastwal", ("smtpraft/storage/_fastwal.h", "smtpraft/_fastlog.h"), "-O2", True),
     Extension("smtpraft.cluster._round", ("smtpraft/_fastlog.h",), "-O2", False),
+    Extension("smtpraft.node._lines", (), "-O2", False),
+    Extension("smtpraft.delivery._laststep", ("smtpraft/cluster/_clock.h",), "-O2", True),
     Extension("smtpraft.bench._fastload", (), "-O2", True),
     # It makes texts in place.
     Extension("smtpraft.spool._ledger", ("smtpraft/spool/_ledger.h", "smtpraft/_fastlog.h"), "-O2", False),
     Extension(
-        "smtpraft.cluster.commands._lane", ("smtpraft/cluster/commands/_lane.pxd", "smtpraft/_fastlog.h"), "-O2", False
+        "smtpraft.cluster.commands._lane",
+        ("smtpraft/cluster/commands/_lane.pxd", "smtpraft/cluster/_clock.h", "smtpraft/_fastlog.h"),
+        "-O2",
+        False,
     ),
     Extension(
         "smtpraft.smtp.front._front",
@@ -44,6 +49,7 @@ EXTENSIONS: Final = (
             "smtpraft/smtp/scan/_fastscan.h",
             "smtpraft/_fastlog.h",
             "smtpraft/cluster/commands/_lane.pxd",
+            "smtpraft/smtp/front/_content.pxi",
             "smtpraft/smtp/front/_letters.pxi",
         ),
         "-O2",
@@ -54,11 +60,14 @@ PLAIN: Final = {
     "smtpraft.consensus": (
         *("follower", "leader", "messages", "progress", "raft", "raftlog", "rawnode", "step", "tracker"),
     ),
+    "smtpraft.cluster": ("appends", "applier", "clock", "contact", "driver", "heartbeats", "inbound", "reads"),
+    "smtpraft.cluster.commands": ("commit_replies", "proposals", "proposing"),
+    "smtpraft.cluster.network": ("acknowledging", "connection", "outbound", "sockets", "wire"),
     "smtpraft.smtp": ("fast", "memory", "protocol"),
 }
-"""The consensus core, and the SMTP session: plain Python, compiled as it is, with the types of the .pxd beside each.
+"""The consensus core, its driver and the SMTP session: plain Python, compiled with the types of the .pxd beside each.
 
-All of a package or none: the modules call each other in C. Not in the abi3 wheel: through the limited API they are no
+All or none: the modules call each other in C. Not in the abi3 wheel: through the limited API they are no
 faster than the plain half."""
 
 

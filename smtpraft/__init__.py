@@ -3,5 +3,8 @@
 from __future__ import annotations
 
 from smtpraft._version import __version__
+from smtpraft.compiled import choose as _choose_half
+
+_choose_half()
 
 __all__ = ["__version__"]

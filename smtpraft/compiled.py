@@ -1,4 +1,4 @@
-"""Which half of a package of plain modules runs: the compiled modules where they are built, or what they are made of.
+"""Which half of the plain modules runs: the compiled modules where they are built, or their sources.
 
 `raft.cpython-….so` lies beside `raft.py` and is made of it, with the types of `raft.pxd`. Of two modules of a name
 Python takes the compiled one; `SMTPRAFT_PURE=1` in the environment asks for the plain ones. The compiled ones call each
@@ -10,17 +10,20 @@ from __future__ import annotations
 
 import os
 import sys
-from importlib.machinery import SOURCE_SUFFIXES, FileFinder, SourceFileLoader
-from pathlib import Path
+from importlib.machinery import EXTENSION_SUFFIXES, SOURCE_SUFFIXES, ExtensionFileLoader, FileFinder, SourceFileLoader
 from types import ModuleType
 
 
-def choose(module_file: str) -> None:
-    """Choose for the package that this file lies in. To be called before any module of it is imported."""
+def choose() -> None:
+    """Choose for all folders of the package. The package calls this before any of them is imported."""
     if os.environ.get("SMTPRAFT_PURE", "0") not in ("", "0"):
-        # A finder for this directory alone, that knows of no other files than sources.
-        directory = str(Path(module_file).parent)
-        sys.path_importer_cache[directory] = FileFinder(directory, (SourceFileLoader, SOURCE_SUFFIXES))
+        sys.path_hooks.insert(0, _sources_first)
+
+
+def _sources_first(folder: str) -> FileFinder:
+    if not folder.startswith(os.path.dirname(__file__) + os.sep) or not os.path.isdir(folder):
+        raise ImportError("no folder of smtpraft", path=folder)  # Python asks the next hook
+    return FileFinder(folder, (SourceFileLoader, SOURCE_SUFFIXES), (ExtensionFileLoader, EXTENSION_SUFFIXES))
 
 
 def is_compiled(module: ModuleType) -> bool:

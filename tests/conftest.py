@@ -14,11 +14,17 @@ from types import ModuleType
 import pytest
 from hypothesis import HealthCheck, settings
 
+# The default is seeded, so that a run judges the change and not its luck; `thorough` looks for new failures.
 # A shared machine can stall for longer than any deadline; `print_blob` gives what repeats a failure.
 settings.register_profile(
-    "smtpraft", deadline=None, print_blob=True, suppress_health_check=[HealthCheck.too_slow], max_examples=100
+    "smtpraft",
+    derandomize=True,
+    deadline=None,
+    print_blob=True,
+    suppress_health_check=[HealthCheck.too_slow],
+    max_examples=100,
 )
-settings.register_profile("thorough", settings.get_profile("smtpraft"), max_examples=5000)
+settings.register_profile("thorough", settings.get_profile("smtpraft"), derandomize=False, max_examples=5000)
 settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "smtpraft"))
 
 # No test asks a name server, nor does a process that one starts: glibc sends a question so many times (resolv.conf(5)).

@@ -2,8 +2,10 @@ from collections.abc import Callable, Sequence
 from typing import final
 
 from smtpraft.cluster.network.acknowledging import Acknowledging
+from smtpraft.cluster.network.link import Link
 from smtpraft.cluster.network.outbound import Outbound
 from smtpraft.consensus import Message
+from smtpraft.storage.fastwriter import CompiledWalWriter
 from smtpraft.types import NodeId
 
 __all__ = ["Round"]
@@ -17,7 +19,8 @@ class Round:
         driver: object,
         outbound: Outbound,
         acknowledging: Acknowledging,
-        direct: bool,
+        writer: CompiledWalWriter | None,
+        links: dict[NodeId, Link] | None,
         watch: Callable[[Sequence[Message]], None] | None,
     ) -> None: ...
     def take(self, peer: NodeId, kind: int, head: bytes, tail: bytes) -> bool: ...

@@ -18,6 +18,12 @@ from cpython.buffer cimport PyBUF_SIMPLE, PyBuffer_Release, PyObject_GetBuffer
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
 from libc.stdint cimport uint8_t, uint64_t
 
+from smtpraft.cluster.appends cimport Appends
+from smtpraft.cluster.driver cimport Driver
+from smtpraft.cluster.network.acknowledging cimport Acknowledging
+from smtpraft.cluster.network.connection cimport Connection
+from smtpraft.cluster.network.outbound cimport Outbound
+from smtpraft.cluster.reads cimport Reads
 from smtpraft.consensus.follower cimport commit_synced
 from smtpraft.consensus.messages cimport EntryRange, Message, new_message
 from smtpraft.consensus.raft cimport Raft
@@ -81,7 +87,11 @@ cdef class Round:
     cdef RawNode core
     cdef Raft raft
     cdef RaftLog raftlog
-    cdef object watch, driver, log, reads, appends, writer, acknowledging, step
+    cdef Driver driver
+    cdef Reads reads
+    cdef Appends appends
+    cdef Acknowledging acknowledging
+    cdef object watch, log, writer
     cdef dict links, waiting, commit_said, held, awaited
     cdef bint direct
     cdef uint64_t answered_index
@@ -90,8 +100,8 @@ cdef class Round:
     cdef readonly uint64_t left
     """Turns that were left to the plain twin."""
 
-    def __init__(self, driver, outbound, acknowledging, bint direct, watch):
-        """`direct`: the log's writer is the compiled one, and the transport the real one.
+    def __init__(self, Driver driver, Outbound outbound, Acknowledging acknowledging, writer, dict links, watch):
+        """`writer` is the log's compiled writer and `links` are the real transport's; else both are None.
 
         `watch`, if it is not None, is given the core's messages that leave here.
         """
@@ -103,12 +113,11 @@ cdef class Round:
         self.log = driver.entries
         self.reads = driver.reads
         self.appends = driver._appends
-        self.writer = driver.writer
-        self.step = driver.step
+        self.writer = writer
         self.acknowledging = acknowledging
-        self.direct = direct
-        if direct:
-            self.links = driver.transport.links
+        self.direct = writer is not None
+        if self.direct:
+            self.links = links
             self.waiting = outbound.waiting
             self.commit_said = outbound.commit_said
             self.held = outbound.held
@@ -140,7 +149,7 @@ cdef class Round:
             message.reject_hint = load_u64(p + 32)
         else:
             return False
-        self.step(message)
+        self.driver.step(message)
         return True
 
     # ----------------------------------------------------------------------------------------------------------- turn
@@ -259,13 +268,14 @@ cdef class Round:
     cdef int written(self, _Write write) except -1:
         """Entries are on the disk: the core counts them, and who sent them hears of it."""
         cdef Message answer
-        cdef Py_ssize_t place = 1 if write.acknowledges and self.writer.acknowledged else 0
-        driver = self.driver
+        cdef bint acknowledged = write.acknowledges and self.writer.acknowledged
+        cdef Py_ssize_t place
+        cdef Driver driver = self.driver
         self.appends.end()
         if not driver.running:
             return 0
         try:
-            for place in range(place, len(write.answers)):
+            for place in range(1 if acknowledged else 0, len(write.answers)):
                 answer = write.answers[place]
                 if answer.to == self.core.id:
                     self.core.step(answer)
@@ -276,8 +286,9 @@ cdef class Round:
                 commit_synced(self.raft)
         except Exception as error:
             driver.fail(error)
-        if self.core.has_ready():
-            driver._do_now()
+        if acknowledged and self.appends._under_way and not driver._waits_for_disk():
+            return 0  # the loop hears of several such writes at once; the last, or a tick, has them all applied
+        driver._do_now()
         return 0
 
     # ------------------------------------------------------------------------------------------------------ replicate
@@ -285,6 +296,7 @@ cdef class Round:
     cdef int replicate(self, list messages, list spans, EntryRange entries) except -1:
         """Send each peer what it lacks. For most that is what was appended just now: one frame serves them all."""
         cdef Message message, before = None
+        cdef Connection connection
         cdef bytes frame = None
         cdef Py_ssize_t size = 0, written, whole
         cdef Py_buffer buffers[SPANS_MAX]
@@ -315,7 +327,7 @@ cdef class Round:
                 whole = PyBytes_GET_SIZE(frame) + size
                 connection.sent_bytes += whole
                 connection.sent_frames += 1
-                written = writev(connection.fd, parts, count + 1)
+                written = writev(connection._fd, parts, count + 1)
                 if written != whole:
                     connection.write_rest([frame, *spans], max(written, 0))
         finally:
@@ -323,8 +335,9 @@ cdef class Round:
                 PyBuffer_Release(&buffers[place])
         return 0
 
-    cdef object free_connection(self, Message message, EntryRange entries):
+    cdef Connection free_connection(self, Message message, EntryRange entries):
         """Return the connection that `entries` can be written to at once, if they are what `message` is to bring."""
+        cdef Connection connection
         if message.entries.first != entries.first or message.entries.last != entries.last:
             return None
         if message.to in self.waiting:

@@ -14,7 +14,8 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
-from smtpraft.consensus import Message, MessageType, RawNode
+from smtpraft.consensus import RawNode
+from smtpraft.consensus.messages import Message, MessageType
 from smtpraft.fastlog import Log
 from smtpraft.storage import HardState
 

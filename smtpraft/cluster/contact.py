@@ -9,16 +9,20 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from math import inf
+from typing import Final
 
 from smtpraft.cluster.clock import passed_s
 from smtpraft.cluster.commands import envelope
 from smtpraft.cluster.commands.proposals import Proposals
 from smtpraft.cluster.heartbeats import Heartbeats
 from smtpraft.cluster.settings import NodeOptions
-from smtpraft.consensus import RawNode, Role
+from smtpraft.consensus.messages import Role
+from smtpraft.consensus.rawnode import RawNode
 from smtpraft.types import NO_NODE, NodeId
 
 log = logging.getLogger(__name__)
+
+HANDED_OVER: Final = "handed over"
 
 
 class Contact:
@@ -40,11 +44,11 @@ class Contact:
         self._window_s = options.contact_window_s
         self._fresh_s = options.election_timeout_ms / 1000
         self._read_lease_s = options.read_lease_ms / 1000
+        self._silent_s = options.election_timeout_ms_min / 1000
         self._leader_gone_at = -inf
+        self._lost_leader, self._lost_term, self._lost_why = NO_NODE, 0, ""
         self.leader_started_index = 0
         """Of the first entry of this node's own leadership."""
-        self.leader_lost = ""
-        """Why the leader before the present one, or the last one, leads no more, as this node knows it."""
 
     @property
     def up_to_date(self) -> bool:
@@ -85,20 +89,31 @@ class Contact:
             self._core.report_gone(peer)
 
     def lost(self, leader: NodeId, term: int, now: float) -> None:
-        """Take note that `leader` leads no more, which it did in `term`, and why."""
-        silence_s = now - self._heartbeats.leader_contact_at
-        if self._core.raft.transferred and self._core.term > term:
-            why = "handed over"
-        elif leader == self._core.id:
-            why = "reached no majority" if self._core.term == term else "was replaced: others did not hear of it"
-        elif self._leader_gone_at >= self._heartbeats.leader_contact_at:
-            why = "closed its connections and refuses new ones"
-        elif silence_s >= self._fresh_s:
-            why = f"was silent for {silence_s * 1000:.0f} ms"
-        else:
-            why = "was replaced: others did not hear of it"
-        self.leader_lost = f"{leader} {why}"
-        log.info("leader lost leader=%s term=%d reason=%r", leader, term, why)
+        """Record that `leader`, who led in `term`, leads no more, and why."""
+        self._lost_leader, self._lost_term = leader, term
+        self._lost_why = self._why_lost(leader, self._core.term > term, now)
+        log.info("leader lost leader=%s term=%d reason=%r", leader, term, self._lost_why)
+
+    def _why_lost(self, leader: NodeId, in_later_term: bool, now: float) -> str:
+        if in_later_term and self._core.raft.transferred:
+            return HANDED_OVER
+        if leader == self._core.id:
+            return "was replaced: another node began a later term" if in_later_term else "reached no majority"
+        heard_at = self._heartbeats.heard_as_leader_at[leader]
+        if self._leader_gone_at >= heard_at:
+            return "closed its connections and refuses new ones"
+        if now - heard_at >= self._silent_s:
+            return f"was silent for {(now - heard_at) * 1000:.0f} ms"
+        return "was replaced, although this node still heard it" if in_later_term else "was given up by this node"
+
+    @property
+    def leader_lost(self) -> str:
+        """Why the leader before the present one, or the last one, leads no more, as this node knows it; "" if none."""
+        if self._lost_leader == NO_NODE:
+            return ""
+        # The request for a vote that names a hand-over may arrive after the loss was recorded.
+        handed_over = self._core.raft.transferred and self._core.term == self._lost_term + 1
+        return f"{self._lost_leader} {HANDED_OVER if handed_over else self._lost_why}"
 
     def read_lease_held(self) -> bool:
         """True if a majority has lately promised this leader to vote for nobody else. By the clock of this moment."""

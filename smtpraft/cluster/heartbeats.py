@@ -44,6 +44,10 @@ class Heartbeats:
         self._me = me
         self._contact_at: dict[NodeId, float] = {}
         self._quorum_contact_s = 0.0
+        self.near: set[NodeId] = set()
+        """As leader: the peers that have answered within `NEAR_S` in this term."""
+        self.majority_is_near = False
+        """True if those peers, one at least, make a majority with this leader."""
         self.set_voters(voters)
         self._grant_window_s = grant_window_s
         self._digest_at = digest_at
@@ -63,10 +67,10 @@ class Heartbeats:
         self.short_of_room: set[NodeId] = set()
         self.applied: dict[NodeId, int] = {}
         self.round_trip_s: dict[NodeId, float] = {}
-        self.near: set[NodeId] = set()
-        """As leader: the peers that have answered within `NEAR_S` in this term."""
         self._sent_us: dict[NodeId, int] = {}
         self.leader_contact_at = 0.0
+        self.heard_as_leader_at: dict[NodeId, float] = {}
+        """By node, because a successor's first frame comes before the driver asks why the leader before was lost."""
 
     @property
     def sessions(self) -> dict[NodeId, int]:
@@ -86,8 +90,13 @@ class Heartbeats:
         self._contact()
         self.applied.clear()
         self.near.clear()
+        self._count_near()
         self.disk_lag_ms.clear()
         self.short_of_room.clear()
+
+    def leader_heard(self, leader: NodeId, now: float) -> None:
+        """Record that `leader`, whom this node follows, was heard."""
+        self.leader_contact_at = self.heard_as_leader_at[leader] = now
 
     def follow(self) -> None:
         """This node leads no longer."""
@@ -97,6 +106,13 @@ class Heartbeats:
         """Other members have the say from now on; of a joint membership, majorities of both sets."""
         self._voter_sets = [nodes for nodes in (voters.voters, voters.voters_outgoing) if nodes]
         self._contact()
+        self._count_near()
+
+    def _count_near(self) -> None:
+        here = self.near | {self._me}
+        self.majority_is_near = bool(self.near) and all(
+            2 * len(here.intersection(nodes)) > len(nodes) > 1 for nodes in self._voter_sets
+        )
 
     def quorum_contact_at(self, now: float) -> float:
         """As leader: when the newest heartbeat left that a majority, this node included, has answered; 0 if none."""
@@ -148,7 +164,7 @@ class Heartbeats:
         )
 
         def accepted(now: float) -> None:
-            self.leader_contact_at = now
+            self.leader_heard(sender, now)
             # Sent back to whose clock it is: two leaders, of two terms, may be answered in one turn.
             self._sent_us[sender] = sent_us
             self.retain_index = retain_index
@@ -178,8 +194,9 @@ class Heartbeats:
             self.granter.asked(sender, nonce)
             sent_at = sent_us / 1e6
             self.round_trip_s[sender] = now - sent_at
-            if now - sent_at < NEAR_S:
+            if now - sent_at < NEAR_S and sender not in self.near:
                 self.near.add(sender)
+                self._count_near()
             if (trips := self.round_trips.get(sender)) is None:
                 trips = self.round_trips[sender] = Durations(ROUND_TRIP_BUCKETS_S)
             trips.add(now - sent_at)
@@ -187,7 +204,10 @@ class Heartbeats:
             self._contact()
             self.applied[sender] = applied_index
             self.disk_lag_ms[sender] = disk & ~NO_ROOM_BIT
-            (self.short_of_room.add if disk & NO_ROOM_BIT else self.short_of_room.discard)(sender)
+            if disk & NO_ROOM_BIT:
+                self.short_of_room.add(sender)
+            else:
+                self.short_of_room.discard(sender)
         return Message(
             MessageType.HEARTBEAT_RESP,
             to=self._me,

@@ -8,13 +8,16 @@ from smtpraft import fastlog
 from smtpraft.cluster.commands.proposing import Proposing
 from smtpraft.cluster.heartbeats import Heartbeats
 from smtpraft.cluster.membership.membership import OwnMembership
-from smtpraft.cluster.network import wire
 from smtpraft.cluster.network.outbound import Outbound
+from smtpraft.cluster.network.wire import FRAME_APP, FRAME_DRIVER_FIRST, decode_message
 from smtpraft.cluster.rounds import Round
 from smtpraft.cluster.snapshot.format import SNAPSHOT_FRAMES
 from smtpraft.cluster.snapshot.snapshots import Snapshots
-from smtpraft.consensus import Message, MessageType, RawNode, Role
+from smtpraft.consensus.messages import Message, MessageType, Role
+from smtpraft.consensus.rawnode import RawNode
 from smtpraft.types import NodeId
+
+APP, PROP, READ_INDEX = MessageType.APP, MessageType.PROP, MessageType.READ_INDEX
 
 
 class Inbound:
@@ -34,6 +37,7 @@ class Inbound:
     ) -> None:
         self._core = core
         self._membership = membership
+        self._admission = membership.admission
         self._heartbeats = heartbeats
         self._snapshots = snapshots
         self._proposing = proposing
@@ -51,11 +55,12 @@ class Inbound:
         """
         core, heartbeats, step = self._core, self._heartbeats, self._step
         for kind, head, tail in frames:
-            if not self._membership.receive(peer, kind, head):
+            is_for_core = kind < FRAME_DRIVER_FIRST and self._admission.taking_part
+            if not (is_for_core or self._membership.receive(peer, kind, head)):
                 continue  # no message of Raft, or this node is nobody yet: it has no vote, and nothing to answer
             if self.round is not None and self.round.take(peer, kind, head, tail):
-                if kind == wire.FRAME_APP and core.leader_id == peer:
-                    heartbeats.leader_contact_at = self._clock()
+                if kind == FRAME_APP and core.leader_id == peer:
+                    heartbeats.leader_heard(peer, self._clock())
             elif kind == fastlog.FRAME_HEARTBEAT:
                 message, accepted = heartbeats.decode(peer, head)
                 step(message)
@@ -67,12 +72,12 @@ class Inbound:
             elif kind in SNAPSHOT_FRAMES:
                 self._snapshots.received(peer, kind, head, tail)
             else:
-                message = wire.decode_message(kind, head, tail, sender=peer, to=core.id)
-                if message.type is MessageType.PROP:
+                message = decode_message(kind, head, tail, sender=peer, to=core.id)
+                if message.type is PROP:
                     self._proposing.forwarded(peer, message.payloads)
                     continue
-                if message.type is MessageType.READ_INDEX:
+                if message.type is READ_INDEX:
                     self._outbound.hurry(peer, max(core.commit_index, core.synced_index))
                 step(message)
-                if message.type is MessageType.APP and core.leader_id == peer:
-                    heartbeats.leader_contact_at = self._clock()
+                if message.type is APP and core.leader_id == peer:
+                    heartbeats.leader_heard(peer, self._clock())

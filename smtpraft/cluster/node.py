@@ -60,6 +60,7 @@ class Node:
         self.options = options
         self.id = options.node_id
         self._machine = machine
+        self._command_bytes_max = options.max_command_bytes
         if isinstance(machine, MemoryMachine):
             machine.serve(self.id)
         self.commit_times = Durations(COMMIT_BUCKETS_S)
@@ -262,7 +263,7 @@ class Node:
         self._check_running()
         if not isinstance(command, bytes):
             raise TypeError(f"a command is bytes, not {type(command).__name__}")
-        bytes_max = self.options.max_command_bytes
+        bytes_max = self._command_bytes_max
         if len(command) > bytes_max:
             raise ValueError(f"a command of {len(command)} bytes; at most {bytes_max} fit an entry")
         driver, proposals = self._driver, self._driver.proposals

@@ -46,5 +46,6 @@ def compiled_round(driver: Parts, outbound: Outbound, acknowledging: Acknowledgi
         if error.name != "smtpraft.cluster._round":
             raise
         return None
-    direct = isinstance(driver.writer, CompiledWalWriter) and isinstance(driver.transport, Transport)
-    return _round.Round(driver, outbound, acknowledging, direct, watch)
+    if isinstance(driver.writer, CompiledWalWriter) and isinstance(driver.transport, Transport):
+        return _round.Round(driver, outbound, acknowledging, driver.writer, driver.transport.links, watch)
+    return _round.Round(driver, outbound, acknowledging, None, None, watch)

@@ -139,13 +139,18 @@ class NodeOptions:
         return 2 * self.election_timeout_ms / 1000
 
     @property
+    def election_timeout_ms_min(self) -> int:
+        """The least time that `election_ticks` take: the first tick and, after a late one, the second can be short."""
+        return max(0, self.election_ticks - 2) * self.tick_ms
+
+    @property
     def read_lease_ms(self) -> int:
         """How long after a heartbeat left, once a majority has answered it, its leader may answer reads by itself.
 
-        Those who answered vote for nobody for `election_ticks`, of which the first and, after a late one, the second
-        can be short. A tenth is left for clocks that do not run at the same rate.
+        Those who answered vote for nobody for `election_ticks`. A tenth is left for clocks that do not run at the same
+        rate.
         """
-        return max(0, self.election_ticks - 2) * self.tick_ms * 9 // 10
+        return self.election_timeout_ms_min * 9 // 10
 
     @property
     def core_config(self) -> Config:

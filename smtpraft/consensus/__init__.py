@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from smtpraft.consensus import _compiled, rawnode
+from smtpraft.compiled import is_compiled
+from smtpraft.consensus import rawnode
 from smtpraft.consensus.confchange import (
     LEAVE_JOINT,
     ChangeSingle,
@@ -42,7 +43,7 @@ from smtpraft.consensus.messages import (
 from smtpraft.consensus.progress import Progress, ProgressState
 from smtpraft.consensus.rawnode import PeerStatus, RawNode, Status
 
-COMPILED: Final = _compiled.is_compiled(rawnode)
+COMPILED: Final = is_compiled(rawnode)
 """True if this is the compiled half."""
 
 __all__ = [

@@ -53,6 +53,8 @@ def step(raft: Raft, message: Message) -> None:
     elif kind is APP and raft.role is FOLLOWER:
         follower.on_append(raft, message)
     elif kind is VOTE or kind is PRE_VOTE:
+        if message.context == TRANSFER:
+            raft.transferred = True  # Also if the successor's first append has overtaken this request.
         raft.election.answer(raft, message)
     else:
         if raft.role is LEADER:
@@ -74,11 +76,12 @@ def _step_higher(raft: Raft, message: Message) -> bool:
         if raft.election.ignores(raft, message):
             return False
         raft.become_follower(message.term, NO_NODE)
-        raft.transferred = message.context == TRANSFER
     elif kind is PRE_VOTE_RESP and not message.reject:
         pass  # It grants a term that we asked about and have not begun.
     elif kind is APP or kind is HEARTBEAT or kind is SNAP:
+        is_successor = message.sender == raft.transferee  # Its heartbeat may overtake its request for a vote.
         raft.become_follower(message.term, message.sender)
+        raft.transferred = is_successor
     else:
         raft.become_follower(message.term, NO_NODE)
     return True

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from smtpraft.delivery.delivery import Delivery, LeaseHolder
+from smtpraft.delivery.delivery import Delivery
+from smtpraft.delivery.lease import LeaseHolder
 from smtpraft.delivery.outcomes import DeliveryMetrics
 from smtpraft.delivery.reader import MailQueue
 from smtpraft.delivery.routes import Destination, Routes, parse_destination

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from smtpraft.delivery.attempt import NOBODY, Answer, Verdict
+from smtpraft.delivery.attempt import Answer, Verdict
 from smtpraft.delivery.outcomes import Concluder, DeliveryMetrics, Outbox
 from smtpraft.delivery.routes import DISCARD, Routes
 from smtpraft.delivery.schedule import Schedule
@@ -43,24 +43,16 @@ class Discarder:
         queue = self._schedule.queues.get(DISCARD)
         if queue is None or queue.suspended or queue.ready:
             return list(infos)
-        ended = 0
+        ended: list[MessageInfo] = []
+        find = self._routes.find
         for info in infos:
-            recipient = info.recipients[0]
-            if (
-                ended == count_max
-                or len(info.recipients) > 1
-                or info.dsn is not None
-                or self._routes.find(recipient.address) != DISCARD
-            ):
+            is_usual = len(ended) < count_max and len(info.recipients) == 1 and info.dsn is None
+            if is_usual and ((found := find(info.recipients[0].address)) is DISCARD or found == DISCARD):
+                ended.append(info)
+            else:
                 others.append(info)
-                continue
-            ended += 1
-            answered = ((recipient, DISCARDED),)
-            outcome = self._concluder.outcome(
-                info, info.epoch, answered, destination=DISCARD, peer=NOBODY, content=(), now_ms=0
-            )
-            self._schedule.ended[info.id] = info.epoch
-            self._outbox.put(None, outcome)
         if ended:
-            self._metrics.observe(DISCARD.transport.value, 0.0, ended)
+            self._schedule.ended.update([(info.id, info.epoch) for info in ended])
+            self._outbox.put_all(self._concluder.delivered_alike(ended, DISCARDED, DISCARD))
+            self._metrics.observe(DISCARD.transport.value, 0.0, len(ended))
         return others

@@ -21,7 +21,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from smtpraft.delivery import addresses
+from smtpraft.delivery import addresses, laststep
 from smtpraft.delivery.attempt import Answer, OutgoingMail, Verdict, deferred, failed
 from smtpraft.delivery.routes import Destination
 
@@ -101,10 +101,9 @@ class MaildirWriter:
                     os.fsync(descriptor)
                 finally:
                     os.close(descriptor)
-                if not (deposit.transaction.may_send() and deposit.transaction.in_contact()):
+                if not _place(tmp, deposit, name):
                     os.unlink(tmp)
                     return None
-                _place(tmp, deposit.maildir, name)
             except BaseException:
                 with contextlib.suppress(OSError):
                     os.unlink(tmp)
@@ -138,13 +137,23 @@ def _make_directory(path: str) -> None:
     _sync_directory(parent)
 
 
-def _place(tmp: str, maildir: str, name: str) -> None:
-    new = os.path.join(maildir, "new", name)
+def _place(tmp: str, deposit: Deposit, name: str) -> bool:
+    """Make the message appear in new/; False if this node may not deliver it now."""
+    new = os.path.join(deposit.maildir, "new", name)
     try:
-        os.rename(tmp, new)
+        return _rename(tmp, new, deposit.transaction)
     except FileNotFoundError:
-        make_maildir(maildir)  # somebody removed new/
-        os.rename(tmp, new)
+        make_maildir(deposit.maildir)  # somebody removed new/
+        return _rename(tmp, new, deposit.transaction)
+
+
+def _rename(old: str, new: str, transaction: OutgoingMail) -> bool:
+    while True:  # a second turn follows a pause of this thread
+        deadline = laststep.deadline()
+        if not (transaction.may_send() and transaction.in_contact()):
+            return False
+        if laststep.rename_before(old, new, deadline):
+            return True
 
 
 def _create(path: str) -> int:

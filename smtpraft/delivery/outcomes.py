@@ -20,6 +20,7 @@ import random
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass, field
+from itertools import repeat
 from typing import Final
 
 from smtpraft.delivery import bounce
@@ -39,6 +40,7 @@ from smtpraft.spool.messagelog import (
     EXPIRATION,
     TRANSIENT_FAILURE,
     MessageEvent,
+    event_writer,
     tell,
 )
 from smtpraft.spool.types import DsnRequest, MessageInfo, Outcome, Recipient, RecipientState, Result
@@ -179,6 +181,18 @@ class Concluder:
         if notification is None:
             return Outcome(info.id, epoch, tuple(results))
         return Outcome(info.id, epoch, tuple(results), notification.content, notification.smtputf8, warns)
+
+    def delivered_alike(self, infos: Sequence[MessageInfo], answer: Answer, destination: Destination) -> list[Outcome]:
+        """As `outcome` of each, for new messages with one recipient that were delivered here, all with `answer`."""
+        self._metrics.recipients["delivered"] += len(infos)
+        if (told := event_writer(log)) is not None:
+            where = (destination.name, destination.site)
+            how = (answer.code, answer.status, answer.text, answer.command, "-", 1, 0.0, "-")  # as in `log_result`
+            for info in infos:
+                address = info.recipients[0].address
+                told(MessageEvent(DELIVERY, (info.id, info.sender, address, *where, info.size_bytes, *how)))
+        results = (spool.delivered(infos[0].recipients[0], _words(answer), answer.status),)
+        return [Outcome(info.id, info.epoch, results) for info in infos]
 
     def _delivered(
         self, info: MessageInfo, recipient: Recipient, answer: Answer, destination: Destination, peer: RemoteHost
@@ -327,13 +341,17 @@ class Outbox:
         """True if no further delivery may begin."""
         return self.unreported >= UNREPORTED_MAX
 
-    def put(self, job: Job | None, outcome: Outcome) -> None:
-        """Report `outcome`, of a job if the message is in memory. Never refused: what is done is done."""
+    def put(self, job: Job, outcome: Outcome) -> None:
+        """Report `outcome`. Never refused: what is done is done."""
+        self.put_all((outcome,), job)
+
+    def put_all(self, outcomes: Sequence[Outcome], job: Job | None = None) -> None:
+        """As `put`, for each. `job` is None for messages that the schedule does not hold."""
         if not self._waiting:
             self._empty.clear()
             self._wanted.set()
-        self._waiting.append((job, outcome))
-        self.unreported += 1
+        self._waiting.extend(zip(repeat(job), outcomes))
+        self.unreported += len(outcomes)
         if self.unreported * 2 >= UNREPORTED_MAX:
             self._has_room.clear()
 

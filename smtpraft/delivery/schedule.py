@@ -88,8 +88,9 @@ class Schedule:
                 queue.hurry()
                 self.woken[queue] = None
         for messages in (changes.held, changes.done, changes.deleted, changes.moved_away):
-            for message in messages:
-                self._touch(message)
+            if self._touched is not None:
+                self._touched.update(messages)
+            for message in filter(self._items.__contains__, messages):
                 self._remove(message)
 
     def foresee(self, infos: Iterable[MessageInfo], now_ms: int) -> None:
@@ -98,7 +99,8 @@ class Schedule:
         Whatever may be read meanwhile knows nothing of them: if that makes us forget them, `change` brings them back.
         """
         for info in infos:
-            self._touch(info.id)
+            if self._touched is not None:
+                self._touched.add(info.id)
             self.load(info, now_ms)
 
     def load(self, info: MessageInfo, now_ms: int, *, noted: bool = False) -> None:
@@ -147,10 +149,6 @@ class Schedule:
         job = item.jobs[queue] = Job(item, queue, (recipients[0].ordinal,))
         queue.loaded += 1
         self._place(job, due_ms, now_ms)
-
-    def _touch(self, message: MessageId) -> None:
-        if self._touched is not None:
-            self._touched.add(message)
 
     def _arrange(self, item: Item, now_ms: int) -> None:
         """Make the item's jobs agree with its info, all but those in somebody's hands."""
@@ -286,7 +284,8 @@ class Schedule:
     def answered(self, job: Job | None, outcome: Outcome, counted: bool) -> bool:
         """The cluster has answered a report. Return whether the message must be read again (`end_rereading`)."""
         if job is None:  # it ended at its commit
-            self._touch(outcome.message)
+            if self._touched is not None:
+                self._touched.add(outcome.message)
             del self.ended[outcome.message]
         if job is None or job.outcome is not outcome:
             return False  # a late answer: the message has shown the result, and the job has been reported once more

@@ -1,8 +1,9 @@
 """Which parts run compiled, and whether that is all that could.
 
 Each part has a plain twin that does the same; what is there is decided where each is imported (`fastlog`, `smtp.scan`,
-`storage.fastwriter`, and `_compiled` for the core and the session). A wheel for all CPythons from 3.12 on (abi3) has
-the log and its writer only, for the limited API makes the others no faster: such a node is as compiled as it can be.
+`storage.fastwriter`, and `compiled` for the core, its driver and the session). A wheel for all CPythons from 3.12 on
+(abi3) has the log and its writer only, for the limited API makes the others no faster: such a node is as compiled as
+it can be.
 """
 
 from __future__ import annotations

@@ -22,6 +22,8 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from operator import attrgetter
 from pathlib import Path
 from typing import Final
 
@@ -36,6 +38,7 @@ from smtpraft.admin.metrics import build_info, queue_metrics, raft_metrics
 from smtpraft.admin.server import Admin
 from smtpraft.admin.views import QUEUE_STATES
 from smtpraft.client.exits import CommandError, Exit
+from smtpraft.cluster.driver import JUDGE_S
 from smtpraft.cluster.network.addresses import parse_advertise, parse_listen, parse_peers
 from smtpraft.cluster.node import Node
 from smtpraft.cluster.settings import NodeOptions, derive_cluster_id
@@ -150,6 +153,7 @@ class Daemon:
         self._serving = False
         self._starting: asyncio.Task[None] | None = None
         self._logged_term = logs.NodeAndTerm(config.node.id)
+        self._node_and_term = partial(attrgetter("_logged_term"), self)  # asked for each log line: no frame of Python
         self._signalled_at: float | None = None
         self._quorum_seen_at = -QUORUM_GRACE_S
         self._quorum_met = False
@@ -312,6 +316,7 @@ class Daemon:
                 submit=self.client.submit,
                 ready=self._ready,
                 full=self._full,
+                ready_cache_s=JUDGE_S,
                 takes_dsn=lambda: self._knows_notices,
                 sockets=self._sockets,
                 keys=self._keys,
@@ -459,9 +464,6 @@ class Daemon:
         while True:
             self._manager.alive()
             await asyncio.sleep(self._manager.watchdog_interval_s)
-
-    def _node_and_term(self) -> logs.NodeAndTerm:
-        return self._logged_term
 
     def _full(self) -> bool:
         """True if the disk has too little room for a message."""

@@ -14,12 +14,16 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cache, lru_cache
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from smtpraft import lane
 from smtpraft.spool import messagelog
 from smtpraft.spool.messagelog import MessageEvent
+
+if TYPE_CHECKING:
+    from smtpraft.node._lines import EventLines
 
 log = logging.getLogger("smtpraft.cli.logs")
 
@@ -42,7 +46,7 @@ def configure(level: str, style: str, node_and_term: Callable[[], NodeAndTerm] |
     handler = ours[0] if ours else BackgroundHandler(STDERR)
     handler.setFormatter(formatter)
     root.handlers[:] = [handler]
-    messagelog.go_straight_to(handler.take_event)
+    messagelog.go_straight_to(handler.sink)
     set_level(level)
     logging.captureWarnings(True)
     # No line of ours says where in the code it was written, or by which process: do not find that out for each.
@@ -78,6 +82,19 @@ class _ThreadName(threading.local):
 _THREAD: Final = _ThreadName()
 
 
+def _compiled_lines(wake: Callable[[], None], decline: messagelog.Sink) -> EventLines | None:
+    """Return what writes the lines of usual mail; None if there is no compiled lane in this process."""
+    if not lane.ENABLED:
+        return None
+    try:
+        from smtpraft.node._lines import EventLines
+    except ModuleNotFoundError as error:
+        if error.name != "smtpraft.node._lines":
+            raise
+        return None
+    return EventLines(NodeAndTerm, _THREAD, wake, decline)
+
+
 class BackgroundHandler(logging.Handler):
     """Formats at once, but for events of messages, and writes to `fd` from a thread.
 
@@ -99,8 +116,17 @@ class BackgroundHandler(logging.Handler):
         self._closing = False
         self.shared = False
         """True if other processes write to `fd` too. Then no line may be torn by theirs."""
+        self._usual = _compiled_lines(self._some.set, self.take_event)
+        self.sink: messagelog.Sink = self.take_event if self._usual is None else self._usual
+        """Takes events of level INFO: the compiled lane writes the usual ones, and leaves others to `take_event`."""
         self._thread = threading.Thread(target=self._run, name="log", daemon=True)
         self._thread.start()
+
+    def setFormatter(self, fmt: logging.Formatter | None) -> None:  # noqa: N802 -- the standard library's name
+        """Write lines in this form from now on."""
+        super().setFormatter(fmt)
+        if self._usual is not None and isinstance(fmt, _Formatter):
+            self._usual.as_json, self._usual.node_and_term = isinstance(fmt, JsonFormatter), fmt.node_and_term
 
     def emit(self, record: logging.LogRecord) -> None:
         """Put the line in the queue."""
@@ -124,6 +150,7 @@ class BackgroundHandler(logging.Handler):
 
     def _put(self, what: str | _Event, size: int) -> None:
         with self._guard:
+            self._collect()
             if self._waiting_bytes > WAITING_BYTES_MAX:
                 self._dropped += 1
                 return
@@ -132,6 +159,16 @@ class BackgroundHandler(logging.Handler):
             if len(self._waiting) > 1:
                 return
         self._some.set()
+
+    def _collect(self) -> None:
+        """Move the lines of the compiled lane into the queue, so that all lines keep their order. Under the guard."""
+        if self._usual is None or not (lines := self._usual.take()):
+            return
+        if self._waiting_bytes > WAITING_BYTES_MAX:
+            self._dropped += lines.count("\n") + 1
+        else:
+            self._waiting.append(lines)
+            self._waiting_bytes += len(lines)
 
     def close(self) -> None:
         """Write what is left. Lines that come later are lost."""
@@ -148,11 +185,12 @@ class BackgroundHandler(logging.Handler):
             self._urgent.wait(GATHER_S)
             self._urgent.clear()
             with self._guard:
-                waiting, self._waiting, self._waiting_bytes = self._waiting, [], 0
-                dropped, self._dropped = self._dropped, 0
                 ends = self._closing
                 if not ends:
-                    self._some.clear()
+                    self._some.clear()  # first: the lane sets it without the guard
+                self._collect()
+                waiting, self._waiting, self._waiting_bytes = self._waiting, [], 0
+                dropped, self._dropped = self._dropped, 0
             lines = [what if isinstance(what, str) else self._line(what) for what in waiting]
             if dropped:
                 lines.append(self.format(_loss(dropped)))

@@ -95,6 +95,21 @@ class AddressBook:
         """See `found.Recipients`."""
         return self._is_strict or bool(self._users) or bool(self.aliases) or self._key.known is not None
 
+    def is_plain_mailbox(self, address: str) -> bool:
+        """See `found.Recipients`: a user, a mailbox that the store has named lately, or anybody of an open domain."""
+        key = canonical_address(address)
+        domain = key.rpartition("@")[2]
+        name = self._named(key)
+        if "@" not in address or (name is not None and name in self.aliases):
+            return False
+        if self._returned(split(address)[0], "") is not None:
+            return False
+        if self._is_asked(domain):
+            return self._mailboxes.is_fresh(key)
+        if name is not None:
+            return self._mailbox(address, name) == address
+        return bool(self._store.keeper(domain)) and not (f"@{domain}" in self.aliases or self._is_limited(domain))
+
     def find(self, address: str, sender: str, found: Callable[[RecipientAnswer], None]) -> None:
         """As `found.Recipients.find`; a bare `postmaster` is an address, too."""
         local_part, domain = split(address)

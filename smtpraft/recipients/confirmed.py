@@ -39,6 +39,10 @@ class ConfirmedBook:
         """See `found.Recipients`."""
         return not self._records.has_caught_up or self._book.is_needed
 
+    def is_plain_mailbox(self, address: str) -> bool:
+        """See `found.Recipients`."""
+        return self._records.has_caught_up and self._book.is_plain_mailbox(address)
+
     def find(self, address: str, sender: str, found: Callable[[RecipientAnswer], None]) -> None:
         """See `found.Recipients`."""
 

@@ -44,6 +44,12 @@ class Recipients(Protocol):
     def is_needed(self) -> bool:
         """False: every address is taken as it is, so `find` need not be asked."""
 
+    def is_plain_mailbox(self, address: str) -> bool:
+        """True if `find` would answer at once with this very address, for any sender. False also if in doubt.
+
+        It asks nobody and changes nothing.
+        """
+
     def find(self, address: str, sender: str, found: Callable[[RecipientAnswer], None]) -> None:
         """Look up an address of a domain served here, for mail of `sender` ("" for the null reverse-path).
 

@@ -38,6 +38,10 @@ class KnownMailboxes:
         """Address, in its canonical form -> when it was said; the oldest first."""
         self._no: dict[str, float] = {}
 
+    def is_fresh(self, key: str) -> bool:
+        """True if the store has named this mailbox so lately that `ask` would not ask it again."""
+        return key in self._yes and self._clock() - self._yes[key] < YES_FRESH_S
+
     def ask(self, key: str, address: str, answered: Answered) -> None:
         """As `MailStore.ask`, of the address whose canonical form is `key`."""
         now = self._clock()

@@ -1,6 +1,7 @@
 """One fault at a time in a cluster that is well, and how soon the cluster must be over it.
 
-L9   A killed leader has a successor before any election timeout ends, in the very next term.
+L9   A killed leader has a successor before any election timeout ends, in the very next term. Three or more survivors
+     may split the vote, if a request is slower than another's round trip: then one election timeout more is allowed.
 L10  A firewall that resets one follower's connections to the leader costs no election.
 L11  A follower that is cut off from the leader alone commits again within `BROKEN_LINK_S`.
 L12  A leader that is far from all others hands over, once.
@@ -53,9 +54,18 @@ class Drills:
             if host.process is not None:
                 host.run(host.process, host.process.wires.look)  # All at once, so that their requests cross.
         self._wait(ELECTION_US)
+        if self._is_split(term + 1):
+            term += 1
+            self._wait(2 * world.plan.election_ticks * world.plan.tick_us + ELECTION_US)
         if [led for led, _ in self._leaders()] != [term + 1]:
             raise Violation("L9", f"{leader.id} was killed, and nobody leads term {term + 1}")
         self._wait(3 * S)
+
+    def _is_split(self, term: int) -> bool:
+        """True if nobody leads, and several of more than two survivors stand for election in `term`."""
+        cores = [host.process.core for host in self._world.hosts.values() if host.process is not None]
+        standing = [core for core in cores if core.role is Role.CANDIDATE and core.term == term]
+        return len(cores) > 2 and len(standing) > 1 and not self._leaders()
 
     def _break_link(self) -> None:
         world = self._world

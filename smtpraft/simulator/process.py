@@ -288,6 +288,7 @@ class Process(Driver):
         host = self.host
         return MailSide(
             self.node,
+            self.proposals,
             self.machine,
             host.number,
             directory=host.directory,

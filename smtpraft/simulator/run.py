@@ -22,7 +22,7 @@ from smtpraft.simulator.plan import Plan
 from smtpraft.simulator.timeline import S
 from smtpraft.simulator.violation import Violation
 from smtpraft.simulator.world import World
-from smtpraft.spool import uploads
+from smtpraft.spool import commands, uploads
 
 TRACE_SHOWN: Final = 60
 VFS: Final = "unix-excl"
@@ -38,8 +38,8 @@ _SOONER: Final = (
 )
 """What a node waits for before others need a snapshot, and while they get it. Days on which that counts are short."""
 
-_SMALLER: Final = ((uploads, "CHUNK_BYTES", 3000),)
-"""So that letters of a few kilobytes travel in parts, on days with mail."""
+_SMALLER: Final = ((commands, "ONE_ENTRY_BYTES_MAX", 800), (uploads, "CHUNK_BYTES", 400))
+"""So that one letter in twelve travels in parts, on days with mail."""
 
 _MEMORY: Final = Path("/dev/shm")  # noqa: S108 -- the files of a simulated day need no disk, and it would be slow
 

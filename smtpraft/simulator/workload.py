@@ -154,7 +154,7 @@ class Workload:
         try:
             # Every second message takes the lane, so that it and `Proposals` have open numbers at the same time.
             if not (
-                foreseen and write.number % 2 and proposals.lane.submit(wanted.command, done, foreseen, now, deadline_s)
+                foreseen and write.number % 2 and proposals.lane.submit(wanted.command, done, foreseen, deadline_s)
             ):
                 proposals.propose(wanted.command, done, now + deadline_s, 1.0, foreseen, committed)
         except NotReplicated:

@@ -134,17 +134,13 @@ class MailHandler:
         self._full = full
         self._statistics = statistics
         self._clock = clock
-        self._instance = instance
         self._signing = signing
         self._recipients = recipients
         self._takes_dsn = takes_dsn
         self.rights_of_users = policy.rights_of_users
-        self._transactions = itertools.count(1)
+        self.next_trace: Callable[[], str] = map(f"{instance}-".__add__, map("%x".__mod__, itertools.count(1))).__next__
+        """Return a new transaction's id. Made of builtins, so that the front needs no frame of Python for it."""
         self._dates = DateLine()
-
-    def next_trace(self) -> str:
-        """Return a new transaction's id."""
-        return f"{self._instance}-{next(self._transactions):x}"
 
     def date_now(self) -> str:
         """Return the date of a `Received:` line; the same string for a second."""

@@ -64,6 +64,7 @@ class SmtpServer:
         submit: SubmitMail,
         ready: Callable[[], bool],
         full: Callable[[], bool] = lambda: False,
+        ready_cache_s: float = 0.0,
         takes_dsn: Callable[[], bool] = lambda: False,
         clock: Callable[[], float] = time.time,
         instance: str = "",
@@ -78,7 +79,8 @@ class SmtpServer:
     ) -> None:
         """`ready` says whether a message could be committed now; MAIL is answered 451 while it does not.
         `full` says whether there is too little room on the disk to take one: 452 while it does. `takes_dsn` says
-        whether all nodes know what notifications a sender may ask for; it never says no again.
+        whether all nodes know what notifications a sender may ask for; it never says no again. Once mail was found
+        to be welcome, the front asks neither `ready` nor `full` again for `ready_cache_s`.
 
         `instance` begins the transaction ids of `Received:` lines; empty: random. `clock` dates these lines, no more.
         `sockets` are listeners that are open already; with them `settings.listen` is not opened. `names` are what
@@ -95,6 +97,7 @@ class SmtpServer:
         self._submit = submit
         self._ready = ready
         self._full = full
+        self._ready_cache_s = ready_cache_s
         self.takes_dsn = takes_dsn
         self.logins = logins
         self.recipients = recipients
@@ -164,6 +167,8 @@ class SmtpServer:
         if Front is not None and settings.commit_timeout_s >= ASK_AFTER_S:  # the lane looks at no earlier deadline
             self._front = Front(
                 *(self.buffer, self.handler, settings, self._policy, self.recipients, self._full),
+                clock=self._clock,
+                ready_cache_s=self._ready_cache_s,
                 signs=self._signing is not None,
                 lane=self._lane,
                 queue=self._queue,

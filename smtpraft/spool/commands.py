@@ -47,6 +47,9 @@ from smtpraft.spool.types import (
     number_of,
 )
 
+ONE_ENTRY_BYTES_MAX: Final = CHUNK_BYTES
+"""Of envelope and content: a longer message travels in chunks."""
+
 ACCEPT: Final = 1
 CHUNK: Final = 2
 FORGET_UPLOAD: Final = 3
@@ -256,7 +259,7 @@ def encode_acceptance(header: AcceptHeader, body: Sequence[bytes | memoryview]) 
 
 def fits_one_entry(envelope: Envelope, content: Sequence[bytes]) -> bool:
     """True if a message can be one command; a longer one is brought in chunks."""
-    return envelope_bytes(envelope) + sum(map(len, content)) <= CHUNK_BYTES
+    return envelope_bytes(envelope) + sum(map(len, content)) <= ONE_ENTRY_BYTES_MAX
 
 
 def envelope_bytes(envelope: Envelope) -> int:
@@ -322,6 +325,20 @@ def outcome_header(outcome: Outcome) -> OutcomeHeader:
     if outcome.warns:
         flags |= FLAG_WARNED
     return OutcomeHeader(number_of(outcome.message), outcome.epoch, results, len(outcome.bounce), flags)
+
+
+def outcome_headers(outcomes: Sequence[Outcome]) -> list[OutcomeHeader]:
+    """As `outcome_header` of each. Results that outcomes in a row share are checked once."""
+    headers: list[OutcomeHeader] = []
+    shared = None
+    for outcome in outcomes:
+        is_plain = not (outcome.bounce or outcome.bounce_smtputf8 or outcome.warns)
+        if is_plain and outcome.results is shared:
+            headers.append(OutcomeHeader(number_of(outcome.message), outcome.epoch, headers[-1].results, 0, 0))
+        else:
+            headers.append(outcome_header(outcome))
+            shared = outcome.results
+    return headers
 
 
 def outcome_bytes(header: OutcomeHeader) -> int:

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -78,6 +79,13 @@ def tell(log: logging.Logger, event: MessageEvent) -> None:
         log.info(event)
     else:
         _sink(log.name, event)
+
+
+def event_writer(log: logging.Logger) -> Callable[[MessageEvent], object] | None:
+    """Return what does the same as `tell` now, for many events in a row; None if nobody listens."""
+    if not log.isEnabledFor(logging.INFO):
+        return None
+    return log.info if _sink is None or len(_root.handlers) != 1 else partial(_sink, log.name)
 
 
 _RECEPTION: Final = ("id", "trace", "client", "helo", "sender", "nrcpt", "size", "ms", "client_gone")

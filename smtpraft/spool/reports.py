@@ -65,7 +65,7 @@ class Reports:
             raise Stopped("the queue's client is closed")
         if not outcomes:
             return []
-        headers = [commands.outcome_header(outcome) for outcome in outcomes]
+        headers = commands.outcome_headers(outcomes)
         sizes = [commands.outcome_bytes(header) for header in headers]
         if max(sizes) > COMMAND_BYTES_MAX:
             raise ValueError(f"an outcome of {max(sizes)} bytes: at most {COMMAND_BYTES_MAX}")

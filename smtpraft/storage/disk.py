@@ -35,6 +35,7 @@ _IOVECS_MAX: Final = 1024  # IOV_MAX on Linux
 # log that syncs 8 KiB beside it: portions of 4 MiB make its median sync 2.7 ms, of 256 KiB 0.22, with pauses 0.14.
 _ZEROS: Final = bytes(256 * 1024)
 _PAGE_BYTES: Final = 4096
+_FOLIO_BYTES_MAX: Final = 2 * 1024 * 1024  # Linux caches in pieces up to this size, and drops only whole ones
 
 
 class File(Protocol):
@@ -56,8 +57,8 @@ class File(Protocol):
     def sync(self) -> None:
         """Return when every byte written so far would survive a power loss. After an error nothing is known."""
 
-    def drop_cache(self) -> None:
-        """Have later reads come from the device rather than from memory, as far as the system can."""
+    def drop_cache(self, offset: int = 0, length: int = 0) -> None:
+        """Have later reads of these bytes (0: all to the end) come from the device, as far as the system can."""
 
     def close(self) -> None:
         """Close it; once is enough, twice is harmless."""
@@ -152,9 +153,11 @@ class RealFile:
         # The segments are filled with zeros beforehand: no length to store, so fdatasync has one journey to make.
         os.fdatasync(self._fd)
 
-    def drop_cache(self) -> None:
+    def drop_cache(self, offset: int = 0, length: int = 0) -> None:
+        first = offset - offset % _FOLIO_BYTES_MAX
+        end = -(-(offset + length) // _FOLIO_BYTES_MAX) * _FOLIO_BYTES_MAX
         with suppress(OSError):  # Advice; some file systems do not take it.
-            os.posix_fadvise(self._fd, 0, 0, os.POSIX_FADV_DONTNEED)
+            os.posix_fadvise(self._fd, first, end - first if length else 0, os.POSIX_FADV_DONTNEED)
 
     def close(self) -> None:
         if self._fd >= 0:

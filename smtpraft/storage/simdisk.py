@@ -120,11 +120,11 @@ class SimulatedFile:
             _put(self._inode.stored, offset, data)
         self._inode.unsynced.clear()
 
-    def drop_cache(self) -> None:
+    def drop_cache(self, offset: int = 0, length: int = 0) -> None:
         self._check_open()
         seen = bytearray(self._inode.stored)
-        for offset, data in self._inode.unsynced:
-            _put(seen, offset, data)
+        for at, data in self._inode.unsynced:  # all of the file, whatever part was asked for
+            _put(seen, at, data)
         self._inode.seen[:] = seen
 
     def close(self) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 import time
 from collections.abc import Sequence
 from pathlib import Path
@@ -195,7 +196,8 @@ async def test_a_node_whose_file_system_becomes_read_only_promises_nothing_more(
                 if not stays:
                     figures.add(f"read-only file system ({who}): ended after", [time.monotonic() - began], "s")
                     assert code == Exit.SOFTWARE, victim.last_words()
-                    assert "Read-only file system" in log_of(victim)
+                    # A sync that is under way when the journal aborts gets EIO; what begins later gets EROFS.
+                    assert re.search(r"Read-only file system|could not sync .*Input/output error", log_of(victim))
                 await load.wait_acknowledged(60)
                 assert not promised_since(stage, victim, began + SETTLE_S)
                 code, said = await stage.cluster.fails_to_start(victim)

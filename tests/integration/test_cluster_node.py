@@ -214,8 +214,7 @@ async def test_every_node_says_why_the_leader_before_was_lost(tmp_path: Path) ->
         second._driver.fail(OSError("its disk is gone"))
         await wait_until(lambda: first.leader_id in (first.id, third.id) and first.leader_id == third.leader_id)
         reasons = [node.status().leader_lost for node in (first, third)]
-        assert any(reason.startswith(f"{second.id} was silent for ") for reason in reasons), reasons
-        assert handed_over not in reasons
+        assert all(reason.startswith(f"{second.id} was silent for ") for reason in reasons), reasons
     finally:
         await cluster.stop_all()
 

@@ -147,9 +147,9 @@ async def test_what_a_member_had_proposed_before_the_snapshot_is_unknown(
     node = next(node for node in cluster.nodes.values() if not node.is_leader)
     # Its acknowledgements come through, what the others send does not: as behind a half-dead switch.
     await node.replicate(b"before=it")
-    receive = node._driver._inbound.receive
+    receive = node._driver.frames_received
     deaf = True
-    monkeypatch.setattr(node._driver._inbound, "receive", lambda peer, frames: None if deaf else receive(peer, frames))
+    monkeypatch.setattr(node._driver, "frames_received", lambda peer, frames: None if deaf else receive(peer, frames))
     asking = asyncio.create_task(node.replicate(b"asked=for", deadline_s=20))
     await asyncio.sleep(0.7)
     others = [other for other in cluster.nodes.values() if other is not node]

@@ -82,3 +82,16 @@ async def test_a_resync_reads_nothing_that_is_on_its_way_to_its_end(house: House
         house.queue.tell(resync=True)
         await house.queue.wait_empty()
         assert len(house.queue.outcomes) == 5
+
+
+async def test_the_short_way_reports_and_logs_what_a_worker_does(house: House, caplog) -> None:
+    caplog.set_level("INFO", "smtpraft.delivery.records")
+    async with house.deliver(ROUTE):
+        house.queue.accept([A])  # by a worker: the destination is not known yet
+        await house.queue.wait_empty()
+        house.queue.commit([[A]] * 2)
+        await house.queue.wait_empty()
+    first, *others = house.queue.outcomes
+    assert [outcome.results for outcome in others] == [first.results] * 2
+    first, *others = (line.split(" ", 2)[2] for line in caplog.messages if line.startswith("Delivery id="))
+    assert others == [first] * 2

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import uvloop
 
-from smtpraft.cluster.network import sockets
+from smtpraft.delivery import laststep
 from smtpraft.delivery.attempt import Abandoned, Verdict
 from smtpraft.delivery.smtp.client import SmtpConnection
 from smtpraft.delivery.smtp.session import Server
@@ -103,14 +103,14 @@ async def test_no_byte_of_the_dot_waits_in_this_process(
     text = b"Subject: x\r\n\r\nline\r\n"
     calls: list[bytes] = []
 
-    def write_now(transport: asyncio.Transport, fd: int, data: bytes) -> int:
+    def write_now(transport: asyncio.Transport, fd: int, data: bytes, deadline: float) -> int:
         calls.append(data)
         assert transport.get_write_buffer_size() == 0
         if len(calls) == 1:
             return os.write(fd, data[: len(text) + taken])
         return 0 if len(calls) < 4 else os.write(fd, data)
 
-    monkeypatch.setattr(sockets, "write_now", write_now)
+    monkeypatch.setattr(laststep, "write", write_now)
     async with Sink() as sink:
         connection = await connected(sink)
         sending = connection.send(transaction(content=[text], may_send=lambda: allowed or len(calls) < 3))
@@ -133,10 +133,10 @@ async def test_no_byte_of_the_dot_waits_in_this_process(
 async def test_room_for_the_dot_is_not_waited_for_without_end(monkeypatch: pytest.MonkeyPatch) -> None:
     text = b"Subject: x\r\n\r\nline\r\n"
 
-    def write_now(transport: asyncio.Transport, fd: int, data: bytes) -> int:
+    def write_now(transport: asyncio.Transport, fd: int, data: bytes, deadline: float) -> int:
         return os.write(fd, text) if len(data) > len(text) else 0
 
-    monkeypatch.setattr(sockets, "write_now", write_now)
+    monkeypatch.setattr(laststep, "write", write_now)
     async with Sink() as sink:
         (answer,) = await send(sink, transaction(content=[text]), IMPATIENT)
         assert (answer.verdict, answer.status) == (Verdict.DEFERRED, "4.4.2")

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import ssl
+import time
 from collections import Counter
 from collections.abc import Callable
 
 import pytest
 
-from smtpraft.cluster.network import sockets
+from smtpraft.delivery import laststep
 from smtpraft.delivery.smtp import pipeline
 from tests.integration.certificates import Authority, context
 from tests.integration.fake_queue import CONTENT
@@ -50,13 +51,13 @@ async def test_the_next_envelope_leaves_with_the_dot_before_it(
 ) -> None:
     """RFC 2920 §3.1: the end of a message's text may be followed by the next MAIL in one write."""
     written: list[bytes] = []
-    write_now = sockets.write_now
+    write_now = laststep.write
 
-    def watched(transport: asyncio.Transport, fd: int, data: bytes) -> int:
+    def watched(transport: asyncio.Transport, fd: int, data: bytes, deadline: float) -> int:
         written.append(data)
-        return write_now(transport, fd, data)
+        return write_now(transport, fd, data, deadline)
 
-    monkeypatch.setattr(sockets, "write_now", watched)
+    monkeypatch.setattr(laststep, "write", watched)
     recipients = accept(house)
     async with Sink(tls=tls) as sink, house.deliver(("*", sink.url), connections_per_route=1):
         await house.queue.wait_empty()
@@ -111,6 +112,33 @@ async def test_a_refusal_is_that_of_its_message(house: House, stage: str) -> Non
     assert len(sink.sessions) == 1
 
 
+@pytest.mark.parametrize("dot", [1, 2, 5], ids=["by a coroutine", "first of the pipeline", "later"])
+async def test_no_dot_leaves_after_a_pause_between_the_check_and_the_write(
+    house: House, monkeypatch: pytest.MonkeyPatch, dot: int, tls: ssl.SSLContext | None
+) -> None:
+    """The process stands still when the lease has just been checked, and has lost the lease when it wakes."""
+    write, writes, woke = laststep.write, 0, asyncio.Event()
+
+    def paused(transport: asyncio.Transport, fd: int, data: bytes, deadline: float) -> int:
+        nonlocal writes
+        writes += 1
+        if writes == dot:
+            time.sleep(2 * laststep.VALID_S)
+            house.node.lease = False
+            woke.set()
+        return write(transport, fd, data, deadline)
+
+    monkeypatch.setattr(laststep, "write", paused)
+    recipients = accept(house, 12)
+    async with Sink(tls=tls) as sink, house.deliver(("*", sink.url), connections_per_route=1):
+        await woke.wait()
+        await sink.sessions[0].over.wait()
+        assert len(sink.received) == dot - 1
+        house.node.lease = True
+        await house.queue.wait_empty()
+    assert Counter(received.recipients[0] for received in sink.received) == Counter(recipients)
+
+
 @pytest.mark.parametrize("question", range(1, 28, 3))
 async def test_no_dot_leaves_once_the_lease_is_gone(house: House, question: int, tls: ssl.SSLContext | None) -> None:
     """Lose the lease at one question after the other: what has arrived is what was reported, and the rest follows."""
@@ -139,18 +167,18 @@ async def test_what_the_kernel_leaves_of_a_message_follows(
     house: House, monkeypatch: pytest.MonkeyPatch, left: int
 ) -> None:
     """`left` bytes of a message and its dot find no room in the kernel, now and then."""
-    write_now = sockets.write_now
+    write_now = laststep.write
     count = 0
 
-    def narrow(transport: asyncio.Transport, fd: int, data: bytes) -> int:
+    def narrow(transport: asyncio.Transport, fd: int, data: bytes, deadline: float) -> int:
         nonlocal count
         count += 1
         whole = len(CONTENT) + len(b".\r\n")
         if count % 3 or len(data) < whole:
-            return write_now(transport, fd, data)
-        return write_now(transport, fd, data[: whole - left]) if left < whole else 0
+            return write_now(transport, fd, data, deadline)
+        return write_now(transport, fd, data[: whole - left], deadline) if left < whole else 0
 
-    monkeypatch.setattr(sockets, "write_now", narrow)
+    monkeypatch.setattr(laststep, "write", narrow)
     recipients = accept(house)
     async with Sink() as sink, house.deliver(("*", sink.url), connections_per_route=1):
         await house.queue.wait_empty()
@@ -173,15 +201,15 @@ async def test_what_the_kernel_leaves_of_a_record_follows(
     house: House, monkeypatch: pytest.MonkeyPatch, taken: int
 ) -> None:
     """A record holds a message, its dot and the next envelope: the kernel takes a part of every third."""
-    write_now = sockets.write_now
+    write_now = laststep.write
     count = 0
 
-    def narrow(transport: asyncio.Transport, fd: int, data: bytes) -> int:
+    def narrow(transport: asyncio.Transport, fd: int, data: bytes, deadline: float) -> int:
         nonlocal count
         count += 1
-        return write_now(transport, fd, data if count % 3 else data[:taken])
+        return write_now(transport, fd, data if count % 3 else data[:taken], deadline)
 
-    monkeypatch.setattr(sockets, "write_now", narrow)
+    monkeypatch.setattr(laststep, "write", narrow)
     recipients = accept(house)
     tls = context(Authority().issue("mx.example.org"))
     async with Sink(tls=tls) as sink, house.deliver(("*", sink.url), connections_per_route=1):

@@ -131,6 +131,23 @@ async def test_a_temporary_failure_is_tried_again_by_the_schedule(house: House) 
         assert len(sink.received) == 1
 
 
+async def test_a_retry_is_made_although_time_steps_back_before_a_worker_takes_it(house: House, monkeypatch) -> None:
+    """The queue's time does when an entry is applied late. No other mail comes that would have it looked at again."""
+    async with Sink() as sink, house.deliver(("*", sink.url), retry_s=[0.1]) as delivery:
+        sink.rule = lambda stage, said: "451 4.3.0 later" if stage == "dot" and not house.queue.outcomes else OK
+        take = delivery.take
+
+        def take_late(queue):
+            if queue.ready and house.queue.outcomes and not house.queue.offset_ms:
+                house.queue.offset_ms = -500
+            return take(queue)
+
+        monkeypatch.setattr(delivery, "take", take_late)
+        house.queue.accept([A])
+        await house.queue.wait_empty()
+        assert (len(sink.received), house.queue.offset_ms) == (1, -500)
+
+
 async def test_only_who_failed_is_tried_again(house: House) -> None:
     async with Sink() as sink, house.deliver(("*", sink.url)):
         sink.rule = lambda stage, said: "451 4.2.0 later" if said == "b@example.org" and not sink.received else OK

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 import uvloop
 
-from smtpraft.cluster.network import sockets
+from smtpraft.delivery import laststep
 from smtpraft.delivery.attempt import Abandoned, DestinationFailed, OutgoingMail, Verdict
 from smtpraft.delivery.content.text import MailText
 from smtpraft.delivery.internet.demands import demand_of
@@ -386,13 +386,13 @@ async def test_what_the_kernel_leaves_of_the_last_record_is_asked_about_again(
     """It never waits in a queue, and without its last byte the server has nothing of it."""
     pieces: list[int] = []
 
-    def write_now(transport: asyncio.Transport, fd: int, data: bytes) -> int:
+    def write_now(transport: asyncio.Transport, fd: int, data: bytes, deadline: float) -> int:
         pieces.append(len(data))
         return os.write(fd, data[:20])
 
     async with Sink(tls=context(authority.issue(NAME))) as sink:
         connection = await opened(sink)
-        monkeypatch.setattr(sockets, "write_now", write_now)
+        monkeypatch.setattr(laststep, "write", write_now)
         sending = connection.send(mail(may_send=lambda: allowed or len(pieces) < 3))
         if not allowed:
             with pytest.raises(Abandoned):

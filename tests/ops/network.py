@@ -55,8 +55,9 @@ def network(directory: Path, count: int) -> Iterator[Network]:
     needed("ip", "iproute2")
     command = [needed("unshare", "util-linux"), "--pid", "--fork", "--kill-child", "--mount", "--net"]
     log = directory / "network.log"
+    command += ["sh", str(SCRIPT), str(directory), str(count), str(SCRIPT.parents[2])]
     with log.open("wb") as file:
-        process = subprocess.Popen([*command, "sh", str(SCRIPT), str(directory), str(count)], stdout=file, stderr=file)
+        process = subprocess.Popen(command, stdout=file, stderr=file)
     try:
         deadline = time.monotonic() + START_S
         while not (directory / "ready").exists():

@@ -1,8 +1,9 @@
 #!/bin/sh
 # In namespaces of its own: machines on one wire, 10.0.0.1 and so on, each a copy of this one with its own files.
-# network.sh DIRECTORY COUNT: an empty directory of the host. What the nodes write is on its disk, all else in memory.
+# network.sh DIRECTORY COUNT CHECKOUT: DIRECTORY is an empty one of the host. What the nodes write is on its disk, all
+# else in memory.
 set -eu
-work=$1
+work=$1 checkout=$3
 mount --make-rprivate /
 mkdir "$work/memory" "$work/backup"
 mount -t tmpfs tmpfs "$work/memory"
@@ -18,6 +19,12 @@ for n in $(seq "$2"); do
     mount --rbind /dev "$root/dev"
     mount -t tmpfs -o mode=1777 tmpfs "$root/tmp"
     mount -t tmpfs -o mode=755 tmpfs "$root/run"
+    # The copy lacks a checkout below /tmp or on another file system.
+    if [ ! -e "$root$checkout/pyproject.toml" ]; then
+        mkdir -p "$own/checkout/upper" "$own/checkout/work" "$root$checkout"
+        layers="lowerdir=$checkout,upperdir=$own/checkout/upper,workdir=$own/checkout/work"
+        mount -t overlay overlay -o "$layers" "$root$checkout"
+    fi
     mkdir -p "$root/var/lib/smtpraft" "$root/etc/smtpraft" "$root/backup"
     mount --bind "$work/$n" "$root/var/lib/smtpraft"
     mount --bind "$work/backup" "$root/backup"

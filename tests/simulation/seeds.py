@@ -115,5 +115,7 @@ PINNED: Final[tuple[tuple[Order, str], ...]] = (
         Order(496410134, seconds=10),
         "a node stopped when its log was cut while a kept connection read a message from it: Compacted",
     ),
+    (Order(348), "a retry that was ready lay there for ever after the queue's time had stepped back"),
+    (Order(1791), "a bug of the simulator: it did not expect four survivors to split the vote"),
 )
 """(what to live, what it showed once)."""

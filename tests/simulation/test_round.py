@@ -17,6 +17,7 @@ from smtpraft import fastlog, lane
 from smtpraft.cluster import driver, rounds
 from smtpraft.cluster.network import wire
 from smtpraft.cluster.network.acknowledging import Acknowledging
+from smtpraft.cluster.network.connection import Connection
 from smtpraft.cluster.network.handshake import Channel
 from smtpraft.cluster.network.outbound import Outbound
 from smtpraft.consensus.messages import EntryRange
@@ -38,13 +39,12 @@ pytestmark = pytest.mark.skipif(
 )
 
 
-class Connection:
+class Wire(Connection):
     """Takes frames for the simulated network: with no descriptor to write to, a round leaves all of them to it."""
 
-    fd = -1
-    sent_bytes = sent_frames = 0
-
     def __init__(self, process: Process, peer: NodeId) -> None:
+        self._fd = -1
+        self.sent_bytes = self.sent_frames = 0
         self._process = process
         self._peer = peer
 
@@ -92,26 +92,13 @@ class Writer:
         process.writer.submit(spans, first, last, hard_state, sync, done)
 
 
-class Machine:
-    """A node as its round sees it on a real machine, where that stores and sends by itself."""
-
-    def __init__(self, process: Process) -> None:
-        self._process = process
-        self.writer = Writer(process)
-        peers = {node: {Channel.BULK: Connection(process, node)} for node in process.world.hosts}
-        self.transport = SimpleNamespace(
-            links={node: SimpleNamespace(outgoing=outgoing) for node, outgoing in peers.items()}
-        )
-
-    def __getattr__(self, name: str) -> object:
-        return getattr(self._process, name)
-
-
 def direct_round(process: Process, outbound: Outbound, acknowledging: Acknowledging) -> rounds.Round:
+    """The round as it is on a real machine, where it stores and sends by itself."""
     from smtpraft.cluster._round import Round
 
+    links = {node: SimpleNamespace(outgoing={Channel.BULK: Wire(process, node)}) for node in process.world.hosts}
     assert isinstance(process.core, SpecifiedNode)
-    return Round(Machine(process), outbound, acknowledging, True, process.core.handed_out)
+    return Round(process, outbound, acknowledging, Writer(process), links, process.core.handed_out)
 
 
 def facts(day: Day) -> tuple[object, ...]:

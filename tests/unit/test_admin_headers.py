@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import statistics
 import time
 
 import pytest
@@ -56,16 +57,16 @@ def test_fields_keep_their_order_and_are_bounded() -> None:
     ],
 )
 def test_time_grows_with_the_length_and_no_faster(unit: bytes) -> None:
-    """A ratio with room to spare: with the square of the length it would be 64."""
+    """A ratio with room to spare: with the square of the length it would be 64.
+
+    The two sizes are timed in turn, on this thread's clock: a shared machine changes its speed between two moments.
+    """
 
     def took(count: int) -> float:
         block = b"Subject: " + unit * count + b"\r\n"
-        times = []
-        for _ in range(5):
-            began = time.process_time()
-            readable_fields(block)
-            times.append(time.process_time() - began)
-        return min(times)
+        began = time.thread_time()
+        readable_fields(block)
+        return time.thread_time() - began
 
     size = 8192 // len(unit)
-    assert took(8 * size) < 32 * took(size) + 0.002
+    assert statistics.median(took(8 * size) - 32 * took(size) for _ in range(9)) < 0.002

@@ -3,42 +3,55 @@
 from __future__ import annotations
 
 from types import SimpleNamespace
-from typing import Any, cast
+from typing import Any
 
 import pytest
 
 from smtpraft.cluster.commands.proposals import Proposals
-from smtpraft.cluster.commands.proposing import HELD_BYTES_MAX, Proposing
-from smtpraft.consensus import ProposalDropped, RawNode, Role
+from smtpraft.cluster.commands.proposing import GATHER_BYTES_MAX, GATHER_S, HELD_BYTES_MAX, Proposing
+from smtpraft.cluster.heartbeats import NEAR_S, Heartbeats
+from smtpraft.cluster.network.outbound import Outbound
+from smtpraft.consensus import ConfState, ProposalDropped, RawNode, Role
 from smtpraft.errors import NotReplicated
-from smtpraft.fastlog import ENTRY_NORMAL
+from smtpraft.fastlog import ENTRY_NORMAL, FRAME_HEADER_BYTES, encode_heartbeat_response
 from smtpraft.types import NodeId
 
 N1, N2 = NodeId("node-1"), NodeId("node-2")
+
+
+class Core(RawNode):
+    """A core that does what a test sets: plain attributes stand in the place of its properties."""
+
+    role, term, leader_id, hands_over, commit_index = Role.LEADER, 1, N1, False, 9
+
+    def __init__(self, propose) -> None:
+        self.id, self.log, self.propose = N1, SimpleNamespace(last_index=9), propose
+
+
+class Beats(Heartbeats):
+    def quorum_contact_at(self, now):
+        return now
+
+
+class Sending(Outbound):
+    def __init__(self, send) -> None:
+        self.send, self.hurry, self.has_room = send, lambda node, index: None, lambda peer: True
 
 
 class Bench:
     """A leader whose core notes what it is given."""
 
     def __init__(self) -> None:
+        self.now = 100.0
         self.proposed: list[list[bytes]] = []
-        self.core: Any = SimpleNamespace(
-            id=N1,
-            role=Role.LEADER,
-            term=1,
-            leader_id=N1,
-            hands_over=False,
-            propose=self.proposed.append,
-            log=SimpleNamespace(last_index=9),
-        )
-        beats: Any = SimpleNamespace(quorum_contact_at=lambda now: now, near={N2})
+        self.core: Any = Core(self.proposed.append)
+        self.beats = Beats(N1, ConfState((N1, N2)), lease_s=2.0, grant_window_s=1.0, digest_at=lambda index: None)
+        self.beats.near.add(N2)
         self.sent: list[Any] = []
-        self.outbound: Any = SimpleNamespace(
-            hurry=lambda node, index: None, send=self.sent.append, has_room=lambda peer: True
-        )
+        self.outbound: Any = Sending(self.sent.append)
         self.proposals = Proposals(N1, max_pending_bytes=1 << 20)
         self.proposing = Proposing(
-            cast(RawNode, self.core), self.proposals, beats, self.outbound, lambda peer: True, 1.0, clock=lambda: 100.0
+            self.core, self.proposals, self.beats, self.outbound, lambda peer: True, 1.0, clock=lambda: self.now
         )
 
     def forward(self, payload: bytes) -> None:
@@ -127,3 +140,69 @@ def test_only_a_far_follower_of_a_release_that_knows_how_commits_by_itself(bench
     bench.proposing.forwarded(sender, [(ENTRY_NORMAL, b"mail")])
     bench.proposing.turn(100.0)
     assert awaiting == ([sender] if told else [])
+
+
+@pytest.fixture
+def under_way(bench: Bench) -> Bench:
+    """A leader with a majority at its site has proposed `a`, which is not committed yet."""
+    bench.beats.majority_is_near = True
+    bench.forward(b"a")
+    bench.core.log.last_index = 10
+    return bench
+
+
+def test_what_comes_while_a_batch_is_under_way_is_the_next_batch(under_way: Bench) -> None:
+    proposing = under_way.proposing
+    under_way.forward(b"b")
+    under_way.forward(b"c")
+    assert under_way.proposed == [[b"a"]]
+    assert not proposing.has_gathered()
+    under_way.core.commit_index = 10
+    assert proposing.has_gathered()
+    assert not proposing.has_gathered(), "one turn is wanted for it, or nothing else would be done while it is refused"
+    proposing.turn(100.0)
+    assert under_way.proposed == [[b"a"], [b"b", b"c"]]
+
+
+def test_a_commit_that_is_late_is_not_waited_for(under_way: Bench) -> None:
+    under_way.forward(b"b")
+    under_way.now += GATHER_S
+    under_way.proposing.turn(100.0)
+    assert under_way.proposed == [[b"a"], [b"b"]]
+
+
+def test_a_full_batch_does_not_wait(under_way: Bench) -> None:
+    under_way.forward(bytes(GATHER_BYTES_MAX))
+    assert len(under_way.proposed) == 2
+
+
+def test_a_leader_that_needs_another_site_for_a_commit_keeps_nothing_back(bench: Bench) -> None:
+    bench.forward(b"a")
+    bench.core.log.last_index = 10
+    bench.forward(b"b")
+    assert bench.proposed == [[b"a"], [b"b"]]
+
+
+@pytest.mark.parametrize(
+    ("voters", "outgoing", "near", "expected"),
+    [
+        ("abc", "", "b", True),
+        ("abc", "", "", False),
+        ("abc", "", "l", False),  # a learner commits nothing
+        ("abcde", "", "b", False),
+        ("abcde", "", "bc", True),
+        ("abc", "ade", "b", False),
+        ("abc", "ade", "bd", True),
+        ("a", "", "l", False),  # alone, its own disk gathers
+    ],
+)
+def test_a_majority_is_near_by_the_answers_of_this_term(voters, outgoing, near, expected) -> None:
+    members = ConfState(voters=tuple(voters), voters_outgoing=tuple(outgoing))
+    beats = Heartbeats("a", members, lease_s=2.0, grant_window_s=1.0, digest_at=lambda index: None)
+    beats.lead(50.0)
+    head = encode_heartbeat_response(1, 0, 0, 0, 0, 0, 0, 100_000_000)[FRAME_HEADER_BYTES:]
+    for peer in "bcdel":
+        beats.decode_response(peer, head, 1, 100.0 + NEAR_S * (0.5 if peer in near else 2))
+    assert beats.majority_is_near == expected
+    beats.lead(101.0)
+    assert not beats.majority_is_near

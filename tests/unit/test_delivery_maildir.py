@@ -6,6 +6,7 @@ import errno
 import mailbox
 import os
 import threading
+import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
@@ -13,6 +14,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from smtpraft.delivery import laststep
 from smtpraft.delivery.attempt import OutgoingMail, Verdict
 from smtpraft.delivery.content.text import MailText
 from smtpraft.delivery.maildir import Deposit, MaildirWriter, _local_text, mailbox_path
@@ -87,22 +89,41 @@ def test_threads_do_not_meet(tmp_path: Path) -> None:
     assert len(delivered(tmp_path / "0")) == len(delivered(tmp_path / "1")) == 80
 
 
+@pytest.mark.parametrize("still_allowed", [True, False])
+def test_a_thread_that_stood_still_after_its_check_checks_again(tmp_path: Path, still_allowed: bool) -> None:
+    checks = 0
+
+    def may_send() -> bool:
+        nonlocal checks
+        checks += 1
+        if checks > 1:
+            return still_allowed
+        time.sleep(2 * laststep.VALID_S)
+        return True
+
+    (answer,) = MaildirWriter("n").deliver([deposit(tmp_path, may_send=may_send)])
+    assert (answer is not None) == still_allowed
+    assert len(delivered(tmp_path)) == still_allowed
+    assert not list((tmp_path / "tmp").iterdir())
+
+
 def test_everything_is_synced_in_order(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The file before its name in new/, then new/; each new directory's parent too."""
     events: list[str] = []
-    sync, rename = os.fsync, os.rename
+    sync, rename = os.fsync, laststep.rename_before
 
     def note_sync(descriptor: int) -> None:
         path = os.readlink(f"/proc/self/fd/{descriptor}")
         events.append("sync " + ("file" if os.path.isfile(path) else os.path.relpath(path, tmp_path)))
         sync(descriptor)
 
-    def note_rename(source: str, target: str) -> None:
-        events.append("rename")
-        rename(source, target)
+    def note_rename(source: str, target: str, deadline: float) -> bool:
+        if renamed := rename(source, target, deadline):
+            events.append("rename")
+        return renamed
 
     monkeypatch.setattr(os, "fsync", note_sync)
-    monkeypatch.setattr(os, "rename", note_rename)
+    monkeypatch.setattr(laststep, "rename_before", note_rename)
     writer = MaildirWriter("n")
     writer.deliver([deposit(tmp_path / "d" / "u")])
     assert events == ["sync .", "sync d", *["sync d/u"] * 3, "sync file", "rename", "sync d/u/new"]
@@ -119,7 +140,7 @@ def test_everything_is_synced_in_order(tmp_path: Path, monkeypatch: pytest.Monke
         ("write", errno.EDQUOT, "4.2.2"),
         ("write", errno.ENOSPC, "4.3.1"),
         ("fsync", errno.EIO, "4.3.0"),
-        ("rename", errno.EXDEV, "4.3.0"),
+        ("rename_before", errno.EXDEV, "4.3.0"),
         ("mkdir", errno.EROFS, "4.3.0"),
     ],
 )
@@ -133,7 +154,7 @@ def test_a_disk_that_says_no_defers_and_leaves_nothing(
         raise OSError(error, os.strerror(error))
 
     with monkeypatch.context() as patch:
-        patch.setattr(os, call, fail)
+        patch.setattr(laststep if call == "rename_before" else os, call, fail)
         (answer,) = MaildirWriter("n").deliver([deposit(tmp_path / "m")])
     assert answer is not None
     assert (answer.verdict, answer.status) == (Verdict.DEFERRED, status)

@@ -50,7 +50,7 @@ MAY_IMPORT: Final = {
     "mailbox": set(),
     "lineends": set(),
     "hostdomain": set(),
-    "version": set(),
+    "version": {"compiled"},
     "compiled": set(),
     "histogram": set(),
     "lane": set(),

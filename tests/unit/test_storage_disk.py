@@ -312,3 +312,14 @@ def test_a_directory_that_cannot_grow_gives_room_instead() -> None:
     spares.recycle(["old"])
     assert disk.list_directory("/d") == []
     assert spares.count == 0
+
+
+def test_the_cache_is_dropped_in_whole_pieces_and_only_where_it_is_asked_for(tmp_path: Path, monkeypatch) -> None:
+    """A scrub must not take the end of a segment out of memory, into which the log is about to write."""
+    advised = []
+    monkeypatch.setattr(os, "posix_fadvise", lambda fd, offset, length, advice: advised.append((offset, length)))
+    file = RealDisk().create(f"{tmp_path}/a")
+    for part in ((), (4248, 100), ((3 << 20) + 5, 2 << 20)):
+        file.drop_cache(*part)
+    file.close()
+    assert advised == [(0, 0), (0, 2 << 20), (2 << 20, 4 << 20)]

@@ -17,6 +17,7 @@ cdef class LaneProposal:
 
 cdef class Lane:
     cdef object _proposals, _times
+    cdef object _clock  # None: the machine's, which is read in C
     cdef dict _open  # by number, oldest first
     cdef dict _foreseen
     cdef list _outbox
@@ -25,7 +26,7 @@ cdef class Lane:
     cdef readonly Py_ssize_t pending_bytes
 
     cdef bint propose(self, LaneProposal proposal) except -1
+    cdef double now(self) except? -1
 
 
-cdef double passed_s() noexcept nogil
 cdef int observe(histogram, double value) except -1

@@ -12,6 +12,7 @@ from __future__ import annotations
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
 from libc.stdint cimport uint8_t, uint32_t, uint64_t
 
+from smtpraft.cluster.clock import passed_s as machine_clock
 from smtpraft.fastlog import CorruptEntry
 
 cdef extern from "../../_fastlog.h" nogil:
@@ -21,21 +22,8 @@ cdef extern from "../../_fastlog.h" nogil:
     uint32_t load_u32(const uint8_t *)
     void store_u64(uint8_t *, uint64_t)
 
-cdef extern from "<time.h>" nogil:
-    struct timespec:
-        long tv_sec
-        long tv_nsec
-    int clock_gettime(int, timespec *)
-
-cdef extern from *:
-    """
-    #ifdef CLOCK_BOOTTIME
-    #define PASSED_CLOCK CLOCK_BOOTTIME
-    #else
-    #define PASSED_CLOCK CLOCK_MONOTONIC
-    #endif
-    """
-    int PASSED_CLOCK
+cdef extern from "../_clock.h" nogil:
+    double passed_s()
 
 cdef enum:
     NORMAL = 0  # fastlog.ENTRY_NORMAL
@@ -43,13 +31,6 @@ cdef enum:
     COMMAND = 1
     CANCEL = 2
     DOWN = 3
-
-
-cdef double passed_s() noexcept nogil:
-    """As `clock.passed_s`."""
-    cdef timespec now
-    clock_gettime(PASSED_CLOCK, &now)
-    return now.tv_sec + now.tv_nsec * 1e-9
 
 
 cdef int observe(histogram, double value) except -1:
@@ -103,13 +84,20 @@ cdef class _Submitted(LaneProposal):
 cdef class Lane:
     """The lane of one node."""
 
-    def __init__(self, proposals, dict foreseen):
+    def __init__(self, proposals, dict foreseen, clock=machine_clock):
+        self._clock = None if clock is machine_clock else clock
         self._proposals = proposals
         self._times = proposals.commit_times
         self._foreseen = foreseen
         self._open = {}
         self._outbox = []
         self.want_turn = None
+
+    cdef double now(self) except? -1:
+        """Return the time of the node's clock."""
+        if self._clock is None:
+            return passed_s()
+        return self._clock()
 
     def __len__(self):
         return len(self._open)
@@ -146,7 +134,7 @@ cdef class Lane:
         if not seq:
             return False
         proposal.seq = seq
-        proposal.began = passed_s()
+        proposal.began = self.now()
         proposal.handed_out_at = 0
         self._open[seq] = proposal
         self.pending_bytes += size
@@ -155,17 +143,14 @@ cdef class Lane:
         self._outbox.append(proposal)
         return True
 
-    def submit(self, bytes command, done, foreseen, double began, double deadline_s):
+    def submit(self, bytes command, done, foreseen, double deadline_s):
         """As `propose`, for Python."""
         cdef _Submitted proposal = _Submitted.__new__(_Submitted)
         proposal.payload = bytes(COMMAND_BYTES) + command
         proposal.deadline_s = deadline_s
         proposal.done = done
         proposal.foreseen = foreseen
-        if not self.propose(proposal):
-            return False
-        proposal.began = began
-        return True
+        return self.propose(proposal)
 
     def hand_out(self, uint64_t session, uint64_t done_below, double now, Py_ssize_t bytes_max):
         """Return the payloads that wait, oldest first, up to the one that exceeds `bytes_max`."""
@@ -231,7 +216,7 @@ cdef class Lane:
                     found.append((index, seq, None))
                 else:
                     if now == 0:
-                        now = passed_s()
+                        now = self.now()
                     self.pending_bytes -= PyBytes_GET_SIZE(proposal.payload)
                     self._foreseen[seq] = (index, proposal.commit(index))
                     observe(self._times, now - proposal.began)

@@ -3,7 +3,7 @@
 `Proposals` has one, and does for it all that is not usual: it gives numbers, says `done_below`, and goes on with what
 the lane gives back, be it after a change of leader, at the end of the session or because a commit is late. Where
 `_lane` is not built or not asked for, its plain twin stands in its place. `Node.propose` and the simulator send
-commands through either twin, and a seed has one history on both. The front of a session needs the compiled one.
+commands through either twin. The front of a session needs the compiled one; a seed has one history with and without.
 """
 
 from __future__ import annotations
@@ -54,10 +54,13 @@ class LaneProposal:
 class PlainLane:
     """The lane of one node, in Python."""
 
-    def __init__(self, proposals: LaneOwner, foreseen: dict[int, tuple[int, object]]) -> None:
+    def __init__(
+        self, proposals: LaneOwner, foreseen: dict[int, tuple[int, object]], clock: Callable[[], float] = passed_s
+    ) -> None:
         """`proposals` are those of the same node, `foreseen` what it has answered and the machine has not said yet:
-        by number, the index and the answer.
+        by number, the index and the answer. `clock` is the node's.
         """
+        self._clock = clock
         self._proposals = proposals
         self._foreseen = foreseen
         self._open: dict[int, LaneProposal] = {}
@@ -89,7 +92,7 @@ class PlainLane:
         """When the oldest command in the lane was proposed."""
         return self._open[self.first_open].began if self._open else inf
 
-    def submit(self, command: bytes, done: _Done, foreseen: _Foreseen, began: float, deadline_s: float) -> bool:
+    def submit(self, command: bytes, done: _Done, foreseen: _Foreseen, deadline_s: float) -> bool:
         """Take a command, and return True; False: it is for `Proposals`, and nothing has changed."""
         if self._closed or self.want_turn is None:
             return False
@@ -97,7 +100,7 @@ class PlainLane:
         if not (seq := self._proposals.number_for_lane(pending_bytes)):
             return False
         self.pending_bytes = pending_bytes
-        self._open[seq] = LaneProposal(seq, command, began, deadline_s, done, foreseen)
+        self._open[seq] = LaneProposal(seq, command, self._clock(), deadline_s, done, foreseen)
         if not self._outbox:
             self.want_turn()
         self._outbox.append(self._open[seq])
@@ -137,7 +140,7 @@ class PlainLane:
         answer = foreseen(index)
         done(answer, None)
         self._foreseen[proposal.seq] = index, answer
-        self._proposals.commit_times.add(passed_s() - proposal.began)
+        self._proposals.commit_times.add(self._clock() - proposal.began)
 
     def give_back(self) -> Sequence[LaneProposal]:
         """Return all that is not committed, oldest first; the lane knows it no more."""

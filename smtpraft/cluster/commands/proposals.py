@@ -135,7 +135,7 @@ class Proposals:
         repeated or withdrawn any more, however long that takes, and `done_below` does not wait for it."""
         self.session = 0
         """This node's open session as far as it has applied the log; 0 if none."""
-        self.lane = Lane(self, self._foreseen)
+        self.lane = Lane(self, self._foreseen, clock)
         """Has the usual commands of this node, until they are committed or not usual any more."""
         self._ordered_in_lane = False  # a command of `propose_in_lane` is not handed out yet
         self.failed_count = 0
@@ -214,7 +214,7 @@ class Proposals:
 
         The lane looks at no deadline: `sweep` takes a command over after `ASK_AFTER_S`.
         """
-        if deadline_s < ASK_AFTER_S or not self.lane.submit(command, done, foreseen, self._clock(), deadline_s):
+        if deadline_s < ASK_AFTER_S or not self.lane.submit(command, done, foreseen, deadline_s):
             return False
         self._ordered_in_lane = True
         return True
@@ -241,7 +241,7 @@ class Proposals:
         """Ask for no further session: this node is leaving."""
         self._wanted = False
 
-    def take(self, now: float, leading_term: int = 0, *, in_company: bool = False) -> list[bytes]:
+    def take(self, now: float, leading_term: int = 0, in_company: bool = False) -> list[bytes]:
         """Return payloads to propose now, oldest first and bounded in bytes; empty if there are none.
 
         `leading_term` is the term that this node leads in, 0 if another node leads. `in_company`: others propose with

@@ -1,5 +1,11 @@
 """The way of proposals to the leader: what gathered in one turn, of this node and of those that forward, is a batch.
 
+Where a majority is at one site, a leader has one batch under way at a time. What comes meanwhile would wait for the
+disks anyway. It gathers here instead, and costs all nodes one write and one frame, which also tells of the commit:
+
+    proposals   A   B  C  D        E
+    log         |append A, commit|append BCD, commit|append E, commit|
+
 A leader that cannot take proposals now (it hands over, or too much is uncommitted) keeps what it was given, within
 bounds, and takes nothing more of its own. What a follower forwards to a node that leads no longer, or beyond these
 bounds, is dropped; its sender notices and repeats it (`proposals.py`). Loop thread only.
@@ -11,16 +17,21 @@ import logging
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from smtpraft import fastlog
 from smtpraft.cluster.clock import passed_s
 from smtpraft.cluster.commands.proposals import Proposals
 from smtpraft.cluster.heartbeats import Heartbeats
 from smtpraft.cluster.network.outbound import Outbound
-from smtpraft.consensus import Message, MessageType, ProposalDropped, RawNode, Role
+from smtpraft.consensus.messages import MessageType, ProposalDropped, Role, new_message
+from smtpraft.consensus.rawnode import RawNode
+from smtpraft.fastlog import ENTRY_NORMAL
 from smtpraft.types import NO_NODE, NodeId
 
 log = logging.getLogger("smtpraft.cluster.proposing")
 
+LEADER, PROP = Role.LEADER, MessageType.PROP
+
+GATHER_S: Final = 0.01  # a commit that takes longer is not waited for; give or take a tick
+GATHER_BYTES_MAX: Final = 1024 * 1024  # of what others forward: so much is a batch of its own
 HELD_BYTES_MAX: Final = 16 * 1024 * 1024  # of what others forward while this leader cannot take it; more is dropped
 
 
@@ -48,6 +59,7 @@ class Proposing:
         self._contact_window_s = contact_window_s
         self._forwarded: list[bytes] = []
         self._held_bytes = 0
+        self._gather_until = 0.0  # 0: nothing is kept back
         self.has_more = False
         """The last turn left proposals of this node for the next: each takes one batch, and heartbeats come between."""
         self._refused = False  # the core did not take what is in `_forwarded`, some of it perhaps this node's own
@@ -62,6 +74,20 @@ class Proposing:
     def has_some(self) -> bool:
         """True if a turn may have proposals, of this node or of others."""
         return bool(self._forwarded) or self._proposals.has_some
+
+    def gathers(self) -> bool:
+        """True if this leader keeps proposals back now, until its last batch is committed."""
+        core = self._core
+        if not self._gather_until or core.role is not LEADER or core.commit_index == core.log.last_index:
+            return False
+        return self._held_bytes < GATHER_BYTES_MAX and self._clock() < self._gather_until
+
+    def has_gathered(self) -> bool:
+        """True, once for each batch, if proposals were kept back and need not wait any more."""
+        if not self._gather_until or self.gathers():
+            return False
+        self._gather_until = 0.0
+        return self.has_some
 
     def forwarded(self, sender: NodeId, payloads: Sequence[tuple[int, bytes]]) -> None:
         """A follower wants these proposed, in this order."""
@@ -78,10 +104,10 @@ class Proposing:
         self.has_more = False
         if not self._forwarded and not self._proposals.has_some:
             return
-        if self._core.role is not Role.LEADER:
+        if self._core.role is not LEADER:
             self._follow()
-        elif self._core.hands_over or not self._lead(leader_since):
-            return  # what is proposed now would be dropped; if nobody takes over, it is proposed here after all
+        elif self._core.hands_over or self.gathers() or not self._lead(leader_since):
+            return  # keep them for a later turn; in a hand-over the core would drop them
         self._refused = False
         self._forwarded = []
         self._held_bytes = 0
@@ -94,7 +120,7 @@ class Proposing:
         # Out of touch with a majority, hold what is ours back: what was never appended can be refused for certain.
         fresh = now - max(self._heartbeats.quorum_contact_at(now), leader_since) <= self._contact_window_s
         if fresh and not self._refused:
-            self._forwarded += self._proposals.take(now, core.term, in_company=bool(self._forwarded))
+            self._forwarded += self._proposals.take(now, core.term, bool(self._forwarded))
             self.has_more = self._proposals.has_more
         if self._forwarded:
             try:
@@ -104,6 +130,7 @@ class Proposing:
                     log.debug("waiting proposals=%d reason=%s", len(self._forwarded), error)
                 self._refused = True
                 return False
+            self._gather_until = now + GATHER_S if self._heartbeats.majority_is_near and not self.has_more else 0.0
         for node in self._senders:
             self._outbound.hurry(node, core.log.last_index)
             if node not in self._heartbeats.near and self._outbound.knows_synced(node):
@@ -116,6 +143,7 @@ class Proposing:
         if leader == NO_NODE or not self._proposals.has_work(now) or not self._connected(leader):
             return
         if self._outbound.has_room(leader) and (payloads := self._proposals.take(now)):
-            batch = tuple((fastlog.ENTRY_NORMAL, payload) for payload in payloads)
-            self._outbound.send(Message(MessageType.PROP, to=leader, sender=core.id, payloads=batch))
+            message = new_message(PROP, leader, core.id, 0)
+            message.payloads = tuple([(ENTRY_NORMAL, payload) for payload in payloads])
+            self._outbound.send(message)
             self.has_more = self._proposals.has_more

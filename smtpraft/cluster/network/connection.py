@@ -92,8 +92,8 @@ class Owner(Protocol):
         """A bug, ours or the receiver's: the node must not go on as if nothing had happened."""
 
 
-class Connection(asyncio.Protocol):
-    """Either end, according to `handshake`."""
+class Connection:
+    """Either end, according to `handshake`. An `asyncio.Protocol` by its methods only, so that it can be compiled."""
 
     def __init__(
         self,
@@ -320,6 +320,12 @@ class Connection(asyncio.Protocol):
         paused, self._round_bytes = self._round_bytes >= ROUND_BYTES_MAX, 0
         if paused and self._transport is not None and not self._transport.is_closing():
             self._transport.resume_reading()
+
+    def pause_writing(self) -> None:
+        """Nothing to do: `send` looks at the transport's buffer itself."""
+
+    def resume_writing(self) -> None:
+        """As `pause_writing`."""
 
     def eof_received(self) -> bool:
         if not self.failure:

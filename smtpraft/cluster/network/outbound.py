@@ -20,6 +20,8 @@ from smtpraft.consensus.messages import Message, MessageType
 from smtpraft.errors import Stopped
 from smtpraft.types import NodeId
 
+APP, TIMEOUT_NOW = MessageType.APP, MessageType.TIMEOUT_NOW
+
 URGENT: Final = frozenset(
     {
         MessageType.VOTE,
@@ -90,7 +92,7 @@ class Outbound:
     def send(self, message: Message) -> None:
         """Send `message` (no heartbeat, no answer to one) to its recipient, or tell the core that it is lost."""
         # A TIMEOUT_NOW keeps its place behind the appends before it: its recipient campaigns with what they bring.
-        if message.type is not MessageType.APP and message.type is not MessageType.TIMEOUT_NOW:
+        if message.type is not APP and message.type is not TIMEOUT_NOW:
             self._send_small(message)
             return
         queue = self.waiting.get(message.to)
@@ -100,7 +102,7 @@ class Outbound:
             else:
                 queue.append(message)
             return
-        if message.type is MessageType.TIMEOUT_NOW:
+        if message.type is TIMEOUT_NOW:
             self._send_small(message)
             return
         if not message.entries:
@@ -177,7 +179,7 @@ class Outbound:
             message = queue.popleft()
             if not self._is_current(message.term):
                 continue
-            if message.type is MessageType.TIMEOUT_NOW:
+            if message.type is TIMEOUT_NOW:
                 self._send_small(message)
                 continue
             if message.index < self._log.prev_index:

@@ -19,7 +19,7 @@ import logging
 import random
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from typing import Final
+from typing import Final, cast
 
 from smtpraft.cluster.network.addresses import Peer, format_address, is_explicit, parse_peer, source_for
 from smtpraft.cluster.network.connection import CONTROL_BUFFER_BYTES_MAX, FRAME_REMOVED, Connection
@@ -125,7 +125,8 @@ class Transport:
         """
         self._loop = asyncio.get_running_loop()
         host, port = self._listen
-        self._server = await self._loop.create_server(self._accept, host, port, reuse_address=True, backlog=128)
+        accept = cast("Callable[[], asyncio.Protocol]", self._accept)
+        self._server = await self._loop.create_server(accept, host, port, reuse_address=True, backlog=128)
         for link in self.links.values():
             self._begin_to_dial(link)
         self._watched_at = self._loop.time()

@@ -32,9 +32,9 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from smtpraft import fastlog
-from smtpraft.consensus.messages import Message, MessageType
+from smtpraft.consensus.messages import Message, MessageType, new_message
 from smtpraft.fastlog import ENTRY_CONF_CHANGE_V2, ENTRY_HEADER_BYTES, CorruptFrame
-from smtpraft.types import NodeId, parse_node_id
+from smtpraft.types import NO_NODE, NodeId, parse_node_id
 
 FRAME_HEARTBEAT: Final = 1
 FRAME_HEARTBEAT_RESP: Final = 2
@@ -116,7 +116,9 @@ def _decode_app(head: bytes, tail: bytes) -> Message:
     # The log verifies the records, but cannot know where the leader meant them to start.
     if tail and (len(tail) < ENTRY_HEADER_BYTES or _U64.unpack_from(tail, _RECORD_INDEX_OFFSET)[0] != index + 1):
         raise CorruptFrame(f"APP: the entries do not start after index {index}")
-    return Message(MessageType.APP, term=term, log_term=log_term, index=index, commit=commit, block=tail)
+    message = new_message(MessageType.APP, NO_NODE, NO_NODE, term)
+    message.log_term, message.index, message.commit, message.block = log_term, index, commit, tail
+    return message
 
 
 def _encode_app_resp(message: Message) -> tuple[int, bytes, Sequence[bytes]]:
@@ -221,7 +223,7 @@ def _decode_transfer_leader(head: bytes, tail: bytes) -> Message:
 
 def _encode_prop(message: Message) -> tuple[int, bytes, Sequence[bytes]]:
     table = b"".join([_PROP_ITEM.pack(kind, len(payload)) for kind, payload in message.payloads])
-    tail = [table, *(payload for _, payload in message.payloads)]
+    tail = [table, *[payload for _, payload in message.payloads]]
     crc = 0
     for piece in tail:
         crc = fastlog.crc32c(piece, crc)
@@ -245,7 +247,9 @@ def _decode_prop(head: bytes, tail: bytes) -> Message:
         offset += size
     if offset != len(tail):
         raise CorruptFrame(f"PROP: the proposals have {offset} bytes, the frame {len(tail)}")
-    return Message(MessageType.PROP, term=term, payloads=tuple(payloads))
+    message = new_message(MessageType.PROP, NO_NODE, NO_NODE, term)
+    message.payloads = tuple(payloads)
+    return message
 
 
 def _encode_read_index(message: Message) -> tuple[int, bytes, Sequence[bytes]]:

@@ -2,9 +2,9 @@
 
 What it promises: the bytes that make the server take responsibility, the final dot, are handed to the kernel right
 after `may_send` has said yes, in one system call with at most the last piece of the text; what the kernel leaves behind
-of that piece leaves this process first, and then `may_send` is asked again. A process that was paused anywhere before
-that asks again when it wakes. An address is written only if it can be nothing but an address; a bare CR, LF or NUL
-never leaves.
+of that piece leaves this process first, and then `may_send` is asked again. A process that was paused before that call
+asks again when it wakes (`laststep`). An address is written only if it can be nothing but an address; a bare CR, LF or
+NUL never leaves.
 
 What it does not do: choose among servers (`servers`), decide what TLS must prove (`tls.demand`).
 
@@ -24,8 +24,7 @@ import re
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from smtpraft.cluster.network import sockets
-from smtpraft.delivery import addresses
+from smtpraft.delivery import addresses, laststep
 from smtpraft.delivery.attempt import (
     DATA,
     END_OF_DATA,
@@ -302,18 +301,19 @@ class SmtpConnection(OutgoingSession):
         """As `_end_text`, of the bytes that are left; the last `dot_bytes` make the server take the message."""
         until = self._loop.time() + self.timeouts.block_s
         while self._socket is not None and not self._is_cut_short():
+            deadline = laststep.deadline()
             _check(transaction)
             if not transaction.in_contact():  # at the end of the lease `may_send` says no
                 await asyncio.sleep(CONTACT_POLL_S)
                 continue
-            rest = rest[sockets.write_now(self._socket, self._fd, rest) :]
+            rest = rest[laststep.write(self._socket, self._fd, rest, deadline) :]
             text = rest[:-dot_bytes]
             if text:
                 rest = rest[len(text) :]
                 self.write(text)
                 if self._paused:
                     await self._flushed(self.timeouts.block_s)
-            elif rest and self._fd >= 0:  # the kernel is full of what came before
+            elif rest and self._fd >= 0:  # the kernel is full of what came before, or the deadline had passed
                 if self._loop.time() >= until:
                     self._break("timed out")
                 await asyncio.sleep(FULL_POLL_S)

@@ -23,6 +23,7 @@ from typing import Final, NamedTuple, Self, cast
 
 from smtpraft.cluster.network import sockets
 from smtpraft.config import ConfigError
+from smtpraft.delivery import laststep
 from smtpraft.delivery.attempt import (
     CONNECT_STATUS,
     TEXT_CHARS_MAX,
@@ -264,14 +265,14 @@ class OutgoingSession(asyncio.Protocol):
         if self._layer is not None:
             self._layer.unseal()
 
-    def write_at_once(self, data: bytes) -> int:
+    def write_at_once(self, data: bytes, deadline: float) -> int:
         """Hand what `sealed` returned to the kernel; return how many bytes it took. Nothing is left to the transport.
 
-        Only where there is no descriptor the transport gets all of it, if nothing waits there.
+        0 after `deadline`. Only where there is no descriptor the transport gets all of it, if nothing waits there.
         """
         assert self._socket is not None
         if self._fd >= 0:
-            return sockets.write_now(self._socket, self._fd, data)
+            return laststep.write(self._socket, self._fd, data, deadline)
         if self._socket.is_closing() or self._socket.get_write_buffer_size():
             return 0
         self._socket.write(data)

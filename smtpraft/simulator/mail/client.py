@@ -104,10 +104,11 @@ class MailClient(Party):
         yield Say(b"EHLO client.example\r\n", 1)
         for _ in range(random.choice((1, 1, 1, 2, LETTERS_MAX))):
             letter = self._write()
+            in_chunks = random.random() < 0.2  # RFC 3030
             commands = [
                 b"MAIL FROM:<s%d@%s>\r\n" % (letter.number, random.choice(DOMAINS).encode()),
                 *[b"RCPT TO:<%s>\r\n" % recipient.encode() for recipient in letter.recipients],
-                b"DATA\r\n",
+                *([] if in_chunks else [b"DATA\r\n"]),
             ]
             pause_us = random.choice((0, 0, 0, 5 * MS, 200 * MS))
             replies: list[str] = []
@@ -120,19 +121,27 @@ class MailClient(Party):
                     replies += yield Say(command, 1, pause_us)
                     if replies[-1][0] not in "23":
                         break
-            if not replies[-1].startswith("354"):
+            if not replies[-1].startswith("250" if in_chunks else "354"):
                 if replies[-1].startswith("421"):
                     return
                 yield Say(b"RSET\r\n", 1)
                 continue
-            if not (yield from self._content(letter, pause_us)):
+            if not (yield from self._content(letter, pause_us, in_chunks)):
                 return
         yield Say(b"QUIT\r\n", 0)
 
-    def _content(self, letter: Letter, pause_us: int) -> Generator[Say, list[str], bool]:
+    def _content(self, letter: Letter, pause_us: int, in_chunks: bool) -> Generator[Say, list[str], bool]:
         """Send the letter; return whether to go on."""
         random = self._random
-        content = letter.content.replace(b"\r\n.", b"\r\n..")
+        if in_chunks:
+            cut = random.choice((0, random.randrange(len(letter.content))))
+            if cut:
+                (reply,) = yield Say(b"BDAT %d\r\n%b" % (cut, letter.content[:cut]), 1, pause_us)
+                if not reply.startswith("250"):
+                    return False
+            content, end = b"BDAT %d LAST\r\n%b" % (len(letter.content) - cut, letter.content[cut:-1]), b"\n"
+        else:
+            content, end = letter.content.replace(b"\r\n.", b"\r\n.."), b".\r\n"
         if random.random() < 0.04:  # It hangs up in the middle, or just before the end.
             self.line.say(content[: random.choice((random.randrange(len(content)), len(content)))])
             return False
@@ -144,10 +153,10 @@ class MailClient(Party):
         letter.finished = True
         if random.random() < 0.04:  # It does not wait for the answer.
             self._judge.answered(letter, "unknown", "")
-            yield Say(content + b".\r\n", 0, pause_us)
+            yield Say(content + end, 0, pause_us)
             return False
         self._letter = letter
-        (reply,) = yield Say(content + b".\r\n", 1, pause_us)
+        (reply,) = yield Say(content + end, 1, pause_us)
         self._letter = None
         self._judge.answered(letter, "taken" if reply.startswith("2") else "refused", reply)
         return not reply.startswith("421")

@@ -9,6 +9,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from smtpraft.cluster.commands.proposals import Proposals
 from smtpraft.cluster.node import Node
 from smtpraft.config import DeliverySettings, RouteSettings, SmtpSettings
 from smtpraft.delivery import Delivery
@@ -18,6 +19,7 @@ from smtpraft.simulator.mail.client import DOMAINS
 from smtpraft.simulator.violation import Violation
 from smtpraft.smtp import SmtpServer
 from smtpraft.spool import SpoolClient
+from smtpraft.spool.client import Submission
 from smtpraft.spool.machine import SpoolMachine
 
 PORT: Final = 25
@@ -67,6 +69,7 @@ class MailSide:
     def __init__(
         self,
         node: Node,
+        proposals: Proposals,
         machine: SpoolMachine,
         number: int,
         *,
@@ -76,6 +79,7 @@ class MailSide:
         patient: bool,
         on_failure: Callable[[BaseException], None],
     ) -> None:
+        self._proposals = proposals
         self._client = SpoolClient(node, machine, random_bits=random.getrandbits)
         self._smtp = SmtpServer(
             SmtpSettings(
@@ -85,12 +89,13 @@ class MailSide:
                 command_timeout_s=10.0,
                 data_timeout_s=5.0,
             ),
-            submit=self._client.submit,
+            submit=self._submit,
             ready=lambda: True,  # Also without a majority: whether a letter is taken, the commit decides.
             full=lambda: node.short_of_room,
             clock=wall,
             instance=node.id,
         )
+        self._smtp.use_lane(node.lane, self._client)
         self._delivery = _JudgedDelivery(
             PATIENT if patient else DELIVERY,
             client=self._client,
@@ -100,6 +105,16 @@ class MailSide:
             rng=random,
             on_failure=on_failure,
         )
+
+    def _submit(self, mail: Submission) -> None:
+        """Propose a letter that the compiled front has not taken.
+
+        A later command may overtake the front's letters, but not those of `Node.propose`. Here it may overtake both, so
+        that a seed is one history with and without the front. The workload's commands keep their order.
+        """
+        ordered = self._proposals._ordered_in_lane
+        self._client.submit(mail)
+        self._proposals._ordered_in_lane &= ordered
 
     async def start(self) -> None:
         """Begin."""

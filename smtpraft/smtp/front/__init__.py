@@ -5,14 +5,15 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from smtpraft import lane
-from smtpraft.smtp import _compiled, fast
+from smtpraft.compiled import is_compiled
+from smtpraft.smtp import fast
 
 if TYPE_CHECKING:
     from smtpraft.smtp.front._front import FastFrontSession as FrontSession
     from smtpraft.smtp.front._front import Front
 else:
     Front = FrontSession = None
-    if lane.ENABLED and _compiled.is_compiled(fast):
+    if lane.ENABLED and is_compiled(fast):
         try:
             from smtpraft.smtp.front._front import FastFrontSession as FrontSession
             from smtpraft.smtp.front._front import Front

@@ -22,9 +22,11 @@ class Front:
         recipients: Recipients | None,
         is_full: Callable[[], bool],
         *,
+        clock: Callable[[], float],
+        ready_cache_s: float,
         signs: bool,
-        lane: Lane | None = None,
-        queue: SpoolClient | None = None,
+        lane: Lane | None,
+        queue: SpoolClient | None,
     ) -> None: ...
 
 class FastFrontSession(CommandSession, asyncio.BufferedProtocol):

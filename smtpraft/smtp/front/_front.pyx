@@ -2,7 +2,7 @@
 # cython: autotestdict=False, auto_pickle=False
 """The front of an SMTP session: the commands and the content of usual mail, from the receive buffer into the log.
 
-`FrontSession` answers MAIL, RCPT, DATA and content by itself as long as they are what nearly all mail consists of. What
+`FrontSession` answers MAIL, RCPT, DATA, BDAT and content by itself as long as they are what nearly all mail is. What
 it does not know it leaves to the rules (`fast`, `rules`), which are the specification: they are given the transaction
 as if they had heard it from its beginning, and go on with the next octet. Nothing is refused here, and nothing doubtful
 decided.
@@ -32,7 +32,8 @@ from smtpraft.smtp.handler import Reception
 from smtpraft.smtp.rules import OVERDUE_COMMIT_S, RESERVE_BYTES, methods_of
 from smtpraft.smtp.scan import ContentReader
 from smtpraft.smtp.trace import protocol_of, received_line
-from smtpraft.spool.messagelog import RECEPTION, MessageEvent, tell
+from smtpraft.spool import commands
+from smtpraft.spool.messagelog import RECEPTION, MessageEvent, event_writer
 from smtpraft.spool.types import BodyPart, Envelope, MessageInfo, Recipient
 
 cimport cython
@@ -43,7 +44,7 @@ from libc.stdint cimport uint8_t, uint32_t, uint64_t
 from libc.stdio cimport snprintf
 from libc.string cimport memchr, memcpy, memmove
 
-from smtpraft.cluster.commands._lane cimport COMMAND_BYTES, Lane, LaneProposal, observe, passed_s
+from smtpraft.cluster.commands._lane cimport COMMAND_BYTES, Lane, LaneProposal, observe
 from smtpraft.smtp.fast cimport CommandSession
 
 cdef extern from "../scan/_fastscan.h" nogil:
@@ -58,12 +59,6 @@ cdef extern from "../../_fastlog.h" nogil:
     uint32_t load_u32(const uint8_t *)
     void store_u32(uint8_t *, uint32_t)
 
-cdef extern from "Python.h":
-    PyObject *new_bytes "PyBytes_FromStringAndSize"(const char *, Py_ssize_t)
-    int _PyBytes_Resize(PyObject **, Py_ssize_t) except -1
-    char *bytes_at "PyBytes_AS_STRING"(PyObject *)
-    void Py_XDECREF(PyObject *)
-
 cdef extern from "<sys/socket.h>" nogil:
     Py_ssize_t send(int, const void *, size_t, int)
     int MSG_DONTWAIT
@@ -74,9 +69,11 @@ cdef extern from "<strings.h>" nogil:
 
 cdef enum Stage:
     IDLE
-    MAIL  # was answered; then RCPT, then DATA
+    MAIL  # was answered; then RCPT, then DATA or BDAT
     RCPT
-    CONTENT
+    BETWEEN_CHUNKS
+    CONTENT  # from here on octets are content: after DATA
+    CHUNK  # after BDAT
 
 cdef enum:
     PREFIX_BYTES = 6  # of a command: kind, version, length of its header
@@ -87,7 +84,7 @@ cdef enum:
     LINES_MAX = 32  # of one read, then the rules go on: they let other sessions have their turn
     REPLIES_BYTES = 1024
     RECIPIENTS_MAX = 100
-    CONTENT_BYTES_MAX = 900000  # below CHUNK_BYTES, with the envelope
+    CONTENT_BYTES_MAX = 900000  # a longer one hardly fits one entry
     HEADER_BYTES_SCANNED = 131072  # as in `trace`
     REMEMBERED = 1024
 
@@ -98,9 +95,9 @@ cdef const char *QUEUED = b"250 2.0.0 Ok: queued as "
 cdef object encode = msgspec.msgpack.encode
 cdef object reception_log = logging.getLogger("smtpraft.smtp.handler")
 cdef object log = logging.getLogger("smtpraft.smtp.fast")
-cdef int INFO = logging.INFO
 
 
+include "_content.pxi"
 include "_letters.pxi"
 
 
@@ -113,23 +110,18 @@ cdef class FrontSession(CommandSession):
     cdef list _recipients
     cdef int _flags
     cdef Py_ssize_t _declared_bytes
-    # Its content: from `_start` to `_filled` of a block that nobody else knows yet; see `_fastscan.ContentReader`.
-    cdef PyObject *_block
-    cdef Py_ssize_t _start, _filled, _capacity
-    cdef int _cr, _line, _high
-    cdef int _dots  # 1 behind a dot that begins a line, 2 behind its CR, 3 at the end
+    cdef Content _text
+    cdef Py_ssize_t _chunk_left  # octets of the chunk that have not come
+    cdef bint _is_last  # chunk
     # What holds until the rules hear something: then it is looked up again.
     cdef bint _knows_client
     cdef Origin _origin
     cdef bint _relay
-    cdef bint _has_errors  # the rules may have counted some since the last message
+    cdef bint _has_errors  # the rules have heard something since the last message, and may have counted errors
 
     def __cinit__(self):
-        self._block = NULL
+        self._text = Content.__new__(Content)
         self._stage = IDLE
-
-    def __dealloc__(self):
-        Py_XDECREF(self._block)
 
     def __init__(self, host, loop, Front front):
         CommandSession.__init__(self, host, loop)
@@ -143,6 +135,7 @@ cdef class FrontSession(CommandSession):
         cdef Py_ssize_t done
         if self._content is not None or self._closing or self._lost or self._busy:
             self._knows_client = False
+            self._has_errors = True
             CommandSession.buffer_updated(self, nbytes)
             return
         try:
@@ -154,11 +147,14 @@ cdef class FrontSession(CommandSession):
                 or self._hears is not None
                 or self._replies
                 or self._lines.waiting_bytes
+                or self._lines.is_in_faulty_line
                 or self._host.draining
             ):
                 if self._stage == IDLE and nbytes <= LINE_BYTES_MAX and self._greeting(at, nbytes):
                     return
                 done = self._usual(at, nbytes)
+                if self._stage == BETWEEN_CHUNKS and 0 < done < nbytes and not self._replies:
+                    done += self._usual(at + done, nbytes - done)  # once more; many small chunks are for the rules
             if done < nbytes:
                 self._leave_to_rules((<const char *>at)[done:nbytes])
         except Exception:
@@ -180,7 +176,7 @@ cdef class FrontSession(CommandSession):
     def check_time(self, double now, bint stressed):
         """See `FastConnection`."""
         cdef double since = self._waiting_since
-        if self._stage == CONTENT and now - self._content_since > CONTENT_S:
+        if self._stage >= BETWEEN_CHUNKS and now - self._content_since > CONTENT_S:
             self._leave_to_rules(b"")
             self._waiting_since = since
         CommandSession.check_time(self, now, stressed)
@@ -195,9 +191,14 @@ cdef class FrontSession(CommandSession):
         if stage != IDLE:
             self._give_transaction()
         if stage == CONTENT:
-            data = self._content_as_sent() + data
-            self._run(-1, self._go_on_with_content, data)
+            self._run(-1, self._go_on_with_content, self._text.give_stuffed() + data)
             return 0
+        if stage == CHUNK:
+            self._run(-1, self._go_on_with_chunk, data)
+            return 0
+        if stage == BETWEEN_CHUNKS:
+            text = self._text.give_text()
+            self._give_chunks(len(text), False).feed(text)
         self._lines.feed(data)
         if self._busy or self._writing_paused:
             self._pause_reading()
@@ -209,6 +210,7 @@ cdef class FrontSession(CommandSession):
         """Make the envelope what the rules would have made it."""
         cdef bytes each
         self._knows_client = False
+        self._has_errors = True
         envelope = self.envelope
         self._begin_transaction(parse_mail(self._mail_argument.decode("ascii"), self.session.rights))
         for each in self._recipients:
@@ -219,26 +221,18 @@ cdef class FrontSession(CommandSession):
             envelope.recipients_refused = True
         self._stage = IDLE
 
-    cdef bytes _content_as_sent(self):
-        """Return the content so far with its dots stuffed, and what may still be the end; forget it here."""
-        cdef bytes content = b""
-        if self._block != NULL:
-            content = PyBytes_FromStringAndSize(bytes_at(self._block) + self._start, self._filled - self._start)
-            self._drop_block()
-        if content.startswith(b"."):
-            content = b"." + content
-        return content.replace(b"\r\n.", b"\r\n..") + b".\r\n"[: self._dots]
+    cdef object _give_chunks(self, Py_ssize_t length, bint is_last):
+        """Return the rules' reader of chunks, told of a single one: all that came here, and what is left of the last."""
+        return self._chunks(f"{length} LAST" if is_last else f"{length}")
+
+    def _go_on_with_chunk(self, bytes data):
+        cdef bytes text = self._text.give_text()
+        self._content = chunks = self._give_chunks(len(text) + self._chunk_left, self._is_last)
+        self._took_content(chunks, self._scanned(chunks.feed, text + data))
 
     def _go_on_with_content(self, bytes data):
         self._content = content = ContentReader(self._settings.max_message_bytes, self.session.rights.loose_syntax)
         self._took_content(content, self._scanned(content.feed, data))
-
-    cdef int _drop_block(self) except -1:
-        cdef PyObject *block = self._block
-        self._block = NULL
-        self._filled = self._capacity = 0
-        Py_XDECREF(block)
-        return 0
 
     # The commands.
 
@@ -271,7 +265,7 @@ cdef class FrontSession(CommandSession):
         cdef char replies[REPLIES_BYTES]
         cdef int filled = 0, lines = 0
         cdef bint taken
-        while done < count and self._stage != CONTENT:
+        while done < count and self._stage < CONTENT:
             end = <const uint8_t *>memchr(at + done, 10, count - done)
             if end == NULL or end == at + done or (end - 1)[0] != 13 or lines == LINES_MAX:
                 break
@@ -284,12 +278,14 @@ cdef class FrontSession(CommandSession):
                     memcpy(replies + filled, b"250 2.1.0 Ok\r\n", 14)
                     filled += 14
             elif size == 4 and strncasecmp(<const char *>at + done, "DATA", 4) == 0:
-                taken = self._stage == RCPT and self._data()
+                taken = self._stage == RCPT and self._expect_content(CONTENT)
                 if taken:
                     memcpy(replies + filled, b"354 End data with <CR><LF>.<CR><LF>\r\n", 37)
                     filled += 37
+            elif at[done] | 32 == c"b":
+                taken = self._bdat(<const char *>at + done, size)
             else:
-                taken = self._rcpt(<const char *>at + done, size)
+                taken = self._stage != BETWEEN_CHUNKS and self._rcpt(<const char *>at + done, size)
                 if taken:
                     memcpy(replies + filled, b"250 2.1.5 Ok\r\n", 14)
                     filled += 14
@@ -297,13 +293,13 @@ cdef class FrontSession(CommandSession):
                 break
             done += size + 2
             lines += 1
-        if lines and self._stage != CONTENT:
+        if lines and self._stage < CONTENT:
             self._wait_for_command()
-        if filled and (self._stage == CONTENT or done == count):
+        if filled and (self._stage >= CONTENT or done == count):
             self._say(replies, filled)
         elif filled:
             self._replies.append(replies[:filled])  # they leave with the next, which is the rules'
-        if self._stage == CONTENT and done < count:
+        if self._stage >= CONTENT and (done < count or (self._stage == CHUNK and not self._chunk_left)):
             done += self._take(at + done, count - done)
         return done
 
@@ -368,90 +364,79 @@ cdef class FrontSession(CommandSession):
         for other in self._recipients:
             if PyBytes_GET_SIZE(other) == path - 2 and strncasecmp(PyBytes_AS_STRING(other), address, path - 2) == 0:
                 return False  # the same again, perhaps
-        front.look(self.loop.time())
-        if not front.takes(line[8 + at_sign + 1 : 8 + path - 1], self._relay):
+        other = address[: path - 2]
+        if not front.takes(other, line[8 + at_sign + 1 : 8 + path - 1], self._relay):
             return False
-        self._recipients.append(address[: path - 2])
+        self._recipients.append(other)
         self._stage = RCPT
         return True
 
-    cdef bint _data(self) except -1:
-        """Expect content; False: there is no memory for it."""
+    cdef bint _expect_content(self, Stage stage) except -1:
+        """Let the content begin; False: there is no memory for it."""
         self._loan.expected_bytes = self._declared_bytes
         if not self._memory.try_take(self._loan, RESERVE_BYTES):
             return False
         self._content_since = self.loop.time()
         self._start_wait(self._settings.data_timeout_s)
-        self._cr = self._high = self._dots = 0
-        self._line = 1  # as if behind a line's end
-        self._stage = CONTENT
+        self._text.begin()
+        self._stage = stage
+        return True
+
+    cdef bint _bdat(self, const char *line, Py_ssize_t size) except -1:
+        """Expect a chunk (RFC 3030); False: it is for the rules."""
+        cdef Py_ssize_t length = read_chunk_line(line, size, &self._is_last)
+        if length < 0 or (length == 0 and not self._is_last) or not self._has_room(length):
+            return False
+        self._chunk_left = length
+        if self._stage != BETWEEN_CHUNKS:
+            return self._stage == RCPT and self._expect_content(CHUNK)
+        self._stage = CHUNK
         return True
 
     # The content.
 
+    cdef inline bint _has_room(self, Py_ssize_t count) noexcept:
+        return self._text.size() + count <= min(CONTENT_BYTES_MAX, self._front._size_max)
+
     cdef Py_ssize_t _take(self, const uint8_t *at, Py_ssize_t count) except -1:
         """Take what came of the content; return how much of it is done with. The rest is for the rules."""
-        cdef Py_ssize_t done = 0, clean, missing, step
-        cdef int event = SCAN_NOTHING
-        cdef uint8_t *to
-        if self._filled - self._start + count > min(CONTENT_BYTES_MAX, self._front._size_max):
+        cdef Content text = self._text
+        cdef bint is_chunk = self._stage == CHUNK, is_whole
+        cdef Py_ssize_t done, missing, step, wanted = min(count, self._chunk_left) if is_chunk else count
+        if not self._has_room(wanted):
             return 0
-        self._make_room(count)
-        to = <uint8_t *>bytes_at(self._block)
-        while done < count:
-            if self._dots == 0:
-                clean = <Py_ssize_t>scan_content(at + done, count - done, &self._cr, &self._line, &self._high, &event)
-                memcpy(to + self._filled, at + done, clean)
-                self._filled += clean
-                done += clean
-                if event == SCAN_FAULT:
-                    return done
-                if event == SCAN_DOT:
-                    self._dots = 1
-                    done += 1
-            elif self._dots == 1:
-                if at[done] == 13:
-                    self._dots = 2
-                    done += 1
-                else:
-                    self._dots = self._line = 0
-            elif at[done] != 10:
-                return done
-            else:
-                self._dots = 3
-                done += 1
-                break
-        missing = self._filled - self._start - self._loan.size_bytes
-        if missing > 0:
-            step = max(missing, min(RESERVE_BYTES, self._front._size_max - self._loan.size_bytes))
-            if not self._memory.try_take(self._loan, step):
-                self._leave_to_rules((<const char *>at)[done:count])  # they wait for it
-                return count
-        if self._dots < 3:
+        if text.block == NULL:
+            step = self._chunk_left if is_chunk else min(self._declared_bytes, <Py_ssize_t>CONTENT_BYTES_MAX) + 8
+            text.open(self._head_bytes(self._front._trace_bytes), max(wanted, step))
+        text.make_room(wanted)
+        if is_chunk:
+            done = text.take_verbatim(at, wanted)
+            self._chunk_left -= done
+            is_whole = self._chunk_left == 0
+        else:
+            done = text.take_stuffed(at, wanted)
+            is_whole = text.dots == 3
+        if done < wanted and not is_whole:
+            return done
+        missing = text.size() - self._loan.size_bytes
+        step = max(missing, min(RESERVE_BYTES, self._front._size_max - self._loan.size_bytes)) if missing > 0 else 0
+        lacks_line_end = is_chunk and is_whole and self._is_last and not (text.size() and text.line)
+        if lacks_line_end or (step and not self._memory.try_take(self._loan, step)):
+            self._leave_to_rules((<const char *>at)[done:count])  # they end the line, or wait for memory
+            return count
+        if not is_whole:
             self._start_wait(self._settings.data_timeout_s)
+            return done
+        if is_chunk and not self._is_last:
+            self._stage = BETWEEN_CHUNKS
+            self._say(b"250 2.0.0 Ok: chunk taken\r\n", 27)
+            self._wait_for_command()
             return done
         if done < count:
             self._knows_client = False
             self._lines.feed((<const char *>at)[done:count])
         self._hand_over()
         return count
-
-    cdef int _make_room(self, Py_ssize_t count) except -1:
-        """Have room for `count` octets more."""
-        cdef Py_ssize_t capacity
-        if self._block == NULL:
-            self._start = self._filled = self._head_bytes(self._front._trace_bytes)
-            capacity = self._start + max(count, min(self._declared_bytes, <Py_ssize_t>CONTENT_BYTES_MAX) + 8)
-            self._block = new_bytes(NULL, capacity)
-            if self._block == NULL:
-                raise MemoryError
-            self._capacity = capacity
-        elif self._filled + count > self._capacity:
-            capacity = max(self._filled + count, 2 * self._capacity)
-            self._capacity = 0
-            _PyBytes_Resize(&self._block, capacity)  # on failure the block is gone, and NULL
-            self._capacity = capacity
-        return 0
 
     cdef Py_ssize_t _head_bytes(self, Py_ssize_t trace_bytes) except -1:
         return self._origin.head_bytes(self._sender, self._recipients, trace_bytes, self._front._date)
@@ -464,50 +449,38 @@ cdef class FrontSession(CommandSession):
         cdef bint joins_later = front._lane is None or (front._signs and self._relay)  # at `Node.propose`
         front.look_at_date()
         self._stage = IDLE
-        if not joins_later and not front._is_full() and self._to_lane():
+        if not joins_later and (front.holds(self.loop.time()) or not front._is_full()) and self._to_lane():
             return 0
-        content = PyBytes_FromStringAndSize(bytes_at(self._block) + self._start, self._filled - self._start)
-        self._drop_block()
+        content = self._text.give_text()
         self._give_transaction()
         envelope = self.envelope
         envelope.content_blocks = [content] if content else []
-        envelope.content_ascii, envelope.in_lane = not self._high, joins_later
+        envelope.content_ascii, envelope.in_lane = not self._text.high, joins_later
         envelope.size_bytes = PyBytes_GET_SIZE(content)
-        self._has_errors = True
         self._run(-1, self._commit, envelope)
         return 0
 
     cdef bint _to_lane(self) except -1:
         """Propose the message in the lane; False: it is not for the lane, or the lane does not take it."""
         cdef Front front = self._front
-        cdef Py_ssize_t size = self._filled - self._start, head
-        cdef uint8_t *content = <uint8_t *>bytes_at(self._block) + self._start
+        cdef Content text = self._text
+        cdef Py_ssize_t size = text.size()
+        cdef uint8_t *content = text.at(text.start)
         cdef bytes trace
         cdef Letter letter
         if size and (content[0] == 32 or content[0] == 9):
             return False  # the first line would be read as the continuation of ours
         if count_received(content, size) > front._hops_max:
             return False
+        if self._head_bytes(front._trace_bytes) + size > front._entry_bytes_max:
+            return False  # it may have to travel in parts
         letter = Letter.__new__(Letter)
         letter._trace = front._handler.next_trace()
         trace = letter._trace.encode()
         front._trace_bytes = PyBytes_GET_SIZE(trace)
-        head = self._head_bytes(front._trace_bytes)
-        if head != self._start:  # the id is longer than that before
-            if head + size > self._capacity:
-                self._make_room(head + size - self._filled)
-            memmove(bytes_at(self._block) + head, bytes_at(self._block) + self._start, size)
-            self._start = head
-            self._filled = head + size
-        letter._flags = self._flags | (FLAG_8BITMIME if self._high else 0)
-        self._origin.put_head(
-            <uint8_t *>bytes_at(self._block), self._sender, self._recipients, letter._flags, trace, front._date
-        )
-        if self._filled != self._capacity:
-            self._capacity = 0
-            _PyBytes_Resize(&self._block, self._filled)
-            self._capacity = self._filled
-        letter.payload = <bytes>self._block
+        letter.payload = text.with_head(self._head_bytes(front._trace_bytes))  # the id may be longer than the last
+        letter._flags = self._flags | (FLAG_8BITMIME if text.high else 0)
+        self._origin.put_head(text.at(0), self._sender, self._recipients, letter._flags, trace, front._date)
         letter.deadline_s = front._deadline_s
         letter._session = self
         letter._origin = self._origin
@@ -520,7 +493,7 @@ cdef class FrontSession(CommandSession):
         if not front._lane.propose(letter):
             self._busy = self._handed_over = False
             return False
-        self._drop_block()
+        text.drop()
         self._dot_at = monotonic()
         self._start_wait(front._deadline_s + OVERDUE_COMMIT)
         return True
@@ -531,7 +504,8 @@ cdef class FrontSession(CommandSession):
             return 0  # the session was abandoned meanwhile
         self._busy = self._handed_over = False
         self._release()
-        if self._lines.waiting_bytes or self._reading_paused or self._eof or self._host.draining or self._lost:
+        rules_go_on = self._lines.waiting_bytes or self._reading_paused or self._eof or self._host.draining or self._lost
+        if rules_go_on:
             self._replies.append(reply[:38])
             self._busy = True
             self.loop.call_soon(self._after_others)
@@ -539,6 +513,7 @@ cdef class FrontSession(CommandSession):
             self._say(reply, 38)
             self._wait_for_command()
         self._count(letter, waited_s)
+        self._has_errors = rules_go_on
         return 0
 
     cdef int _count(self, Letter letter, double waited_s) except -1:
@@ -555,7 +530,6 @@ cdef class FrontSession(CommandSession):
             statistics.clients_gone += 1
         if self._has_errors:
             self._errors = self._junk_commands = self._recipients_refused = 0
-            self._has_errors = False
         return 0
 
     cdef object reception_of(self, Letter letter):
@@ -573,7 +547,7 @@ cdef class FrontSession(CommandSession):
             helo=letter._origin.helo,
         )
         reception = Reception(front._handler, self, envelope, letter._trace, mail, (), letter.deadline_s)
-        reception.began = monotonic() - (passed_s() - letter.began)
+        reception.began = monotonic() - (front._lane.now() - letter.began)
         reception.take_encoded(letter._queue, letter.command)
         return reception
 

@@ -126,21 +126,27 @@ cdef class Front:
     cdef const uint8_t[::1] _view
     cdef const uint8_t *_buffer  # what the sessions receive commands into
     cdef str _hostname
-    cdef Py_ssize_t _size_max
+    cdef Py_ssize_t _size_max, _entry_bytes_max
     cdef int _hops_max
     cdef double _deadline_s
     cdef bint _signs
     cdef Py_ssize_t _trace_bytes  # of the last transaction's id
     cdef dict _domains, _origins
     cdef double _asked_at
-    cdef bint _ready, _asks
-    cdef object _date_text
+    cdef double _ready_cache_s
+    cdef bint _ready
+    cdef object _tell  # of receptions; None: nobody listens
+    cdef object _clock
+    cdef long long _second  # of `_date`
     cdef bytes _date
 
-    def __init__(self, buffer, handler, settings, policy, recipients, is_full, *, signs, Lane lane=None, queue=None):
+    def __init__(
+        self, buffer, handler, settings, policy, recipients, is_full, *, clock, ready_cache_s, signs, Lane lane, queue
+    ):
         """`lane` may be None; else `queue` is the `SpoolClient` that hears of what was committed in it.
 
-        `buffer` is the server's. `signs`: mail of clients that may relay is signed. The others are what `MailHandler` was made of.
+        `buffer` and `ready_cache_s` are the server's. `signs`: mail of clients that may relay is signed. The others are
+        what `MailHandler` was made of.
         """
         self._view = buffer
         self._buffer = &self._view[0]
@@ -150,6 +156,7 @@ cdef class Front:
         self._is_full = is_full
         self._hostname = settings.hostname
         self._size_max = settings.max_message_bytes
+        self._entry_bytes_max = commands.ONE_ENTRY_BYTES_MAX
         self._hops_max = settings.max_received_headers
         self._deadline_s = settings.commit_timeout_s
         self._signs = signs
@@ -157,26 +164,35 @@ cdef class Front:
         self._queue = queue
         self._domains = {}
         self._origins = {}
-        self._asked_at = -1
+        self._clock = clock
+        self._ready_cache_s = ready_cache_s
+        self._asked_at = self._second = -1
         self._trace_bytes = 10
 
     cdef int look(self, double now) except -1:
         """Ask whether mail can be taken; not again in the same pass of the loop, whose time is `now`."""
-        if now != self._asked_at:
+        if now != self._asked_at and not self.holds(now):
             self._asked_at = now
             self._ready = not self._handler.mail_refusal()
-            self._asks = self._recipients is not None and self._recipients.is_needed
+            self._tell = event_writer(reception_log)
             self.look_at_date()
         return 0
 
-    cdef bint takes(self, bytes domain, bint relay) except -1:
-        """True if mail for `domain` is taken from such a client, whatever the local part."""
+    cdef inline bint holds(self, double now) noexcept:
+        """True if mail was found to be welcome a moment ago."""
+        return self._ready and now - self._asked_at < self._ready_cache_s
+
+    cdef bint takes(self, bytes address, bytes domain, bint relay) except -1:
+        """True if mail for `address`, of `domain`, is taken from such a client, and goes to that very address."""
         is_local = self._domains.get(domain)
         if is_local is None:
             if len(self._domains) >= REMEMBERED:
                 self._domains.clear()
             is_local = self._domains[domain] = self._policy.is_local(domain.decode("ascii"))
-        return not self._asks if is_local else relay
+        if not is_local:
+            return relay
+        recipients = self._recipients
+        return recipients is None or not recipients.is_needed or recipients.is_plain_mailbox(address.decode("ascii"))
 
     cdef Origin origin(self, session):
         key = (session.client_host, session.host_name, session.tls, session.extended_smtp)
@@ -188,10 +204,10 @@ cdef class Front:
         return origin
 
     cdef int look_at_date(self) except -1:
-        text = self._handler.date_now()
-        if text is not self._date_text:
-            self._date_text = text
-            self._date = text.encode()
+        cdef long long second = <long long><double>self._clock()
+        if second != self._second:
+            self._second = second
+            self._date = self._handler.date_now().encode()
         return 0
 
 
@@ -211,7 +227,7 @@ cdef class Letter(LaneProposal):
     cdef object commit(self, uint64_t index):
         """Answer the client, then tell delivery and the log; return the message's id."""
         cdef char reply[38]
-        cdef double waited_s = passed_s() - self.began
+        cdef double waited_s = self._session._front._lane.now() - self.began
         memcpy(reply, QUEUED, 24)
         write_id(reply + 24, index)
         reply[36] = 13
@@ -222,9 +238,12 @@ cdef class Letter(LaneProposal):
         self.payload = None
         try:
             self._session.answer_letter(self, reply, waited_s)
-            if self._queue.tells_committed:
+            announced = self._queue.announced
+            if announced:
+                (<list>announced).append(self)
+            elif self._queue.tells_committed:
                 self._queue.announce(self)
-            if reception_log.isEnabledFor(INFO):
+            if self._session._front._tell is not None:
                 self._tell_reception(message, waited_s)
         except Exception:
             log.exception("not all was told of a committed message id=%s", message)
@@ -239,7 +258,7 @@ cdef class Letter(LaneProposal):
         values = (
             message, self._trace, origin.client_host, origin.helo, sender, count, self._size_bytes, waited_ms, left
         )
-        tell(reception_log, MessageEvent(RECEPTION, values))
+        self._session._front._tell(MessageEvent(RECEPTION, values))
         return 0
 
     def info(self):
@@ -257,7 +276,7 @@ cdef class Letter(LaneProposal):
             self._sender.decode("ascii"),
             tuple(recipients),
             self._body_bytes,
-            queue.now_ms(),
+            queue.published_ms,
             False,
             False,
             False,

@@ -154,6 +154,11 @@ cdef class CommandLines:
         self._position = 0
 
     @property
+    def is_in_faulty_line(self):
+        """True if what comes next is the rest of a line that was answered already."""
+        return self._discarding
+
+    @property
     def waiting_bytes(self):
         """How much was received and neither returned nor taken."""
         return PyBytes_GET_SIZE(self._data) - self._position

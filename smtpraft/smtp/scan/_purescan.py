@@ -62,6 +62,11 @@ class CommandLines:
         self._position = 0
 
     @property
+    def is_in_faulty_line(self) -> bool:
+        """True if what comes next is the rest of a line that was answered already."""
+        return self._discarding
+
+    @property
     def waiting_bytes(self) -> int:
         """How much was received and neither returned nor taken."""
         return len(self._data) - self._position

@@ -205,6 +205,10 @@ class NodePeople:
         """See `Logins`."""
         return _Talk(self, mechanism, client)
 
+    def is_plain_mailbox(self, address: str) -> bool:
+        """See `Recipients`. Only the node knows."""
+        return False
+
     def find(self, address: str, sender: str, found: Callable[[RecipientAnswer], None]) -> None:
         """See `Recipients`."""
         self.ask(Find(address, sender), _decode_found, found, GONE_FOUND)

@@ -7,7 +7,7 @@ from threading import Condition, RLock
 
 from smtpraft.errors import Stopped
 from smtpraft.fastlog import Compacted, Log, Unavailable
-from smtpraft.storage.segments.index import EntryIndex, Extent, compactable, read_extent
+from smtpraft.storage.segments.index import EntryIndex, Extent, compactable, drop_cache, read_extent
 from smtpraft.storage.segments.segment import Segment
 
 
@@ -93,8 +93,10 @@ class Catalog:
         pieces = []
         last_term = 0
         try:
+            if fresh:
+                drop_cache(extents)
             for extent in extents:
-                piece, last_term = read_extent(extent, max(lo, extent.first), min(hi, extent.last), fresh)
+                piece, last_term = read_extent(extent, max(lo, extent.first), min(hi, extent.last))
                 pieces.append(piece)
         finally:
             with self.changed:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from array import array
 from bisect import bisect_right
 from collections.abc import Sequence
+from itertools import groupby
 from typing import NamedTuple
 
 from smtpraft.fastlog import CorruptEntry, block_range
@@ -78,15 +79,13 @@ class EntryIndex:
         self._first_index = prev_index + 1
 
 
-def read_extent(extent: Extent, lo: int, hi: int, fresh: bool = False) -> tuple[bytes, int]:
+def read_extent(extent: Extent, lo: int, hi: int) -> tuple[bytes, int]:
     """Return the entries `lo..hi` of one extent, verified, and the term of the last.
 
     Raises:
         WalCorrupt: what is there is not what was written.
     """
     offset, length = extent.range(lo, hi)
-    if fresh:
-        extent.segment.file.drop_cache()
     piece = pread_sound(extent.segment.file, length, offset)
     try:
         first, _, last, last_term = block_range(piece)
@@ -95,6 +94,13 @@ def read_extent(extent: Extent, lo: int, hi: int, fresh: bool = False) -> tuple[
     if (first, last) != (lo, hi):
         raise WalCorrupt(f"holds entries {first}..{last} instead", extent.segment.file.path, offset, lo, hi)
     return piece, last_term
+
+
+def drop_cache(extents: Sequence[Extent]) -> None:
+    """Have the next read of these extents come from the device, and leave the rest of their segments in memory."""
+    for _, group in groupby(extents, key=lambda extent: extent.segment.name):
+        here = list(group)
+        here[0].segment.file.drop_cache(here[0].position, here[-1].position + here[-1].ends[-1] - here[0].position)
 
 
 def compactable(segments: Sequence[Segment], last_index: int, to_index: int) -> int:

@@ -135,7 +135,8 @@ class Room:
         """Close the clients and the server."""
         self.open_gate()
         for client in self._clients:
-            client.writer.transport.abort()
+            with contextlib.suppress(AttributeError):  # Python 3.11.2 raises it if TLS was closed twice already
+                client.writer.transport.abort()
         await self.server.close()
         await self.until(lambda: self.server.statistics.connections == 0)
         for client in self._clients:

@@ -215,19 +215,44 @@ CLUSTER: Final = (
         "            self._hand_over_at = now + self._timeout_s\n            self._hand_over()\n",
         "            self._hand_over_at = now + self._timeout_s\n",
     ),
+    # Long messages.
+    Bug(
+        "the parts of a message stay an unfinished upload",
+        "spool/queue.py",
+        "            self._store.tie_chunks(node, header.upload, message.number)\n",
+        "",
+        needs="mail",
+    ),
+    Bug(
+        "a message whose parts are forgotten is taken",
+        "spool/queue.py",
+        "            if not complete or sum(part.length for part in chunks) != header.chunk_bytes:\n",
+        "            if False:\n",
+        needs="mail",
+    ),
+    Bug(
+        "a long message is refused while its envelope may commit",
+        "spool/uploads.py",
+        "        return await self._replicate(command, deadline_s)\n",
+        "        try:\n"
+        "            return await self._replicate(command, deadline_s)\n"
+        "        except OutcomeUnknown:\n"
+        '            raise NotReplicated("late") from None\n',
+        needs="mail",
+    ),
     # Delivery and its reports.
     Bug(
         "a final dot leaves without a lease",
         "delivery/delivery.py",
-        "        return self._node.lease_valid() and job.current and self._node.in_contact()",
+        "        return self._node.lease_valid(laststep.VALID_S) and job.current and self._node.in_contact()",
         "        return job.current",
         needs="exile",
     ),
     Bug(
         "a final dot leaves for a message that is another node's by now",
         "delivery/delivery.py",
-        "        return self._node.lease_valid() and job.current and self._node.in_contact()",
-        "        return self._node.lease_valid() and self._node.in_contact()",
+        "        return self._node.lease_valid(laststep.VALID_S) and job.current and self._node.in_contact()",
+        "        return self._node.lease_valid(laststep.VALID_S) and self._node.in_contact()",
         needs="exile",
     ),
     Bug(

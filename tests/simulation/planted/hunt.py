@@ -73,14 +73,13 @@ def hunt(bug: Bug, *, first: int = 0, seeds: int = SEEDS, seconds: int = SECONDS
     with tempfile.TemporaryDirectory(prefix="smtpraft-planted-") as directory:
         copy = Path(directory) / "smtpraft"
         shutil.copytree(PACKAGE, copy, ignore=shutil.ignore_patterns("*.c"))
-        if bug.file.startswith("consensus/"):
-            for library in (copy / "consensus").glob("*.so"):
-                library.unlink()  # The compiled core is made of the right code.
         (copy / bug.file).write_text(planted(bug))
-        # Where that module was compiled, all of its package runs from the source: compiled neighbours know its layout.
-        for compiled in (copy / bug.file).parent.glob("*.so"):
-            if (compiled.parent / (compiled.name.split(".")[0] + ".py")).exists():
-                compiled.unlink()
+        if (copy / bug.file).with_suffix(".pxd").exists():
+            # The compiled module is made of the right code, and its room and the driver know its layout.
+            for room in {bug.file.partition("/")[0], "cluster"}:
+                for types in (copy / room).rglob("[!_]*.pxd"):
+                    for library in types.parent.glob(f"{types.stem}.*.so"):
+                        library.unlink()
         environment = {**os.environ, "PYTHONPATH": directory, "SMTPRAFT_PURE": str(int(bug.pure)), "SMTPRAFT_LANE": "0"}
         limits = [str(first), str(seeds), str(seconds), str(timeout_s), str(DAY_S)]
         command = [sys.executable, "-c", _HUNT, *limits, bug.needs]

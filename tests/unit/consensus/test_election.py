@@ -461,3 +461,14 @@ def test_the_leader_of_the_term_in_which_a_node_lost_something_hands_over() -> N
     solo.receive(MessageType.HEARTBEAT, term=3, commit=9)
     (answer,) = solo.store()
     assert (answer.type, answer.term, answer.reject) == (MessageType.APP_RESP, 4, False)
+
+
+@pytest.mark.parametrize("winner", [N2, N3])
+def test_a_leader_knows_its_hand_over_by_the_first_heartbeat_of_its_successor(winner) -> None:
+    """Else it logs that it was replaced."""
+    solo = Solo()
+    solo.lead_committed()
+    solo.core.transfer_leader(N2)
+    solo.receive(MessageType.HEARTBEAT, winner, term=solo.core.term + 1)
+    assert solo.role() is Role.FOLLOWER
+    assert solo.core.raft.transferred == (winner == N2)

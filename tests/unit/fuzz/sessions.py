@@ -20,6 +20,7 @@ from smtpraft.cluster.commands.commit_replies import CommitReplies
 from smtpraft.cluster.commands.proposals import Proposals
 from smtpraft.config import SmtpSettings
 from smtpraft.errors import NotReplicated
+from smtpraft.recipients.found import RecipientAnswer
 from smtpraft.smtp import server
 from smtpraft.smtp.server import SmtpServer
 from smtpraft.spool.client import SpoolClient
@@ -96,15 +97,29 @@ def words(random: Random) -> bytes:
             said += random.choice(_RCPT if random.random() < 0.1 else _RCPT[:6]) + b"\r\n"
         if random.random() < 0.15:
             said += random.choice(_BETWEEN) + b"\r\n"
-        said += b"DATA\r\n"
-        for _ in range(random.randint(0, 6)):
-            said += random.choice(_CONTENT) + random.choice(_ENDS)
-        said += b".\r\n"
+        text = b"".join(random.choice(_CONTENT) + random.choice(_ENDS) for _ in range(random.randint(0, 6)))
+        said += in_chunks(random, text) if random.random() < 0.3 else b"DATA\r\n%b.\r\n" % text
         if random.random() < 0.1:
             said += random.choice(_BETWEEN) + b"\r\n"
     if random.random() < 0.5:
         said += b"QUIT\r\n"
     return bytes(said)
+
+
+def in_chunks(random: Random, text: bytes) -> bytes:
+    """Return `text` as BDAT brings it: in one chunk or some, at times with more in between, or an odd end."""
+    text += random.choice((b"",) * 8 + (b".\r\n", b".", b"\r", b"open"))
+    cuts = sorted(random.randint(0, len(text)) for _ in range(random.choice((0, 0, 0, 1, 1, 4))))
+    if random.random() < 0.1:
+        cuts.append(len(text))
+    *parts, last = (text[start:end] for start, end in itertools.pairwise([0, *cuts, len(text)]))
+    said = b""
+    for part in parts:
+        said += b"BDAT %d\r\n%b" % (len(part), part)
+        if random.random() < 0.1:
+            said += random.choice((*_BETWEEN, _RCPT[1])) + b"\r\n"
+    line = random.choice((b"BDAT %d LAST",) * 12 + (b"bdat 0%d last", b"BDAT %d  LAST", b"BDAT 0000000%d LAST"))
+    return said + line % len(last) + b"\r\n" + last
 
 
 def chunked(random: Random, data: bytes) -> list[bytes]:
@@ -117,7 +132,7 @@ def chunked(random: Random, data: bytes) -> list[bytes]:
     return [data[start:end] for start, end in itertools.pairwise([0, *cuts, len(data)])]
 
 
-_WAITS: Final = re.compile(rb"(DATA\r\n|\r\n\.\r\n|(?:EHLO|ehlo|HELO) [^ ]{1,20}\r\n)")
+_WAITS: Final = re.compile(rb"(DATA\r\n|(?=MAIL FROM)|\r\n\.\r\n|(?:EHLO|ehlo|HELO) [^ ]{1,20}\r\n)")
 
 
 def groups(random: Random, data: bytes) -> list[bytes]:
@@ -183,10 +198,23 @@ def _machine() -> SpoolMachine:
     return SpoolMachine("not opened", ME)
 
 
+class Directory:
+    """The addresses of the domain `d`: two mailboxes, one more that only `find` knows, and an alias."""
+
+    is_needed = True
+
+    def is_plain_mailbox(self, address: str) -> bool:
+        return address in ("c@d", "g@d")
+
+    def find(self, address: str, sender: str, found: Callable[[RecipientAnswer], None]) -> None:
+        reached = {"f@D": ("c@d", "far@away.example"), **{name: (name,) for name in ("c@d", "g@d", "c.e@d")}}
+        found(RecipientAnswer(addresses=reached[address]) if address in reached else RecipientAnswer("550 5.1.1 No"))
+
+
 class Side:
     """A server with one session, and the log behind it."""
 
-    def __init__(self, *, has_front: bool, host: str, **settings: Any) -> None:
+    def __init__(self, *, has_front, host, recipients=None, ready=lambda: True, ready_cache_s=0.0, **settings) -> None:
         self.proposals = proposals = Proposals(ME, max_pending_bytes=1 << 24)
         proposals.open_wanted()
         proposals.session_opened(SESSION, proposals.nonce)
@@ -202,9 +230,11 @@ class Side:
             self.server = SmtpServer(
                 SmtpSettings(hostname="mx.test", **settings),
                 submit=client.submit,
-                ready=lambda: True,
+                ready=ready,
+                ready_cache_s=ready_cache_s,
                 clock=lambda: 0.0,
                 instance="t",
+                recipients=recipients,
             )
             if has_front:
                 self.server.use_lane(proposals.lane, client)

@@ -18,7 +18,7 @@ from smtpraft.smtp.command import parse_path
 from smtpraft.smtp.scan import _fastscan, _purescan
 from smtpraft.smtp.scan.faults import BareOctet, LineFault
 
-from .sessions import chunked, compare, groups, words
+from .sessions import Directory, chunked, compare, groups, words
 
 SIZES_MAX: Final = (0, 5, 60, 2000, 1 << 20)
 _FOLLOWING: Final = 5  # messages of one stream at most
@@ -248,9 +248,10 @@ def check_session(random: Random) -> None:
         second = first
     host = random.choice(("127.0.0.1", "192.0.2.1"))
     hops = random.choice((2, 100))
+    settings = {"relay_networks": ["127.0.0.0/8"], "local_domains": ["d"], "max_received_headers": hops}
     try:
         _loop.run_until_complete(
-            compare(first, second, host, relay_networks=["127.0.0.0/8"], local_domains=["d"], max_received_headers=hops)
+            compare(first, second, host, recipients=random.choice((None, Directory())), **settings)
         )
     except AssertionError as error:
         error.add_note(f"first {first!r}, second {second!r}, host {host}, hops {hops}")

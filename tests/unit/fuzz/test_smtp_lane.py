@@ -12,7 +12,7 @@ from smtpraft.cluster.commands import envelope, lane
 from smtpraft.errors import Fatal
 from smtpraft.types import NodeId
 
-from .sessions import ME, SESSION, Side
+from .sessions import ME, SESSION, Directory, Side
 
 pytestmark = pytest.mark.skipif(not lane.COMPILED, reason="the lane is not built, or not asked for")
 
@@ -211,6 +211,67 @@ async def test_content_that_takes_long_is_for_the_rules(side: Callable[..., Side
     peer.commit(payload)
     assert QUEUED in peer.transport.said
     assert peer.server.statistics.messages_in_lane == 0
+
+
+@pytest.mark.parametrize(
+    "chunks",
+    [
+        [b"BDAT 20 LAST\r\nSubject: x\r\n\r\n.\r\n.\r\n"],
+        [b"BDAT 14\r\nSubject: x\r\n\r\n", b"BDAT 6 LAST\r\n", b".\r\n.\r\n"],  # the header first, as Exim does
+        [b"BDAT 19\r\nSubject: x\r\n\r\n.\r\n.\rBDAT 1\r\n\n", b"BDAT 0 LAST\r\n"],
+    ],
+)
+async def test_a_message_in_chunks_takes_the_lane_with_its_dots(side: Callable[..., Side], chunks) -> None:
+    peer = side()
+    said = say(peer, *WORDS[:-1], *chunks)
+    assert said.count(b"chunk taken") == b"".join(chunks).count(b"BDAT") - 1
+    [payload] = peer.proposals.take(1.0)
+    assert payload.endswith(b"+0000\r\nSubject: x\r\n\r\n.\r\n.\r\n")
+    peer.commit(payload)
+    assert peer.server.statistics.messages_in_lane == 1
+
+
+@pytest.mark.parametrize("rest", [b"BDAT 6 LAST\r\n.end\r\n", b"nd\r\n"], ids=["between chunks", "in a chunk"])
+async def test_chunks_that_take_long_are_for_the_rules(side: Callable[..., Side], rest) -> None:
+    peer = side()
+    say(peer, *WORDS[:-1], b"BDAT 14\r\nSubject: x\r\n\r\n", b"BDAT 6 LAST\r\n.end\r\n".removesuffix(rest))
+    peer.session.check_time(asyncio.get_running_loop().time() + 2.0, False)
+    assert peer.session.envelope.chunks is not None
+    say(peer, rest)
+    [payload] = peer.proposals.take(1.0)
+    assert payload.endswith(b"+0000\r\nSubject: x\r\n\r\n.end\r\n")
+
+
+@pytest.mark.parametrize("start", [b"NOOP\n", b"NOOP " + b"x" * 20_000], ids=["bare LF", "too long"])
+@pytest.mark.parametrize("rest", [WORDS[0], WORDS[1], b"QUIT\r\n"], ids=["EHLO", "MAIL", "QUIT"])
+@pytest.mark.parametrize("behind_mail", [False, True])
+async def test_the_rest_of_a_faulty_line_is_no_command(side: Callable[..., Side], start, rest, behind_mail) -> None:
+    """Or what a careless relay put into an address could begin one, if it came in a packet of its own."""
+    peer = side()
+    await peer.hear(WORDS[0])
+    if behind_mail:
+        await peer.hear(b"".join(WORDS[1:]))
+    assert b"\r\n500 5.5.2 " in await peer.hear(CONTENT * behind_mail + start)
+    assert say(peer, rest) == b""
+    assert say(peer, WORDS[1]) == b"250 2.1.0 Ok\r\n"
+
+
+@pytest.mark.parametrize(("address", "in_lane", "reached"), [(b"c@d", 1, b"c@d"), (b"f@D", 0, b"far@away.example")])
+async def test_mail_for_a_known_mailbox_takes_the_lane(side: Callable[..., Side], address, in_lane, reached) -> None:
+    peer = side(recipients=Directory(), local_domains=["d"])
+    for words in (*WORDS[:2], b"RCPT TO:<%b>\r\n" % address, WORDS[3], CONTENT):
+        await peer.hear(words)
+    assert reached in peer.payloads[0]
+    assert peer.server.statistics.messages_in_lane == in_lane
+
+
+@pytest.mark.parametrize(("ready_cache_s", "reply"), [(0.0, b"451 "), (60.0, b"250 ")])
+async def test_a_yes_of_the_node_holds_for_as_long_as_the_server_was_told(side, ready_cache_s, reply) -> None:
+    answers = [False, False, True]
+    peer = side(ready=answers.pop, ready_cache_s=ready_cache_s)
+    for words in (*WORDS, CONTENT):
+        await peer.hear(words)
+    assert say(peer, WORDS[1]).startswith(reply)
 
 
 async def test_a_server_that_drains_waits_for_content_under_way(side: Callable[..., Side]) -> None:

@@ -55,8 +55,12 @@ class Town:
 
     def found(self, address: str, sender: str = STRANGER) -> RecipientAnswer:
         found: list[RecipientAnswer] = []
+        asked = len(self.store.asked)
+        is_itself = self.book.is_plain_mailbox(address)  # so each row of this file checks the short answer too
         self.book.find(address, sender, found.append)
         assert len(found) == 1
+        if is_itself:
+            assert (found[0], len(self.store.asked)) == (RecipientAnswer(addresses=(address,)), asked)
         return found[0]
 
     def reached(self, address: str) -> tuple[str, ...] | str:
@@ -311,3 +315,22 @@ async def test_nodes_that_need_the_key_at_once_have_the_same(records: Records) -
     assert isinstance(first, bytes)
     assert len(first) == 32
     assert others == [first, first]
+
+
+@pytest.mark.parametrize("setting", ["auto", "known", "any"])
+@pytest.mark.parametrize("kept", ["lmtp", "maildir", "smtp", "discard", ""])
+async def test_a_plain_mailbox_is_found_as_itself(records: Records, kept: str, setting: str) -> None:
+    """The front of a session takes such an address without `find`. `Town.found` compares the two."""
+    town = Town(records, Store(kept, ("anna@example.org", "carl@example.org")), recipients=setting)
+    names = ("anna", "Anna", "anna+x", "carl", "dora", "sales", "sales+x", "postmaster", "abuse")
+    addresses = [f"{name}@{domain}" for name in names for domain in ("example.org", "Example.com", "mx.example.org")]
+    for step in range(4):
+        if step == 1:
+            await town.user("anna@example.org")
+        elif step > 1:
+            await town.alias("sales@example.org" if step == 2 else "@example.com", "anna@example.org")
+        for address in 2 * addresses:
+            town.found(address)
+    assert town.book.is_plain_mailbox("anna@example.org")
+    assert not town.book.is_plain_mailbox("sales@example.org")
+    assert not town.book.is_plain_mailbox("dora@example.com")

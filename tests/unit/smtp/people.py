@@ -69,6 +69,9 @@ class People:
         self.asked.append((mechanism, client))
         return Chat(self, mechanism)
 
+    def is_plain_mailbox(self, address: str) -> bool:
+        return False
+
     def find(self, address: str, sender: str, found: Callable[[RecipientAnswer], None]) -> None:
         self.asked.append((address, sender))
         known = (

@@ -8,7 +8,7 @@ import logging
 from collections.abc import Iterable
 
 import pytest
-from hypothesis import assume, given
+from hypothesis import assume, example, given
 from hypothesis import strategies as st
 
 from smtpraft.smtp.rules import ERRORS_MAX
@@ -118,7 +118,8 @@ def plain_reading(data: bytes, size_max_bytes: int, *, loose: bool) -> tuple[lis
             accepted.append((tuple(recipients), b"\r\n" * headless + content))
             errors = 0
         mail, refused, recipients = False, False, []
-    if any(octet in rest.removesuffix(b"\r") for octet in b"\r\n\0"):
+    unfinished = rest.removesuffix(b"\r")  # It is refused as soon as no end can make it a command.
+    if len(unfinished) > 2048 or any(octet in unfinished for octet in b"\r\n\0"):
         errors += 1
         replies += [500, 421] if errors > ERRORS_MAX else [500]
     return replies, accepted
@@ -149,6 +150,8 @@ async def converse(
     st.booleans(),
     st.lists(st.integers(0, 1 << 16), max_size=10),
 )
+@example([b"y" * 2048, b"\r"], False, False, [])
+@example([b"y" * 2049], False, False, [])
 def test_any_chunking_is_the_same_conversation(steps: list[bytes], opened: bool, loose: bool, cuts: list[int]) -> None:
     data = b"".join([b"EHLO x\r\n" + MAIL + RCPT + b"DATA\r\n" if opened else b"", *steps])
     assume(not data.startswith(b"\r\n\r\n"))  # with a bare octet behind it that is a PROXY header: it gets one reply

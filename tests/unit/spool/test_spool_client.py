@@ -127,8 +127,8 @@ async def test_parts_go_a_few_at_a_time(client: SpoolClient, node: Single, monke
         return await replicate(command, deadline_s=deadline_s)
 
     monkeypatch.setattr(node, "replicate", slow)
-    for module in (uploads, commands):
-        monkeypatch.setattr(module, "CHUNK_BYTES", 10)
+    monkeypatch.setattr(commands, "ONE_ENTRY_BYTES_MAX", 10)
+    monkeypatch.setattr(uploads, "CHUNK_BYTES", 10)
     message = await client.accept(ENVELOPE, [b"x" * 195], deadline_s=5)
     assert most == uploads.UPLOAD_WINDOW
     assert b"".join(await client.body(message)) == b"x" * 195

@@ -11,7 +11,18 @@ from hypothesis import strategies as st
 
 from smtpraft.spool import commands
 from smtpraft.spool.commands import AcceptHeader, NewerCommand, OperatorHeader, OutcomesHeader, Refusal
-from smtpraft.spool.types import DsnRequest, Envelope, Forwarded, Outcome, RecipientState, Result, message_id
+from smtpraft.spool.types import (
+    DsnRequest,
+    Envelope,
+    Forwarded,
+    Outcome,
+    Recipient,
+    RecipientState,
+    Result,
+    delivered,
+    failed,
+    message_id,
+)
 
 from .journal import Bench, outcomes_command
 
@@ -141,3 +152,10 @@ def test_a_reply_of_any_bytes_can_be_recorded() -> None:
     )
     assert header.results[0].reply.startswith("550 ?xxx")
     assert len(header.results[0].reply) == commands.REPLY_CHARS_MAX
+
+
+def test_outcomes_that_share_their_results_are_encoded_as_each_alone() -> None:
+    shared, other = (delivered(Recipient(0, "a@b")),), (failed(Recipient(1, "c@d"), "550 no"),)
+    kinds = [(shared,), (shared,), (shared, b"notice"), (shared,), (other,), (shared, b"", True), (shared,), (shared,)]
+    outcomes = [Outcome(message_id(index), index, *kind) for index, kind in enumerate(kinds, 1)]
+    assert commands.outcome_headers(outcomes) == [commands.outcome_header(outcome) for outcome in outcomes]

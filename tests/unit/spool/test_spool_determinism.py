@@ -164,7 +164,7 @@ def test_a_node_that_was_killed_replays_to_the_same_state(
         machine.open()
         applied = 0
         while applied < len(items):
-            size = data.draw(st.integers(1, len(items) - applied), "batch")
+            size = data.draw(st.integers(1, len(items) - applied), label="batch")
             machine.apply(items[applied : applied + size], b"notes")
             applied += size
             match data.draw(st.sampled_from(["go on", "kill", "stop", "checkpoint", "compact"])):
@@ -190,7 +190,7 @@ def test_a_node_that_was_killed_replays_to_the_same_state(
                 case "checkpoint":
                     assert machine.checkpoint() == applied
                 case "compact":
-                    machine.before_compaction(data.draw(st.integers(0, applied), "to"))
+                    machine.before_compaction(data.draw(st.integers(0, applied), label="to"))
         assert machine.digest_now() == bench.machine.digest_now()
         assert machine.digest() == bench.machine.digest()
         machine.close()

@@ -1,0 +1,18 @@
+# The types of appends.py for the compiled half; the plain one does not read this.
+
+from smtpraft.consensus.messages cimport Message
+
+
+cdef class Appends:
+    cdef public object _core
+    cdef public object _piece_bytes_max
+    cdef public object _entries
+    cdef public Py_ssize_t _under_way
+    cdef public object _writing
+    cdef public unsigned long long durable_index
+
+    cpdef bint follows(self, unsigned long long first) except -1
+    cpdef begin(self, unsigned long long last)
+    cpdef end(self)
+    cpdef written(self)
+    cpdef finished(self, Message message)

@@ -1,0 +1,37 @@
+# The types of heartbeats.py for the compiled half; the plain one does not read this.
+
+from smtpraft.consensus.messages cimport Message
+
+
+cdef class Heartbeats:
+    cdef public object _me
+    cdef public dict _contact_at
+    cdef public double _quorum_contact_s
+    cdef public list _voter_sets
+    cdef public double _grant_window_s
+    cdef public object _digest_at
+    cdef public object holder
+    cdef public object granter
+    cdef public dict _sessions
+    cdef public Py_ssize_t sessions_ended
+    cdef public Py_ssize_t unsent
+    cdef public dict round_trips
+    cdef public object digest
+    cdef public unsigned long long retain_index
+    cdef public dict disk_lag_ms
+    cdef public set short_of_room
+    cdef public dict applied
+    cdef public dict round_trip_s
+    cdef public set near
+    cdef public bint majority_is_near
+    cdef public dict _sent_us
+    cdef public double leader_contact_at
+    cdef public dict heard_as_leader_at
+
+    cpdef leader_heard(self, object leader, double now)
+    cpdef double quorum_contact_at(self, double now) except? -1
+    cdef _contact(self)
+    cpdef encode(self, Message message, double now, object retain_index, bint may_grant)
+    cpdef encode_response(self, Message message, double now, object applied_index, object disk)
+    cpdef Message decode_response(self, object sender, object head, object term, double now)
+    cdef _compare(self, object sender, object index, object digest)

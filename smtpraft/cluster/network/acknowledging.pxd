@@ -1,0 +1,13 @@
+# The types of acknowledging.py for the compiled half; the plain one does not read this.
+
+cdef class Acknowledging:
+    cdef public object _in_a_hurry
+    cdef public object _transport
+    cdef readonly object _writer
+    cdef public object _on_failure
+    cdef public object _task
+    cdef public object _wanted
+    cdef readonly object _line
+    cdef public object leader
+
+    cpdef hush(self)

@@ -1,0 +1,32 @@
+# The types of connection.py for the compiled half; the plain one does not read this.
+
+import cython
+
+from smtpraft.cluster.network cimport sockets
+
+
+cdef class Connection:
+    cdef dict __dict__
+    cdef public object who
+    cdef public str failure
+    cdef public bint dialled
+    cdef public unsigned long long sent_bytes
+    cdef public unsigned long long sent_frames
+    cdef public unsigned long long received_bytes
+    cdef public unsigned long long received_frames
+    cdef public Py_ssize_t _round_bytes
+    cdef public object _owner
+    cdef public object _handshake
+    cdef public object _loop
+    cdef public Py_ssize_t _frame_bytes_max
+    cdef public Py_ssize_t _buffered_bytes_max
+    cdef public object _transport
+    cdef public int _fd
+    cdef public object _decoder
+    cdef public double _alive_at
+
+    @cython.locals(size=Py_ssize_t, tail_bytes=Py_ssize_t)
+    cpdef bint send(self, object type, object head, object spans) except -1
+    cpdef bint is_free(self) except -1
+    cdef _take(self, list frames)
+    cdef _pass_on(self, list frames)

@@ -1,0 +1,12 @@
+# The types of reads.py for the compiled half; the plain one does not read this.
+
+cdef class Reads:
+    cdef public double _retry_s
+    cdef public bytes _prefix
+    cdef public object _numbers
+    cdef public list _new
+    cdef public dict _rounds
+    cdef public list _confirmed
+
+    cpdef applied(self, unsigned long long applied_index)
+    cpdef bint has_work(self, double now) except -1

@@ -1,0 +1,52 @@
+"""Mail in the simulator takes the ways that it takes on a real node: the compiled front, the rules, and parts."""
+
+from __future__ import annotations
+
+import pytest
+
+from smtpraft.simulator.campaign import Order, live_order
+from smtpraft.smtp import SmtpServer, server
+from smtpraft.spool.uploads import Uploads
+
+
+def history(order: Order) -> tuple[object, ...]:
+    _, day = live_order(order)
+    assert not day.failed, f"{day.rule}: {day.text}\nagain: {order.replay()}"
+    return day.digest, day.events, day.commits, day.letters, day.repeats
+
+
+@pytest.mark.skipif(server.Front is None, reason="the lane is switched off, or not compiled")
+@pytest.mark.parametrize("faults", ["crash power", "isolate-leader transfer", "pause exile"])
+def test_a_seed_is_the_same_history_with_and_without_the_front(faults: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The front answers a letter at its commit, or gives it back to the rules when the leader changes."""
+    order = Order(2, nodes=3, only=frozenset({"mail", *faults.split()}))
+    statistics = []
+    start = SmtpServer.start
+
+    async def watched(self: SmtpServer) -> None:
+        statistics.append(self.statistics)
+        await start(self)
+
+    monkeypatch.setattr(SmtpServer, "start", watched)
+    monkeypatch.setattr(SmtpServer, "use_lane", use_lane := counted(SmtpServer.use_lane))
+    with_front = history(order)
+    assert use_lane.calls, "without the lane the front only reads"
+    in_lane = sum(each.messages_in_lane for each in statistics)
+    assert 0 < in_lane < sum(each.messages_received for each in statistics)
+    monkeypatch.setattr(server, "Front", None)
+    assert history(order) == with_front
+
+
+def test_long_letters_travel_in_parts(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Uploads, "accept", accept := counted(Uploads.accept))
+    history(Order(4, nodes=3, seconds=20, only=frozenset({"mail"})))
+    assert accept.calls
+
+
+def counted(method):
+    def call(*arguments):
+        call.calls += 1
+        return method(*arguments)
+
+    call.calls = 0
+    return call
