@@ -76,7 +76,7 @@ test-distance: .venv/.test
 	@command -v ip >/dev/null || { apt-get update -qq && apt-get install -qq -y iproute2 >/dev/null; }
 	@$(BIN)/python -m pytest -m distance -s tests/distance $(ARGS)
 
-# Fresh seeds for some minutes, then the planted bugs, with their table in docs/reliability.md: half an hour and more.
+# Fresh seeds for some minutes, then the planted bugs, with their table in docs/planted-bugs.md: half an hour and more.
 simulate: .venv/.test
 	@$(BIN)/smtpraft simulate --fresh --seeds 500 --seconds 20 --jobs 2 $(ARGS)
 	@$(BIN)/python -m tests.simulation.planted --jobs 2
@@ -100,7 +100,7 @@ site: .venv/.site
 
 # A million inputs to what reads strangers' bytes, compiled against plain, from a fresh seed: some minutes.
 fuzz: .venv/.test
-	@$(BIN)/python -m tests.unit.fuzz $(ARGS)
+	@$(BIN)/python -m tests.fuzz $(ARGS)
 
 # The hot paths. Each run is kept in .benchmarks; ARGS=--benchmark-compare sets the last one beside it.
 bench: .venv/.bench

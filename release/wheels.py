@@ -320,7 +320,8 @@ def try_wheel(work: Path, wheel: Path, python: Python, *, quick: bool) -> tuple[
                 shutil.copytree(ROOT / name, here / name, ignore=shutil.ignore_patterns("__pycache__"))
             shutil.copyfile(ROOT / "pyproject.toml", here / "pyproject.toml")
             # The map of the source tree is no matter of an installation.
-            command = ("-m", "pytest", "-q", "-p", "no:cacheprovider", "--ignore=tests/unit/test_map.py", "tests/unit")
+            chosen = ("--ignore=tests/unit/test_map.py", "tests/unit", "tests/fuzz")
+            command = ("-m", "pytest", "-q", "-p", "no:cacheprovider", *chosen)
             tested = run(binaries / "python", *command, cwd=here).strip().splitlines()[-1]
         return said, min(took) * 1000, tested
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import hashlib
 import json
 import os
-import re
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
@@ -32,11 +31,6 @@ settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "smtpraft"))
 os.environ["RES_OPTIONS"] = "attempts:0"
 
 MADE_OF = Path(__file__).parents[1] / "build" / "compiled-from.json"
-WITHOUT_NODES = re.compile(
-    r"tests/(unit/|scenarios/|simulation/|fault/test_crash_points|integration/smtp_sockets/)"
-    r"|tests/integration/test_delivery_(?!notices|postfix)"
-    r"|benches/bench_(?!system)"
-)
 
 
 def pytest_configure() -> None:
@@ -51,19 +45,6 @@ def pytest_configure() -> None:
         file = root / name
         if not file.exists() or hashlib.sha256(file.read_bytes()).hexdigest() != known:
             pytest.exit(f"{name} is not what was compiled: `pip install -e .`, or delete *.so in smtpraft", 4)
-
-
-@pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """With several processes, keep all tests of real nodes in one: two clusters would take each other's ports and time.
-
-    The fault tests come last, when the other process has finished.
-    """
-    if not hasattr(config, "workerinput"):
-        return
-    for item in items:
-        item.add_marker(pytest.mark.xdist_group(item.path.stem if WITHOUT_NODES.match(item.nodeid) else "nodes"))
-    items.sort(key=lambda item: item.nodeid.startswith("tests/fault/"))
 
 
 @pytest.fixture(params=["_purelog", "_fastlog"])

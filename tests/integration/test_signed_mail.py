@@ -12,7 +12,7 @@ import pytest
 from smtpraft.cluster.commands import lane
 from tests.integration.sinks import Sink
 from tests.integration.test_serve import metrics_of, served, wait_for
-from tests.unit.signing.judges import key_pair, verdicts
+from tests.unit.dkim.judges import key_pair, verdicts
 
 MAIL = b"From: Joe <joe@mail.example.org>\r\nSubject: Dots\r\n\r\n.one\r\n..two  \r\n.\r\nlast\r\n\r\n"
 FOREIGN = MAIL.replace(b"example.org", b"example.net")

@@ -38,6 +38,6 @@ def test_a_planted_bug_is_caught(bug: Bug) -> None:
 @pytest.mark.timeout(1900)
 @pytest.mark.parametrize("bug", [bug for bug in BANK if not bug.quick], ids=names)
 def test_every_planted_bug_is_caught(bug: Bug) -> None:
-    """At most 2,000 seeds. The table in `docs/reliability.md` says how many it took."""
+    """At most 2,000 seeds. The table in `docs/planted-bugs.md` says how many it took."""
     catch = hunt(bug, timeout_s=1800)
     assert catch.seed is not None, f"{bug.name}: not seen"

@@ -25,7 +25,7 @@ from .bank import BANK
 from .bug import Bug
 from .hunt import PACKAGE, SECONDS, SEEDS, Catch, hunt
 
-PAGE: Final = Path(__file__).parents[3] / "docs" / "reliability.md"
+PAGE: Final = Path(__file__).parents[3] / "docs" / "planted-bugs.md"
 _BEGIN, _END = "<!-- planted bugs: begin -->", "<!-- planted bugs: end -->"
 
 

@@ -1,4 +1,4 @@
-"""Fuzz what reads strangers' bytes: `python -m tests.unit.fuzz [--inputs N] [--seed S] [--only SUBJECT]`."""
+"""Fuzz what reads strangers' bytes: `python -m tests.fuzz [--inputs N] [--seed S] [--only SUBJECT]`."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from .subjects import SUBJECTS, run
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="python -m tests.unit.fuzz", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m tests.fuzz", description=__doc__)
     parser.add_argument("--inputs", type=int, default=1_000_000, help="of all subjects together (default: 1,000,000)")
     parser.add_argument("--seed", type=int, default=None, help="default: a fresh one, which is printed")
     parser.add_argument("--only", choices=SUBJECTS, default=None, help="one subject")

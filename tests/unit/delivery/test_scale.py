@@ -11,7 +11,7 @@ from smtpraft.delivery.routes import Routes
 from smtpraft.delivery.schedule import Schedule
 from smtpraft.spool.types import Changes, number_of
 
-from .test_delivery_schedule import ME, answer, message, outcome
+from .test_schedule import ME, answer, message, outcome
 
 
 def cost_s(destinations: int, messages: int, loaded_max: int) -> float:

@@ -17,7 +17,7 @@ from smtpraft.fastlog import CorruptFrame
 from smtpraft.types import NO_NODE, NodeId
 
 ME, PEER, THIRD = NodeId("node-1"), NodeId("node-2"), NodeId("node-3")
-GOLDEN = Path(__file__).parents[1] / "data" / "wire_messages_v1.txt"
+GOLDEN = Path(__file__).parents[3] / "data" / "wire_messages_v1.txt"
 U64 = st.integers(0, (1 << 64) - 1)
 ENTRIES = fastlog.encode_entries(7, 42, 1_700_000_000_000, fastlog.ENTRY_NORMAL, [b"first", b"", b"third"])
 

@@ -28,7 +28,7 @@ from smtpraft.storage.segments.segment import (
     segment_name,
 )
 
-DATA = Path(__file__).parents[1] / "data"
+DATA = Path(__file__).parents[2] / "data"
 U64 = st.integers(0, 2**64 - 1)
 U32 = st.integers(0, 2**32 - 1)
 NODE = st.text(st.characters(codec="ascii", categories=["L", "N"]), max_size=64)

@@ -11,7 +11,7 @@ from benches.system import document, svg
 from smtpraft.bench.figures import Figures
 from smtpraft.bench.targets import judge, rows
 
-PAGE = Path(__file__).parents[2] / "docs" / "performance.md"
+PAGE = Path(__file__).parents[3] / "docs" / "performance.md"
 
 
 def figures() -> Figures:

@@ -27,7 +27,7 @@ CLUSTER = bytes(range(16))
 SECRET = b"a secret of 24 bytes ..."
 ONE = NodeIdentity(NodeId("node-1"), CLUSTER, 11, SECRET, version_max=1)
 TWO = NodeIdentity(NodeId("node-2"), CLUSTER, 22, SECRET, version_max=1)
-GOLDEN = Path(__file__).parents[1] / "data" / "wire_handshake_v1.txt"
+GOLDEN = Path(__file__).parents[3] / "data" / "wire_handshake_v1.txt"
 
 
 def fixed(byte: int) -> Callable[[int], bytes]:

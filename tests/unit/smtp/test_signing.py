@@ -11,7 +11,7 @@ from smtpraft.config import SmtpSettings
 from smtpraft.errors import NotReplicated
 from smtpraft.node.signing import signer_of
 from smtpraft.smtp.rules import OVERDUE_COMMIT_S
-from tests.unit.signing.judges import made, verdicts
+from tests.unit.dkim.judges import made, verdicts
 
 from .peer import MAIL, Peer, codes
 

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from smtpraft.smtp.rules import ERRORS_MAX
 
 from .peer import MAIL, RCPT, Peer, codes
-from .test_smtp_content import loose_reference
+from .test_content import loose_reference
 
 pytestmark = pytest.mark.usefixtures("engine")
 
