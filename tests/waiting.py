@@ -1,0 +1,39 @@
+"""Wait until something is so. The limit only ends a test that would hang; it is no verdict on speed."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import time
+from collections.abc import Callable
+from typing import Final
+
+LIMIT_S: Final = 30.0  # for what takes a second or two on an idle machine
+
+What = str | Callable[[], object]
+"""What was waited for, to be said if it never came; a function is called only then."""
+
+
+async def until(condition: Callable[[], object], what: What = "", limit_s: float = LIMIT_S) -> None:
+    """Return when `condition`, a function or a coroutine function, gives something true. Counts the loop's time."""
+    loop = asyncio.get_running_loop()
+    began = loop.time()
+    while True:
+        answer = condition()
+        if await answer if inspect.isawaitable(answer) else answer:
+            return
+        await asyncio.sleep(_pause_s(loop.time() - began, what, limit_s))
+
+
+def until_blocking(condition: Callable[[], object], what: What = "", limit_s: float = LIMIT_S) -> None:
+    """As `until`, for a test without a loop."""
+    began = time.monotonic()
+    while not condition():
+        time.sleep(_pause_s(time.monotonic() - began, what, limit_s))
+
+
+def _pause_s(waited_s: float, what: What, limit_s: float) -> float:
+    """Return how long to sleep before the next look: the longer the wait, the rarer the looks."""
+    __tracebackhide__ = True
+    assert waited_s < limit_s, f"not within {limit_s:.0f} s: {what() if callable(what) else what}"
+    return min(0.05, 0.001 + waited_s / 10)
