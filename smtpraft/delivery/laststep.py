@@ -32,9 +32,9 @@ def deadline() -> float:
 def write(transport: asyncio.Transport, fd: int, data: bytes, deadline: float) -> int:
     """Write to `fd` what the kernel takes of `data` at once, and return how many bytes that is.
 
-    0 if the deadline has passed, the kernel is full, the connection is broken, or only the transport may write.
+    0 if the deadline has passed, the kernel is full, the connection is broken, or the transport holds bytes back.
     """
-    if fd < 0 or transport.is_closing() or transport.get_write_buffer_size():
+    if transport.is_closing() or transport.get_write_buffer_size():
         return 0
     return write_before(fd, data, deadline)
 

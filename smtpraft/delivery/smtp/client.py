@@ -24,7 +24,7 @@ import re
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from smtpraft.delivery import addresses, laststep
+from smtpraft.delivery import addresses
 from smtpraft.delivery.attempt import (
     DATA,
     END_OF_DATA,
@@ -299,28 +299,30 @@ class SmtpConnection(OutgoingSession):
 
     async def _hand_over(self, rest: bytes, dot_bytes: int, transaction: OutgoingMail) -> bool:
         """As `_end_text`, of the bytes that are left; the last `dot_bytes` make the server take the message."""
+
+        def may_complete() -> bool:
+            _check(transaction)
+            return transaction.in_contact()
+
         until = self._loop.time() + self.timeouts.block_s
         while self._socket is not None and not self._is_cut_short():
-            deadline = laststep.deadline()
-            _check(transaction)
-            if not transaction.in_contact():  # at the end of the lease `may_send` says no
+            sent = self.write_dot(rest, may_complete)
+            if sent is None:  # no majority in reach; at the end of the lease `_check` ends the attempt
                 await asyncio.sleep(CONTACT_POLL_S)
                 continue
-            rest = rest[laststep.write(self._socket, self._fd, rest, deadline) :]
+            rest = rest[sent:]
             text = rest[:-dot_bytes]
             if text:
                 rest = rest[len(text) :]
                 self.write(text)
                 if self._paused:
                     await self._flushed(self.timeouts.block_s)
-            elif rest and self._fd >= 0:  # the kernel is full of what came before, or the deadline had passed
+            elif rest:  # the kernel is full of what came before, or the deadline had passed
                 if self._loop.time() >= until:
                     self._break("timed out")
                 await asyncio.sleep(FULL_POLL_S)
             else:
                 self.transmitted = True
-                if rest:
-                    self._socket.write(rest)  # if only the transport may write
                 self.unseal()
                 return True
         return False

@@ -18,7 +18,6 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
-from smtpraft.delivery import laststep
 from smtpraft.delivery.attempt import END_OF_DATA, RemoteHost, answer_of
 from smtpraft.delivery.content.text import suits_all
 from smtpraft.delivery.destination import DestinationQueue, Job
@@ -182,9 +181,7 @@ class Pipeline:
             return
         # Without the last byte of a record the server can use none of it.
         last = len(data) if connection.is_secure else len(text)
-        # Nothing may come between the question and the write: the server takes the message with the dot's last byte.
-        deadline = laststep.deadline()
-        sent = connection.write_at_once(data, deadline) if self._desk.may_complete(attempt.job) else 0
+        sent = connection.write_dot(data, lambda: self._desk.may_complete(attempt.job)) or 0
         if behind is not None and behind.envelope and (sent >= last or connection.is_secure):
             connection.next_has_begun = True
             self._has_begun(behind)

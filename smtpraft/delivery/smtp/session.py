@@ -265,12 +265,17 @@ class OutgoingSession(asyncio.Protocol):
         if self._layer is not None:
             self._layer.unseal()
 
-    def write_at_once(self, data: bytes, deadline: float) -> int:
-        """Hand what `sealed` returned to the kernel; return how many bytes it took. Nothing is left to the transport.
+    def write_dot(self, data: bytes, may_complete: Callable[[], bool]) -> int | None:
+        """Check the lease, and hand `data`, which holds a final dot, to the kernel. Every final dot leaves here.
 
-        0 after `deadline`. Only where there is no descriptor the transport gets all of it, if nothing waits there.
+        `data` is what `sealed` returned. Return how many bytes the kernel took: 0 if it is full, or if this process was
+        paused after the check (`laststep`). None if `may_complete` says no. Nothing is left to the transport; only
+        where there is no descriptor it gets all of it, if nothing waits there.
         """
         assert self._socket is not None
+        deadline = laststep.deadline()
+        if not may_complete():
+            return None
         if self._fd >= 0:
             return laststep.write(self._socket, self._fd, data, deadline)
         if self._socket.is_closing() or self._socket.get_write_buffer_size():
