@@ -9,9 +9,18 @@ from typing import Any
 import pytest
 import uvloop
 
+from smtpraft.cluster.network import link, transport
 from smtpraft.cluster.network.ports import free_ports
+from tests.integration.clock import HOUR_S
 
 from .members import Run
+
+
+@pytest.fixture(autouse=True)
+def limits_out_of_reach(monkeypatch: pytest.MonkeyPatch) -> None:
+    """No attempt to connect ends, and no log line is repeated, because the machine is slow."""
+    monkeypatch.setattr(transport, "CONNECT_TIMEOUT_S", 1000 * HOUR_S)
+    monkeypatch.setattr(link, "LOG_INTERVAL_S", HOUR_S)
 
 
 @pytest.fixture(params=["asyncio", "uvloop"])

@@ -8,30 +8,19 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from contextlib import asynccontextmanager
 from typing import Any
 
-import pytest
-
 from smtpraft.cluster.network.addresses import Peer
 from smtpraft.cluster.network.handshake import Acceptor, Channel, Dialler, NodeIdentity
 from smtpraft.cluster.network.transport import Transport
 from smtpraft.types import NodeId
+from tests.integration.clock import HOUR_S
+from tests.waiting import LIMIT_S, until
 
 ONE, TWO, THREE = NodeId("node-1"), NodeId("node-2"), NodeId("node-3")
 CLUSTER = b"a cluster's id.."
 SECRET = b"a secret of 24 bytes ..."
-PATIENCE_S = 20.0  # for what must happen; the machine may be busy
 TYPE = 3  # any type that is not the transport's own
 
 Run = Callable[[Coroutine[Any, Any, None]], None]
-
-
-async def until(condition: Callable[[], object], what: str = "") -> None:
-    """Wait for a condition, not for a time."""
-    try:
-        async with asyncio.timeout(PATIENCE_S):
-            while not condition():  # noqa: ASYNC110 - some conditions are counters
-                await asyncio.sleep(0.002)
-    except TimeoutError:
-        pytest.fail(f"never happened: {what or condition.__name__}")
 
 
 class Driver:
@@ -82,6 +71,8 @@ class Cluster:
             "receiver": driver,
             "incarnation": 1,
             "on_failure": driver.failures.append,
+            "silence_limit_s": HOUR_S,
+            "handshake_timeout_s": HOUR_S,
         }
         transport = Transport(**(settings | options))
         await transport.start()
@@ -109,6 +100,7 @@ async def pair(cluster: Cluster, **options: Any) -> tuple[Transport, Driver, Tra
     first = await cluster.start(ONE, one, with_peers=(TWO,), **options)
     second = await cluster.start(TWO, two, with_peers=(ONE,), **options)
     await until(lambda: first.connected(TWO) and second.connected(ONE), "connected")
+    await until(lambda: first.stats(TWO).incoming == second.stats(ONE).incoming == 2, "accepted")
     return first, one, second, two
 
 
@@ -133,7 +125,7 @@ class FakePeer:
     async def shake(self, end: Dialler | Acceptor) -> None:
         loop = asyncio.get_running_loop()
         await loop.sock_sendall(self.sock, end.start())
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(LIMIT_S):
             while end.established is None:
                 data = await loop.sock_recv(self.sock, 4096)
                 if not data:
@@ -146,7 +138,7 @@ class FakePeer:
     async def rest(self) -> bytes:
         """Everything until the end of the connection, however it ends."""
         received = b""
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(LIMIT_S):
             while True:
                 try:
                     data = await asyncio.get_running_loop().sock_recv(self.sock, 65536)
@@ -175,7 +167,7 @@ async def listening(port: int, *, receive_buffer_bytes: int | None = None) -> As
 async def accept_both(server: socket.socket, identity: NodeIdentity, caller: NodeId = ONE) -> dict[Channel, FakePeer]:
     """Accept the two connections of a node that dials."""
     peers: dict[Channel, FakePeer] = {}
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(LIMIT_S):
         while len(peers) < 2:
             sock, _ = await asyncio.get_running_loop().sock_accept(server)
             peer, end = FakePeer(sock), Acceptor(identity, {caller: 0})

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import random
 import signal
 import socket
 import sys
@@ -16,14 +17,16 @@ import pytest
 
 from smtpraft import fastlog
 from smtpraft.cluster.network import connection as connection_module
+from smtpraft.cluster.network import transport as transport_module
 from smtpraft.cluster.network.addresses import Peer
 from smtpraft.cluster.network.handshake import Channel
 from smtpraft.types import NodeId
+from tests.integration.clock import HOUR_S, Clock
+from tests.waiting import LIMIT_S, until
 
 from .members import (
     FAKE,
     ONE,
-    PATIENCE_S,
     TWO,
     TYPE,
     Cluster,
@@ -34,8 +37,9 @@ from .members import (
     cluster_of,
     listening,
     pair,
-    until,
 )
+
+WATCH_S = HOUR_S / 6  # so often a node looks after its connections, if its limit of silence is an hour
 
 # --- exchanging frames ----------------------------------------------------------------------------------------------
 
@@ -94,7 +98,7 @@ def test_heartbeats_pass_while_bulk_is_stuffed(run: Run, ports: Iterator[list[in
             beat = fastlog.encode_frame(fastlog.FRAME_HEARTBEAT, b"now")
             assert first.send_control(TWO, beat)
             received = b""
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(LIMIT_S):
                 while not received.endswith(beat):
                     received += await asyncio.get_running_loop().sock_recv(peers[Channel.CONTROL].sock, 4096)
             for peer in peers.values():
@@ -166,23 +170,30 @@ def test_a_frame_that_no_peer_would_take_is_not_sent(run: Run, ports: Iterator[l
 # --- losing and finding peers ---------------------------------------------------------------------------------------
 
 
-def test_a_restarted_peer_is_back_at_once(run: Run, ports: Iterator[list[int]]) -> None:
+class LongBackOff(random.Random):
+    """Jitter that makes an hour or more of each pause between two attempts."""
+
+    def uniform(self, a: float, b: float) -> float:
+        return HOUR_S / transport_module.RETRY_FIRST_S
+
+
+def test_a_restarted_peer_is_back_at_once(
+    run: Run, ports: Iterator[list[int]], monkeypatch: pytest.MonkeyPatch
+) -> None:
     """However long it was away: what it dials wakes what waits to dial it."""
+    monkeypatch.setattr(transport_module, "STEADY_S", 0.0)  # nothing wakes the pause after a short-lived connection
 
     async def test() -> None:
         async with cluster_of(ports) as cluster:
-            first, one, second, _ = await pair(cluster)
+            first, one, second, _ = await pair(cluster, jitter=LongBackOff())
+            failures = first.stats(TWO).failures
             await cluster.stop(second)
             await until(lambda: one.events.count(("lost", TWO, True)) == 4, "four connections lost")
             assert not first.connected(TWO)
-            failures = first.stats(TWO).failures
-            await until(lambda: first.stats(TWO).failures > failures + 12, "a long back-off")
+            await until(lambda: first.stats(TWO).failures == failures + 2, "both channels back off")
             two = Driver()
-            loop = asyncio.get_running_loop()
-            restarted_at = loop.time()
             second = await cluster.start(TWO, two, with_peers=(ONE,), incarnation=2)
             await until(lambda: first.connected(TWO) and second.connected(ONE), "connected again")
-            assert loop.time() - restarted_at < 0.5
             assert one.events[-1] == ("connected", TWO)
             assert first.stats(TWO).incarnation == 2
             assert first.stats(TWO).reconnects == 2
@@ -192,8 +203,11 @@ def test_a_restarted_peer_is_back_at_once(run: Run, ports: Iterator[list[int]]) 
     run(test())
 
 
-def test_what_was_sent_before_the_end_arrives(run: Run, ports: Iterator[list[int]]) -> None:
+def test_what_was_sent_before_the_end_arrives(
+    run: Run, ports: Iterator[list[int]], monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A leader that stops says so last: TIMEOUT_NOW must not die with it."""
+    monkeypatch.setattr(transport_module, "CLOSE_TIMEOUT_S", HOUR_S)
 
     async def test() -> None:
         async with cluster_of(ports) as cluster:
@@ -218,7 +232,8 @@ class Driver:
     def peer_gone(self, peer): pass
 async def main(own, other):
     transport = Transport(node_id="node-2", cluster_id=b"a cluster's id..", secret=b"a secret of 24 bytes ...",
-        listen=("127.0.0.1", own), peers=[Peer("node-1", "127.0.0.1", other)], receiver=Driver(), incarnation=7)
+        listen=("127.0.0.1", own), peers=[Peer("node-1", "127.0.0.1", other)], receiver=Driver(), incarnation=7,
+        silence_limit_s=3600, handshake_timeout_s=3600)
     await transport.start()
     await asyncio.Event().wait()
 asyncio.run(main(*map(int, sys.argv[1:])))
@@ -240,18 +255,16 @@ async def child(cluster: Cluster) -> AsyncIterator[asyncio.subprocess.Process]:
 
 
 def test_a_killed_peer_is_known_to_be_dead_at_once(run: Run, ports: Iterator[list[int]]) -> None:
+    """By its kernel's resets: no ping is sent within this test, and the limit of silence is an hour."""
+
     async def test() -> None:
         async with cluster_of(ports) as cluster, child(cluster) as process:
             one = Driver()
             first = await cluster.start(ONE, one, with_peers=(TWO,))
             await until(lambda: first.connected(TWO) and first.stats(TWO).incoming == 2)
             assert first.stats(TWO).incarnation == 7
-            loop = asyncio.get_running_loop()
             one.gone.clear()
-            killed_at = loop.time()
             process.kill()
-            await until(lambda: ("lost", TWO, True) in one.events)
-            assert loop.time() - killed_at < 0.1
             await until(lambda: one.events.count(("lost", TWO, True)) == 4)
             await until(lambda: TWO in one.gone)
 
@@ -264,7 +277,6 @@ def test_resets_and_refusals_do_not_make_a_peer_dead_that_is_still_heard(run: Ru
     async def test() -> None:
         async with cluster_of(ports) as cluster:
             first, one, second, _ = await pair(cluster)
-            await until(lambda: first.stats(TWO).incoming == second.stats(ONE).incoming == 2)
             one.gone.clear()
             failures = first.stats(TWO).failures
             second._server.close()
@@ -279,14 +291,18 @@ def test_resets_and_refusals_do_not_make_a_peer_dead_that_is_still_heard(run: Ru
 def test_a_peer_that_falls_silent_is_given_up_and_found_again(run: Run, ports: Iterator[list[int]]) -> None:
     async def test() -> None:
         async with cluster_of(ports) as cluster, child(cluster) as process:
-            one = Driver()
-            first = await cluster.start(ONE, one, with_peers=(TWO,), silence_limit_s=0.6, handshake_timeout_s=0.5)
-            await until(lambda: first.connected(TWO) and first.stats(TWO).round_trips_s)
+            one, clock = Driver(), Clock()
+            first = await cluster.start(ONE, one, with_peers=(TWO,))
+            await until(lambda: first.connected(TWO))
+            clock.skip(WATCH_S)
+            await until(lambda: first.stats(TWO).round_trips_s, "a pong")
             process.send_signal(signal.SIGSTOP)
-            await until(lambda: one.events.count(("lost", TWO, False)) >= 2, "both connections given up")
+            await until(lambda: os.waitid(os.P_PID, process.pid, os.WSTOPPED | os.WNOHANG | os.WNOWAIT), "stopped")
+            await clock.skip_until(lambda: not first.links[TWO].outgoing, WATCH_S, "both connections given up")
+            assert one.events.count(("lost", TWO, False)) >= 2
             assert not first.connected(TWO)
             assert "no handshake" not in first.stats(TWO).last_error
-            await until(lambda: "no handshake within 0.5 s" in first.stats(TWO).last_error, "it does not answer")
+            await clock.skip_until(lambda: "no handshake within 3600 s" in first.stats(TWO).last_error, WATCH_S)
             process.send_signal(signal.SIGCONT)
             await until(lambda: first.connected(TWO), "connected again")
 
@@ -301,8 +317,8 @@ def test_a_slow_reader_is_not_a_dead_one(run: Run, ports: Iterator[list[int]]) -
             cluster_of(ports) as cluster,
             listening(cluster.port(TWO), receive_buffer_bytes=20_000) as server,
         ):
-            one = Driver()
-            first = await cluster.start(ONE, one, with_peers=(TWO,), silence_limit_s=0.5)
+            one, clock = Driver(), Clock()
+            first = await cluster.start(ONE, one, with_peers=(TWO,))
             peers = await accept_both(server, FAKE)
             await until(lambda: first.connected(TWO))
             await asyncio.sleep(0)
@@ -311,14 +327,20 @@ def test_a_slow_reader_is_not_a_dead_one(run: Run, ports: Iterator[list[int]]) -
             while first.send(TWO, TYPE, b"", [bytes(1_000_000)]):
                 pass
             loop = asyncio.get_running_loop()
-            received, started_at = 0, loop.time()
-            while loop.time() - started_at < 2.5:
-                received += len(await loop.sock_recv(bulk.sock, 50_000))
-                await asyncio.sleep(0.02)  # the reader's pace, not a wait for anything
+            pinging = first.links[TWO].outgoing[Channel.CONTROL]
+            for _ in range(30):  # five times the limit of silence
+                received = 0
+                while received < 100_000:  # more than our kernel holds, so it has acknowledged some
+                    data = await loop.sock_recv(bulk.sock, 50_000)
+                    assert data
+                    received += len(data)
+                heard = pinging.received_bytes
+                clock.skip(WATCH_S)
+                await until(lambda heard=heard: pinging.received_bytes > heard, "a pong on the control connection")
             assert first.connected(TWO)
             assert one.events == [("connected", TWO)]
             # Now it stops altogether.
-            await until(lambda: one.events[-1] == ("lost", TWO, False))
+            await clock.skip_until(lambda: one.events[-1] == ("lost", TWO, False), WATCH_S)
             echo.cancel()
             await asyncio.gather(echo, return_exceptions=True)
             for peer in peers.values():
@@ -341,7 +363,7 @@ def test_an_attempt_that_hangs_is_given_up_when_the_peer_calls(run: Run, ports: 
 
     async def test() -> None:
         async with cluster_of(ports) as cluster:
-            loop = asyncio.get_running_loop()
+            clock = Clock()
             with socket.socket() as full, contextlib.ExitStack() as crowd:
                 full.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
                 full.bind(("127.0.0.1", cluster.port(TWO)))
@@ -352,17 +374,14 @@ def test_an_attempt_that_hangs_is_given_up_when_the_peer_calls(run: Run, ports: 
                     waiting.connect_ex(("127.0.0.1", cluster.port(TWO)))
                 first = await cluster.start(ONE, Driver(), with_peers=(TWO,))
                 attempts = first.links[TWO].attempts
-                await until(
-                    lambda: (
-                        len(attempts) == 2
-                        and all((attempt.when() or 0) < loop.time() + 1.8 for attempt in attempts.values())
-                    ),
-                    "both dials hang",
-                )
-            dialled_at = loop.time()
+                await until(lambda: len(attempts) == 2, "both dials hang")
+                hanging = list(attempts.values())
+                clock.skip(2 * transport_module.STALE_ATTEMPT_S)
+                caller = await FakePeer.dial(cluster.port(ONE), FAKE)
+                await until(lambda: all(attempt.expired() for attempt in hanging), "both given up")
+                caller.close()
             second = await cluster.start(TWO, Driver(), with_peers=(ONE,))
             await until(lambda: first.connected(TWO) and second.connected(ONE))
-            assert loop.time() - dialled_at < 0.4
 
     run(test())
 

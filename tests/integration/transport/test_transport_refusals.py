@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import os
+import random
 import socket
 import struct
 from collections.abc import Iterator
@@ -18,11 +18,11 @@ from smtpraft import fastlog
 from smtpraft.cluster.network import connection as connection_module
 from smtpraft.cluster.network import transport as transport_module
 from smtpraft.fastlog import CorruptFrame
+from tests.waiting import until
 
 from .members import (
     FAKE,
     ONE,
-    PATIENCE_S,
     SECRET,
     THREE,
     TWO,
@@ -33,7 +33,6 @@ from .members import (
     cluster_of,
     listening,
     pair,
-    until,
 )
 
 
@@ -75,7 +74,7 @@ def test_who_does_not_belong_stays_out_and_both_logs_say_why(
         b"GET / HTTP/1.1\r\nHost: x\r\n\r\n",
         b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03",
         b"SMTPRAFT\x01\xff\xff",
-        os.urandom(1 << 20),
+        pytest.param(random.Random(1).randbytes(1 << 20), id="noise"),
     ],
 )
 def test_a_stranger_that_babbles_is_shown_the_door(run: Run, ports: Iterator[list[int]], babble: bytes) -> None:
@@ -129,9 +128,8 @@ def test_a_crowd_of_silent_strangers_does_not_keep_a_node_out(
                 sock.setblocking(False)
                 await loop.sock_connect(sock, ("127.0.0.1", cluster.port(ONE)))
                 strangers.append(FakePeer(sock))
-            async with asyncio.timeout(PATIENCE_S):
-                for stranger in strangers[:22]:
-                    assert await stranger.rest() == b""
+            for stranger in strangers[:22]:
+                assert await stranger.rest() == b""
             second = await cluster.start(TWO, Driver(), with_peers=(ONE,))
             await until(lambda: first.connected(TWO) and second.connected(ONE))
             for stranger in strangers:
