@@ -44,11 +44,11 @@ def _decoded(value: bytes, charsets: dict[bytes, str | None]) -> str:
     run_charset: str | None = None
     end = 0
     for word in _WORD.finditer(value):
-        between = value[end : word.start()]
         charset = _charset(word[1], charsets)
         content = _content(word) if charset is not None else None
         if content is None:
             continue
+        between = value[end : word.start()]
         if run_charset is None or between.strip() or charset != run_charset:
             if run_charset is not None:
                 texts.append(b"".join(run).decode(run_charset, "replace"))

@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import statistics
-import time
-
 import pytest
 
-from smtpraft.admin.headers import FIELDS_MAX, readable_fields
+from smtpraft.admin.headers import FIELDS_MAX, _decoded, readable_fields
 
 
 @pytest.mark.parametrize(
@@ -57,16 +54,15 @@ def test_fields_keep_their_order_and_are_bounded() -> None:
     ],
 )
 def test_time_grows_with_the_length_and_no_faster(unit: bytes) -> None:
-    """A ratio with room to spare: with the square of the length it would be 64.
+    """With the square of the length, a search would take hours. Copies are too quick for that, and are counted."""
+    copied = []
 
-    The two sizes are timed in turn, on this thread's clock: a shared machine changes its speed between two moments.
-    """
+    class Counting(bytes):
+        def __getitem__(self, part):
+            copied.append(len(range(len(self))[part]))
+            return super().__getitem__(part)
 
-    def took(count: int) -> float:
-        block = b"Subject: " + unit * count + b"\r\n"
-        began = time.thread_time()
-        readable_fields(block)
-        return time.thread_time() - began
-
-    size = 8192 // len(unit)
-    assert statistics.median(took(8 * size) - 32 * took(size) for _ in range(9)) < 0.002
+    _decoded(Counting(unit * 1000), {})
+    assert 0 < sum(copied) <= len(unit) * 1000
+    fields = readable_fields(b"Subject: " + unit * ((4 << 20) // len(unit)) + b"\r\n")
+    assert fields[0][0] == "Subject"
