@@ -13,10 +13,16 @@ from typing import Any, Final
 
 import uvloop
 
-from tests.waiting import until
+from tests.virtual_time import VirtualTimeLoop
+from tests.waiting import LIMIT_S, until
 
 HOUR_S: Final = 3600.0
 _STEPS_MAX: Final = 600  # ends a hang: `until` looks 20 times a second
+
+
+def limit_s() -> float:
+    """Return how long to wait for what must come. In virtual time: less than delivery's slow timers take to mend it."""
+    return 10.0 if isinstance(asyncio.get_running_loop(), VirtualTimeLoop) else LIMIT_S
 
 
 class Clock:

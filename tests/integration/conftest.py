@@ -2,17 +2,41 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from pathlib import Path
+from typing import Any
 
 import pytest
 
+from smtpraft.delivery import laststep
+from tests.integration.clock import HOUR_S
 from tests.integration.house import House
 from tests.integration.sinks import EXTENSIONS
 from tests.integration.transactions import WITHOUT_PIPELINING
 
 
 @pytest.fixture
-def house(tmp_path: Path) -> House:
+def unhurried(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Delivery takes the same steps on a slow machine.
+
+    A check of the lease, which goes by the real clock, does not run out before the dot. Virtual time does not pass
+    while a thread computes a step of a TLS handshake.
+    """
+    monkeypatch.setattr(laststep, "VALID_S", HOUR_S)
+    if request.node.get_closest_marker("virtual_time"):
+        monkeypatch.setattr("smtpraft.delivery.tls.client.ThreadPoolExecutor", _AwaitedThreads)
+
+
+class _AwaitedThreads(ThreadPoolExecutor):
+    def submit(self, work: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
+        future = super().submit(work, *args, **kwargs)
+        wait([future])
+        return future
+
+
+@pytest.fixture
+def house(tmp_path: Path, unhurried: None) -> House:
     """A queue, a node and the delivery between them."""
     return House(tmp_path)
 

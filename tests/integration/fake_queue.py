@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import time
 from collections.abc import Callable, Sequence
 
 import msgspec
@@ -25,6 +24,7 @@ from smtpraft.spool.types import (
     number_of,
 )
 from smtpraft.types import NodeId
+from tests.integration.clock import limit_s
 
 ME = NodeId("node-1")
 OTHER = NodeId("node-2")
@@ -71,12 +71,19 @@ class FakeQueue:
         self._committed_callbacks: list[Callable[[Sequence[MessageInfo]], None]] = []
         self._index = 0
         self._changed = asyncio.Event()
-        self._started = time.monotonic()
+        self._started_s: float | None = None
+        self._passed_s = 0.0
 
     # --- What delivery uses
 
     def now_ms(self) -> int:
-        return 1_700_000_000_000 + int((time.monotonic() - self._started) * 1000) + self.offset_ms
+        """Goes by the loop's clock, which may be virtual; stands still without a loop."""
+        with contextlib.suppress(RuntimeError):
+            now_s = asyncio.get_running_loop().time()
+            if self._started_s is None:
+                self._started_s = now_s
+            self._passed_s = now_s - self._started_s
+        return 1_700_000_000_000 + int(self._passed_s * 1000) + self.offset_ms
 
     def jumped_since(self, moment_ms: int) -> int:
         return self.jumped_ms
@@ -228,14 +235,14 @@ class FakeQueue:
         for callback in self._callbacks:
             callback(changes)
 
-    async def wait(self, condition: Callable[[], bool], timeout_s: float = 10.0) -> None:
+    async def wait(self, condition: Callable[[], bool], timeout_s: float | None = None) -> None:
         """Return when `condition` is true; it is asked after each change."""
-        async with asyncio.timeout(timeout_s):
+        async with asyncio.timeout(timeout_s or limit_s()):
             while not condition():
                 self._changed.clear()
                 await self._changed.wait()
 
-    async def wait_empty(self, timeout_s: float = 10.0) -> None:
+    async def wait_empty(self, timeout_s: float | None = None) -> None:
         """Return when no message of this node is left."""
         await self.wait(lambda: not any(info.owner == ME for info in self.infos.values()), timeout_s)
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import email
 import random
-import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from email.message import Message
@@ -49,12 +48,6 @@ class House:
         finally:
             await delivery.close()
             assert not self.failures
-
-
-def unused_port() -> int:
-    with socket.socket() as unused:
-        unused.bind(("127.0.0.1", 0))
-        return int(unused.getsockname()[1])
 
 
 def bounce_of(house: House) -> Message:

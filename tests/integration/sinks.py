@@ -9,7 +9,9 @@ from base64 import b64decode
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Final, Self
+from typing import Final, Self, cast
+
+from tests.integration.clock import limit_s
 
 OK: Final = ""
 """The sink's own answer."""
@@ -64,7 +66,6 @@ class Sink:
         path: str = "",
         port: int = 0,
         delay_s: dict[str, float] | None = None,
-        read_pause_s: float = 0.0,
         receive_bytes: int = 0,
         tls: ssl.SSLContext | None = None,
         smtps: bool = False,
@@ -75,9 +76,11 @@ class Sink:
         self.rule = rule
         self.extensions = extensions
         self.delay_s = delay_s or {}
-        self.read_pause_s = read_pause_s
+        self.reads_text = asyncio.Event()
+        """While a test keeps it cleared, nothing is read after a 354."""
+        self.reads_text.set()
         self.receive_bytes = receive_bytes
-        """How much the kernel may hold for us, 0: as it likes. It counts before the first `read_pause_s`."""
+        """How much the kernel may hold for us, 0: as it likes."""
         self.tls = tls
         self.smtps = smtps
         self.passwords = passwords or {}
@@ -120,14 +123,14 @@ class Sink:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
-    async def wait_received(self, count: int, timeout_s: float = 10.0) -> list[Received]:
+    async def wait_received(self, count: int, timeout_s: float | None = None) -> list[Received]:
         """Return the messages once there are `count`."""
         await self.wait(lambda: len(self.received) >= count, timeout_s)
         return self.received
 
-    async def wait(self, condition: Callable[[], bool], timeout_s: float = 10.0) -> None:
+    async def wait(self, condition: Callable[[], bool], timeout_s: float | None = None) -> None:
         """Return when `condition` is true; it is asked whenever something has happened here."""
-        async with asyncio.timeout(timeout_s):
+        async with asyncio.timeout(timeout_s or limit_s()):
             while not condition():
                 self._changed.clear()
                 await self._changed.wait()
@@ -142,10 +145,12 @@ class Sink:
         self.most_sessions = max(self.most_sessions, self.open_sessions)
         try:
             await _Conversation(self, session, reader, writer, lmtp=self._lmtp).run()
-        except (_Over, asyncio.CancelledError, asyncio.IncompleteReadError, ConnectionError, ssl.SSLError):
+        except asyncio.IncompleteReadError as cut:
+            session.got += cut.partial
+        except (_Over, asyncio.CancelledError, ConnectionError, ssl.SSLError):
             pass
         finally:
-            session.got += reader._buffer  # type: ignore[attr-defined]  # what arrived and was not a whole line
+            session.got += reader._buffer  # type: ignore[attr-defined]  # what arrived and was not read
             self._tasks.discard(task)
             self.open_sessions -= 1
             session.over.set()
@@ -180,6 +185,7 @@ class _Conversation:
             self._session.got += line
             command = line.decode("utf-8", "surrogateescape").rstrip("\r\n")
             self._session.commands.append(command)
+            self._sink.changed()
             await self._command(command)
             self._sink.changed()
 
@@ -247,13 +253,16 @@ class _Conversation:
         if not await self._answer("data", "", "354 go ahead"):
             return
         await self._answer("text", "", "")
-        if self._sink.read_pause_s:
-            await asyncio.sleep(self._sink.read_pause_s)
+        if not self._sink.reads_text.is_set():
+            transport = cast("asyncio.Transport", self._writer.transport)
+            transport.pause_reading()
+            await self._sink.reads_text.wait()
+            transport.resume_reading()
         text = bytearray()
         while not (text.endswith(b"\r\n.\r\n") or text == b".\r\n"):
-            line = await self._reader.readuntil(b"\n")
-            self._session.got += line
-            text += line
+            lines = await self._reader.readuntil(b".\r\n")
+            self._session.got += lines
+            text += lines
         content = bytes(text[:-3]).replace(b"\r\n..", b"\r\n.")
         content = content[1:] if content.startswith(b"..") else content
         sender, recipients, self._sender = self._sender, self._recipients, None
@@ -276,7 +285,7 @@ class _Conversation:
         if told == DISCONNECT:
             raise _Over
         if told == HANG:
-            await asyncio.sleep(3600)
+            await asyncio.Event().wait()
         friendly = told == OK or told[0] in "23"
         if friendly and take is not None:
             take()

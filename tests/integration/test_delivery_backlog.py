@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
@@ -12,10 +11,7 @@ from tests.fault.far_side import FarSide
 from tests.integration.house import House
 from tests.integration.sinks import HANG, OK, Sink
 
-
-@pytest.fixture
-def house(tmp_path: Path) -> House:
-    return House(tmp_path)
+pytestmark = pytest.mark.virtual_time
 
 
 def wait_until(house: House, number: int, in_ms: int) -> None:

@@ -5,9 +5,13 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 
+import pytest
+
 from smtpraft.delivery.outcomes import UNREPORTED_MAX
 from tests.integration.fake_queue import OTHER
 from tests.integration.house import A, House
+
+pytestmark = pytest.mark.virtual_time
 
 ROUTE = ("*", "discard:")
 

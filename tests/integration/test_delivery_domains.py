@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import random
-from pathlib import Path
 
 import pytest
 
@@ -18,11 +17,9 @@ from smtpraft.delivery.smtp.servers import Servers
 from smtpraft.delivery.tls.demand import Tlsa
 from tests.integration.house import House
 from tests.integration.sinks import OK, Sink
+from tests.waiting import until
 
-
-@pytest.fixture
-def house(tmp_path: Path) -> House:
-    return House(tmp_path)
+pytestmark = pytest.mark.virtual_time
 
 
 def lead_to(delivery: Delivery, sink: Sink) -> None:
@@ -31,16 +28,16 @@ def lead_to(delivery: Delivery, sink: Sink) -> None:
 
 
 async def test_mail_goes_no_faster_than_its_limit(house: House) -> None:
-    loop = asyncio.get_running_loop()
     limit = LimitSettings("example.org", connections=1, messages_per_minute=600)
     async with Sink() as sink, house.deliver(("*", "mx:"), limits=[limit]) as delivery:
         lead_to(delivery, sink)
-        began = loop.time()
         for number in range(6):
             house.queue.accept([f"u{number}@example.org"])
             house.queue.accept([f"u{number}@example.net"])
-        await sink.wait_received(12)
-        assert loop.time() - began >= 0.5
+        await asyncio.sleep(0.05)
+        for count in range(1, 7):  # one in each tenth of a second
+            assert len(sink.received) == 6 + count
+            await asyncio.sleep(0.1)
         domains = [mail.recipients[0].partition("@")[2] for mail in sink.received]
         assert domains[-3:] == ["example.org"] * 3, "the other domain does not wait"
 
@@ -52,9 +49,7 @@ async def test_a_domain_without_mail_is_forgotten(house: House, monkeypatch: pyt
         for number in range(20):
             house.queue.accept([f"u@d{number}.example"])
         await sink.wait_received(20)
-        async with asyncio.timeout(5):
-            while delivery.destinations:  # noqa: ASYNC110 - a timer empties it
-                await asyncio.sleep(0.05)
+        await until(lambda: not delivery.destinations, "all forgotten", 5)
         house.queue.accept(["u@d1.example"])
         await sink.wait_received(21)
 

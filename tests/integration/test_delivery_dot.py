@@ -7,7 +7,6 @@ import os
 import socket
 from collections.abc import Callable, Coroutine
 from functools import partial
-from typing import Any
 
 import pytest
 import uvloop
@@ -26,6 +25,9 @@ from tests.integration.transactions import (
     send,
     transaction,
 )
+from tests.waiting import LIMIT_S, until
+
+pytestmark = pytest.mark.usefixtures("unhurried")
 
 
 @pytest.mark.parametrize("sort", ["small", "big", "slow"])
@@ -33,7 +35,6 @@ async def test_the_dot_is_never_sent_once_the_right_to_send_is_gone(extensions: 
     """Fail the first question, then the second, until the message goes through: before that, no dot."""
     big = [b"Subject: x\r\n\r\n", *[b"x" * 998 + b"\r\n"] * 3000]
     content = {"small": [CONTENT], "big": big, "slow": [b"".join(big[:40])]}[sort]
-    slowly: dict[str, Any] = {"read_pause_s": 0.02, "receive_bytes": 2048} if sort == "slow" else {}
     for allowed in range(200):
         left = allowed
 
@@ -42,7 +43,7 @@ async def test_the_dot_is_never_sent_once_the_right_to_send_is_gone(extensions: 
             left -= 1
             return left >= 0
 
-        async with Sink(extensions=extensions, **slowly) as sink:
+        async with Sink(extensions=extensions, receive_bytes=2048 if sort == "slow" else 0) as sink:
             connection = await connected(sink)
             if sort == "slow":  # the kernel takes a part of the only piece
                 shrink(connection)
@@ -68,6 +69,12 @@ def shrink(connection: SmtpConnection) -> asyncio.Transport:
     assert transport is not None
     transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
     return transport
+
+
+async def wait_stuck(connection: SmtpConnection) -> None:
+    """Return when the kernel is full, and text waits in this process."""
+    assert connection._transport is not None
+    await until(connection._transport.get_write_buffer_size, "the kernel is full")
 
 
 async def test_a_message_leaves_in_one_write_with_its_dot() -> None:
@@ -130,6 +137,7 @@ async def test_no_byte_of_the_dot_waits_in_this_process(
         connection.quit()
 
 
+@pytest.mark.virtual_time
 async def test_room_for_the_dot_is_not_waited_for_without_end(monkeypatch: pytest.MonkeyPatch) -> None:
     text = b"Subject: x\r\n\r\nline\r\n"
 
@@ -149,11 +157,13 @@ async def test_a_pause_while_the_body_is_written_stops_the_dot() -> None:
     """The server reads slowly, so most of the text waits in this process when the lease goes."""
     content = [b"Subject: x\r\n\r\n", *[b"x" * 998 + b"\r\n"] * 20_000]
     allowed = True
-    async with Sink(read_pause_s=0.3) as sink:
+    async with Sink() as sink:
+        sink.reads_text.clear()
         connection = await connected(sink)
         sending = asyncio.create_task(connection.send(transaction(content=content, may_send=lambda: allowed)))
-        await sink.wait(lambda: "DATA" in sink.sessions[0].commands)
+        await wait_stuck(connection)
         allowed = False
+        sink.reads_text.set()
         with pytest.raises(Abandoned):
             await sending
         await sink.sessions[0].over.wait()
@@ -164,7 +174,8 @@ async def test_the_last_question_is_asked_when_nothing_waits_in_this_process() -
     """Else a pause between the question and the write of what waits would send the dot without asking."""
     content = [b"Subject: x\r\n\r\n", *[b"x" * 998 + b"\r\n"] * 40]
     waiting: list[int] = []
-    async with Sink(read_pause_s=0.2, receive_bytes=2048) as sink:
+    async with Sink(receive_bytes=2048) as sink:
+        sink.reads_text.clear()
         connection = await connected(sink)
         transport = shrink(connection)
 
@@ -172,7 +183,10 @@ async def test_the_last_question_is_asked_when_nothing_waits_in_this_process() -
             waiting.append(transport.get_write_buffer_size())
             return True
 
-        (answer,) = await connection.send(transaction(content=content, may_send=may_send))
+        sending = asyncio.create_task(connection.send(transaction(content=content, may_send=may_send)))
+        await wait_stuck(connection)
+        sink.reads_text.set()
+        (answer,) = await sending
         assert answer.verdict is Verdict.DELIVERED
         assert waiting[-1] == 0
         connection.quit()
@@ -187,7 +201,7 @@ async def test_what_is_written_is_in_the_kernel_before_the_loop_turns() -> None:
         )
         peer, _ = listener.accept()
         with peer:
-            peer.settimeout(5)
+            peer.settimeout(LIMIT_S)
             connection.write(b".\r\n")
             assert peer.recv(10) == b".\r\n"  # blocks the loop
         connection.abort()
@@ -198,8 +212,14 @@ async def test_a_big_message_to_a_slow_reader_arrives() -> None:
     lines = [b"%07d " % i + b"y" * 60 + b"\r\n" for i in range(150_000)]
     body = b"Subject: x\r\n\r\n" + b".stuffed\r\n" + b"".join(lines)
     blocks = [body[start : start + 983_040] for start in range(0, len(body), 983_040)]
-    async with Sink(read_pause_s=0.2) as sink:
-        (answer,) = await send(sink, transaction(content=blocks))
+    async with Sink() as sink:
+        sink.reads_text.clear()
+        connection = await connected(sink)
+        sending = asyncio.create_task(connection.send(transaction(content=blocks)))
+        await wait_stuck(connection)
+        sink.reads_text.set()
+        (answer,) = await sending
+        connection.quit()
         assert answer.verdict is Verdict.DELIVERED
         assert sink.received[0].content == body
         assert sink.received[0].mail_parameters == f"SIZE={len(body)}"

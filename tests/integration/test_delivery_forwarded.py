@@ -10,14 +10,11 @@ from smtpraft.spool.types import Forwarded
 from tests.integration.house import House, bounce_of
 from tests.integration.sinks import OK, Sink
 
+pytestmark = pytest.mark.virtual_time
+
 ANNA, BERT = "anna@example.org", "bert@example.org"
 OURS = "SRS0=M=D=far.example=carl@example.org"
 CARL = "carl@far.example"
-
-
-@pytest.fixture
-def house(tmp_path: Path) -> House:
-    return House(tmp_path)
 
 
 async def test_a_server_gets_a_transaction_for_each_sender(house: House) -> None:

@@ -8,11 +8,13 @@ from contextlib import asynccontextmanager
 
 import pytest
 
+from smtpraft.cluster.network.ports import free_port
 from smtpraft.config import DeliverySettings, RouteSettings
 from smtpraft.delivery.smtp import mailboxes
 from smtpraft.delivery.smtp.mailboxes import Mailboxes
-from tests.integration.house import unused_port
 from tests.integration.sinks import DISCONNECT, HANG, OK, Sink
+
+pytestmark = pytest.mark.virtual_time
 
 ANNA, NOBODY = "anna@example.org", "nobody@example.org"
 
@@ -96,7 +98,7 @@ async def test_a_server_that_is_silent_or_away_says_nothing(monkeypatch: pytest.
     def rule(stage: str, said: str) -> str:
         return HANG if silent and stage == "rcpt" else knows_anna(stage, said)
 
-    port = unused_port()
+    port = free_port()
     async with asking(f"lmtp://127.0.0.1:{port}") as found:
         assert await known(found, ANNA) == [None]
         async with Sink(rule, lmtp=True, port=port) as sink:

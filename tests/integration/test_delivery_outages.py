@@ -6,13 +6,15 @@ import asyncio
 
 import pytest
 
+from smtpraft.cluster.network.ports import free_port
 from smtpraft.spool.types import RecipientState
-from tests.integration.house import A, House, unused_port
+from tests.integration.house import A, House
 from tests.integration.sinks import DISCONNECT, HANG, OK, Sink
 
 
+@pytest.mark.virtual_time
 async def test_a_dead_destination_is_probed_and_does_not_stall_the_others(house: House) -> None:
-    port = unused_port()
+    port = free_port()
     async with (
         Sink() as alive,
         house.deliver(("dead.example", f"smtp://127.0.0.1:{port}"), ("*", alive.url)) as delivery,
@@ -28,6 +30,7 @@ async def test_a_dead_destination_is_probed_and_does_not_stall_the_others(house:
         assert sum(o.results[0].state is RecipientState.DEFERRED for o in house.queue.outcomes) <= 10
 
 
+@pytest.mark.virtual_time
 async def test_a_hanging_destination_does_not_stall_the_others(house: House) -> None:
     async with (
         Sink(lambda stage, said: HANG if stage == "connect" else OK) as dead,
@@ -40,18 +43,20 @@ async def test_a_hanging_destination_does_not_stall_the_others(house: House) -> 
         assert dead.most_sessions == 1
 
 
+@pytest.mark.virtual_time
 async def test_mail_for_a_destination_long_dead_goes_back_to_its_schedule(
     house: House, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("smtpraft.delivery.destination.KEEP_WAITING_S", 0.1)
     monkeypatch.setattr("smtpraft.delivery.destination.PROBE_S_MIN", 0.15)
-    async with house.deliver(("*", f"smtp://127.0.0.1:{unused_port()}"), retry_s=[60.0]) as delivery:
+    async with house.deliver(("*", f"smtp://127.0.0.1:{free_port()}"), retry_s=[60.0]) as delivery:
         infos = [house.queue.accept([A]) for _ in range(300)]
         await house.queue.wait(lambda: all(i.recipients[0].attempts == 1 for i in house.queue.infos.values()))
         assert delivery.metrics.connections_failed <= 3
         assert "Connection refused" in house.queue.infos[infos[-1].id].recipients[0].last_reply
 
 
+@pytest.mark.virtual_time
 async def test_a_server_that_wants_fewer_connections_gets_fewer(house: House) -> None:
     def rule(stage: str, said: str) -> str:
         return "421 4.7.0 too many connections" if stage == "connect" and sink.open_sessions > 2 else OK
@@ -65,6 +70,7 @@ async def test_a_server_that_wants_fewer_connections_gets_fewer(house: House) ->
         assert len(sink.sessions) <= 12
 
 
+@pytest.mark.virtual_time
 async def test_a_server_that_drops_every_session_is_left_alone(house: House) -> None:
     async with (
         Sink(lambda stage, said: DISCONNECT if stage == "mail" else OK) as sink,
@@ -76,8 +82,9 @@ async def test_a_server_that_drops_every_session_is_left_alone(house: House) -> 
         assert len(sink.sessions) <= 12
 
 
+@pytest.mark.virtual_time
 async def test_a_flush_tries_at_once_what_waits_and_what_was_down(house: House) -> None:
-    port = unused_port()
+    port = free_port()
     async with house.deliver(("*", f"smtp://127.0.0.1:{port}"), retry_s=[3600.0]):
         info = house.queue.accept([A])
         house.queue.accept([A])
@@ -89,6 +96,7 @@ async def test_a_flush_tries_at_once_what_waits_and_what_was_down(house: House) 
 
 
 @pytest.mark.parametrize("loaded_max", [20, 100])
+@pytest.mark.virtual_time
 async def test_a_queue_larger_than_memory_is_delivered_completely(house: House, loaded_max: int) -> None:
     for i in range(1000):
         house.queue.accept([f"u{i}@example.org"], silent=i % 2 == 0)
@@ -102,6 +110,7 @@ async def test_a_queue_larger_than_memory_is_delivered_completely(house: House, 
         assert most <= loaded_max
 
 
+@pytest.mark.virtual_time
 async def test_deferred_mail_beyond_memory_comes_back_when_due(house: House) -> None:
     first = True
 
@@ -118,6 +127,7 @@ async def test_deferred_mail_beyond_memory_comes_back_when_due(house: House) -> 
         assert len(sink.received) == 300
 
 
+@pytest.mark.virtual_time
 async def test_a_crowd_for_one_destination_leaves_room_for_another(house: House) -> None:
     async with (
         Sink(lambda stage, said: HANG if stage == "mail" else OK) as slow,
@@ -133,13 +143,17 @@ async def test_a_crowd_for_one_destination_leaves_room_for_another(house: House)
 
 async def test_big_messages_share_a_bounded_memory(house: House) -> None:
     body = [b"Subject: x\r\n\r\n", *[b"y" * 998 + b"\r\n"] * 24_000]
-    async with Sink() as sink, house.deliver(("*", sink.url)) as delivery:
+    most = 0
+
+    def rule(stage: str, said: str) -> str:
+        nonlocal most
+        most = max(most, delivery.message_bytes)
+        return OK
+
+    async with Sink(rule) as sink, house.deliver(("*", sink.url)) as delivery:
         for _ in range(6):
             house.queue.accept([A], body)
-        most = 0
-        while house.queue.infos:
-            most = max(most, delivery.message_bytes)
-            await asyncio.sleep(0.01)
+        await house.queue.wait_empty()
         assert len(sink.received) == 6
         assert 0 < most <= 64 * 1024 * 1024
         assert delivery.message_bytes == 0
@@ -163,6 +177,7 @@ async def test_large_messages_that_hang_at_one_destination_leave_memory_for_anot
         assert delivery.message_bytes <= 64 * 1024 * 1024
 
 
+@pytest.mark.virtual_time
 async def test_draining_finishes_what_is_under_way_and_begins_nothing(house: House) -> None:
     async with Sink(delay_s={"dot": 0.3}) as sink, house.deliver(("*", sink.url), connections_per_route=1) as delivery:
         for _ in range(5):
@@ -175,6 +190,7 @@ async def test_draining_finishes_what_is_under_way_and_begins_nothing(house: Hou
         assert sink.sessions[0].commands[-1] == "QUIT"
 
 
+@pytest.mark.virtual_time
 async def test_draining_ends_in_time(house: House) -> None:
     async with (
         Sink(lambda stage, said: HANG if stage == "dot" else OK) as sink,

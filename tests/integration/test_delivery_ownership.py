@@ -13,8 +13,10 @@ from smtpraft.spool.types import MessageInfo
 from tests.integration.fake_queue import ME, OTHER
 from tests.integration.house import A, House
 from tests.integration.sinks import OK, Sink
+from tests.waiting import until
 
 
+@pytest.mark.virtual_time
 async def test_a_message_owned_elsewhere_is_not_sent(house: House) -> None:
     async with Sink() as sink, house.deliver(("*", sink.url)):
         house.queue.accept([A], owner=OTHER)
@@ -24,6 +26,7 @@ async def test_a_message_owned_elsewhere_is_not_sent(house: House) -> None:
         assert [r.recipients for r in sink.received] == [["mine@example.org"]]
 
 
+@pytest.mark.virtual_time
 async def test_a_message_taken_over_is_sent(house: House) -> None:
     async with Sink() as sink, house.deliver(("*", sink.url)):
         info = house.queue.accept([A], owner=OTHER)
@@ -33,6 +36,7 @@ async def test_a_message_taken_over_is_sent(house: House) -> None:
         assert house.queue.outcomes[0].epoch == 2
 
 
+@pytest.mark.virtual_time
 async def test_a_resync_reads_everything_again(house: House) -> None:
     async with Sink() as sink, house.deliver(("*", sink.url)):
         house.queue.accept([A])
@@ -46,6 +50,7 @@ async def test_a_resync_reads_everything_again(house: House) -> None:
 
 
 @pytest.mark.parametrize("how", ["moved", "held", "deleted", "resync"])
+@pytest.mark.virtual_time
 async def test_an_attempt_stops_short_of_the_dot_when_the_message_changes_hands(house: House, how: str) -> None:
     info: MessageInfo | None = None
 
@@ -81,6 +86,7 @@ async def test_an_attempt_stops_short_of_the_dot_when_the_message_changes_hands(
             assert len(sink.received) == 1
 
 
+@pytest.mark.virtual_time
 async def test_a_message_that_moved_while_its_dot_was_unanswered_does_not_count(house: House) -> None:
     info: MessageInfo | None = None
 
@@ -102,6 +108,7 @@ async def test_a_message_that_moved_while_its_dot_was_unanswered_does_not_count(
         assert len(sink.received) == 2
 
 
+@pytest.mark.virtual_time
 async def test_a_report_that_did_not_count_makes_us_read_the_message_again(house: House) -> None:
     """Its epoch rose without our being told: what counts is what the queue says."""
     info: MessageInfo | None = None
@@ -121,6 +128,7 @@ async def test_a_report_that_did_not_count_makes_us_read_the_message_again(house
         assert len(sink.received) == 2
 
 
+@pytest.mark.virtual_time
 async def test_nothing_is_begun_without_a_lease(house: House) -> None:
     house.node.lease = False
     async with Sink() as sink, house.deliver(("*", sink.url)) as delivery:
@@ -138,6 +146,7 @@ async def test_nothing_is_begun_without_a_lease(house: House) -> None:
         await house.queue.wait_empty()
 
 
+@pytest.mark.virtual_time
 async def test_nothing_is_begun_that_could_not_be_recorded(house: House) -> None:
     """The lease lasts on for a while without a majority; what is sent then is sent again by who takes it over."""
     house.node.contact = False
@@ -152,6 +161,7 @@ async def test_nothing_is_begun_that_could_not_be_recorded(house: House) -> None
 
 
 @pytest.mark.parametrize("comes_back", [True, False])
+@pytest.mark.virtual_time
 async def test_the_dot_waits_for_a_majority(house: House, comes_back: bool) -> None:
     def rule(stage: str, said: str) -> str:
         if stage == "data" and len(sink.sessions) == 1:
@@ -181,7 +191,7 @@ async def test_a_lease_lost_just_before_the_dot_keeps_the_dot(house: House) -> N
         return OK
 
     content = [b"Subject: x\r\n\r\n", *[b"x" * 998 + b"\r\n"] * 20_000]
-    async with Sink(rule, read_pause_s=0.1) as sink, house.deliver(("*", sink.url)):
+    async with Sink(rule) as sink, house.deliver(("*", sink.url)):
         house.queue.accept([A], content)
         await sink.wait(lambda: bool(sink.sessions) and sink.sessions[0].over.is_set())
         assert not sink.received
@@ -191,13 +201,13 @@ async def test_a_lease_lost_just_before_the_dot_keeps_the_dot(house: House) -> N
         assert len(sink.received) == 1
 
 
+@pytest.mark.virtual_time
 async def test_a_lost_lease_stops_a_maildir_too(house: House, tmp_path: Path) -> None:
     async with house.deliver(("*", f"maildir://{tmp_path}/{{local_part}}")):
         # The first question lets it begin, the second is asked before the rename.
         house.node.on_ask = lambda count: setattr(house.node, "lease", not tmp_path.joinpath("a", "tmp").exists())
         house.queue.accept([A])
-        while not tmp_path.joinpath("a", "tmp").exists():  # noqa: ASYNC110 - a file system tells nobody
-            await asyncio.sleep(0.01)
+        await until(tmp_path.joinpath("a", "tmp").exists)
         await asyncio.sleep(0.1)
         assert not list(tmp_path.joinpath("a", "new").iterdir())
         assert not list(tmp_path.joinpath("a", "tmp").iterdir())
@@ -208,19 +218,21 @@ async def test_a_lost_lease_stops_a_maildir_too(house: House, tmp_path: Path) ->
         assert len(list(tmp_path.joinpath("a", "new").iterdir())) == 1
 
 
+@pytest.mark.virtual_time
 async def test_few_results_are_ever_uncommitted(house: House) -> None:
     """Q5: that many messages can be sent twice when this node dies."""
     house.queue.commit_s = 0.1
     most = 0
 
-    def took() -> int:
-        return len(sink.received) - len(house.queue.ended)
+    def rule(stage: str, said: str) -> str:
+        nonlocal most
+        if stage == "dot":
+            most = max(most, len(sink.received) + 1 - len(house.queue.ended))
+        return OK
 
-    async with Sink() as sink, house.deliver(("*", sink.url)):
+    async with Sink(rule) as sink, house.deliver(("*", sink.url)):
         for _ in range(600):
             house.queue.accept([A])
-        while house.queue.infos:
-            most = max(most, took())
-            await asyncio.sleep(0.005)
+        await house.queue.wait_empty()
         assert len(sink.received) == 600
         assert most <= UNREPORTED_MAX + 8

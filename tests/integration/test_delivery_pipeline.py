@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import ssl
-import time
 from collections import Counter
 from collections.abc import Callable
 
@@ -16,6 +15,8 @@ from tests.integration.certificates import Authority, context
 from tests.integration.fake_queue import CONTENT
 from tests.integration.house import House
 from tests.integration.sinks import DISCONNECT, HANG, OK, Rule, Sink
+
+pytestmark = pytest.mark.virtual_time
 
 COUNT = 30
 
@@ -123,7 +124,7 @@ async def test_no_dot_leaves_after_a_pause_between_the_check_and_the_write(
         nonlocal writes
         writes += 1
         if writes == dot:
-            time.sleep(2 * laststep.VALID_S)
+            deadline -= 2 * laststep.VALID_S  # as if the clock had gone on by so much
             house.node.lease = False
             woke.set()
         return write(transport, fd, data, deadline)

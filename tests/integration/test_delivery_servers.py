@@ -22,6 +22,8 @@ from tests.integration.transactions import (
     when,
 )
 
+pytestmark = [pytest.mark.virtual_time, pytest.mark.usefixtures("unhurried")]
+
 
 @pytest.mark.parametrize(
     ("rule", "text"),

@@ -13,6 +13,8 @@ from tests.integration.fake_queue import CONTENT
 from tests.integration.house import A, House, bounce_of, report_of
 from tests.integration.sinks import DISCONNECT, OK, Sink
 
+pytestmark = pytest.mark.virtual_time
+
 
 async def test_a_message_is_delivered_once_and_leaves_the_queue(house: House) -> None:
     async with Sink() as sink, house.deliver(("*", sink.url)) as delivery:

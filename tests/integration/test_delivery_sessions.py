@@ -13,6 +13,8 @@ from smtpraft.spool.types import RecipientState
 from tests.integration.house import A, House
 from tests.integration.sinks import DISCONNECT, OK, Rule, Sink
 
+pytestmark = pytest.mark.virtual_time
+
 
 def after(count: int, stage: str, reply: str) -> Rule:
     """A rule that refuses whatever comes at `stage` once a session has had `count` messages."""

@@ -13,8 +13,12 @@ import uvloop
 
 from smtpraft.delivery.attempt import Verdict
 from smtpraft.delivery.smtp.session import Timeouts
+from tests.integration.clock import Clock
 from tests.integration.sinks import DISCONNECT, EXTENSIONS, HANG, OK, Sink
 from tests.integration.transactions import CONTENT, IMPATIENT, TIMEOUTS, connected, send, transaction, when
+from tests.waiting import LIMIT_S, until
+
+pytestmark = pytest.mark.usefixtures("unhurried")
 
 
 async def test_a_message_arrives_byte_for_byte(extensions: tuple[str, ...]) -> None:
@@ -71,6 +75,7 @@ async def test_the_null_sender_is_written_as_such() -> None:
         ("dot", "999 what", Verdict.DEFERRED, "4.4.2"),
     ],
 )
+@pytest.mark.virtual_time
 async def test_what_each_answer_means(
     extensions: tuple[str, ...], stage: str, reply: str, verdict: Verdict, status: str
 ) -> None:
@@ -158,7 +163,7 @@ async def test_a_lone_dot_answers_a_354_that_nobody_is_left_for() -> None:
     assert connection.usable
     connection.quit()
     server.close()
-    await asyncio.sleep(0.05)
+    await until(lambda: b"QUIT" in got)
     assert bytes(got).endswith(b"DATA\r\n.\r\nQUIT\r\n")
 
 
@@ -270,6 +275,7 @@ async def test_utf8_headers_are_written_in_ascii_for_a_server_without_smtputf8()
 
 
 @pytest.mark.parametrize("stage", ["rcpt", "dot"])
+@pytest.mark.virtual_time
 async def test_each_reply_has_its_own_time(extensions: tuple[str, ...], stage: str) -> None:
     """RFC 5321 §4.5.3.2, RFC 2033 §5: many slow answers take longer than the limit for one."""
     recipients = [f"{number}@example.org" for number in range(12)]
@@ -345,7 +351,7 @@ async def test_an_idle_connection_tells_when_the_server_leaves() -> None:
         connection = await connected(sink)
         await connection.send(transaction())
         connection.lost = asyncio.get_running_loop().create_future()
-    await asyncio.wait_for(connection.lost, 5)
+    await asyncio.wait_for(connection.lost, LIMIT_S)
     assert not connection.usable
 
 
@@ -358,16 +364,30 @@ async def test_a_recipient_that_a_confused_server_accepted_gets_no_empty_message
         assert not sink.received
 
 
+async def silence_is_given_up(stage: str) -> None:
+    """A HANG of `test_what_each_answer_means`, on a loop without virtual time."""
+    clock = Clock()
+
+    def rule(at: str, said: str) -> str:
+        if at != stage:
+            return OK
+        clock.skip(TIMEOUTS.dot_s + 1)
+        return HANG
+
+    async with Sink(rule) as sink:
+        (answer,) = await send(sink, transaction())
+        assert (answer.verdict, answer.status) == (Verdict.DEFERRED, "4.4.2")
+        assert not sink.received
+
+
 @pytest.mark.parametrize(
     "check",
     [
         test_a_reply_that_comes_before_the_whole_message_is_the_answer,
         test_an_idle_connection_tells_when_the_server_leaves,
         test_no_bare_cr_lf_or_nul_leaves,
-        *(
-            partial(test_what_each_answer_means, EXTENSIONS, "dot", reply, Verdict.DEFERRED, "4.4.2")
-            for reply in (HANG, DISCONNECT)
-        ),
+        partial(silence_is_given_up, "dot"),
+        partial(test_what_each_answer_means, EXTENSIONS, "dot", DISCONNECT, Verdict.DEFERRED, "4.4.2"),
     ],
 )
 def test_on_uvloop_too(check: Callable[[], Coroutine[None, None, None]]) -> None:

@@ -24,10 +24,13 @@ from smtpraft.delivery.tls.client import TlsClient
 from smtpraft.delivery.tls.demand import IF_OFFERED, Check, Tlsa, TlsDemand, Use
 from tests.integration.certificates import Authority, context, tlsa
 from tests.integration.sinks import DISCONNECT, OK, Rule, Sink
+from tests.integration.transactions import TIMEOUTS
+from tests.waiting import until
+
+pytestmark = pytest.mark.usefixtures("unhurried")
 
 NAME = "mx.example.org"
 TEXT = b"Subject: hello\r\n\r\n.a line with a dot\r\nend\r\n"
-TIMEOUTS = Timeouts(connect_s=5.0, command_s=5.0)
 BY_NAME = TlsDemand(Use.REQUIRED, Check.NAMES, (NAME,), source="mta-sts")
 
 
@@ -306,6 +309,7 @@ async def test_a_smart_host_that_refuses_our_password_keeps_the_mail_waiting(
             await opened(sink, BY_NAME, login=login)
 
 
+@pytest.mark.virtual_time
 async def test_a_port_without_tls_is_not_spoken_to(authority: Authority) -> None:
     """A wrong port in a route; the server may greet before our handshake, or after it has begun."""
     demand = TlsDemand(Use.REQUIRED, Check.NAMES, (NAME,), implicit=True, source="route")
@@ -319,7 +323,7 @@ async def test_a_port_without_tls_is_not_spoken_to(authority: Authority) -> None
 
 
 async def test_a_big_message_arrives_inside_tls_and_the_loop_goes_on(authority: Authority) -> None:
-    """10 MB, to a server that reads late; the longest pause of the loop is told, and not judged."""
+    """10 MB, to a server that reads late."""
     content = [b"Subject: x\r\n\r\n", *[(b"%09d " % i) + b"x" * 900 + b"\r\n" for i in range(11_000)]]
     turns = 0
 
@@ -329,10 +333,14 @@ async def test_a_big_message_arrives_inside_tls_and_the_loop_goes_on(authority: 
             turns += 1
             await asyncio.sleep(0)
 
-    async with Sink(tls=context(authority.issue(NAME)), read_pause_s=0.2) as sink:
+    async with Sink(tls=context(authority.issue(NAME))) as sink:
+        sink.reads_text.clear()
         connection = await opened(sink, BY_NAME)
+        sending = asyncio.create_task(connection.send(mail(*content)))
+        await until(lambda: connection._paused, "the kernel is full")
+        sink.reads_text.set()
         turning = asyncio.create_task(turn())
-        (answer,) = await connection.send(mail(*content))
+        (answer,) = await sending
         turning.cancel()
         assert answer.verdict is Verdict.DELIVERED
         assert sink.received[0].content == b"".join(content)
@@ -410,11 +418,12 @@ async def test_what_the_kernel_leaves_of_the_last_record_is_asked_about_again(
         connection.quit()
 
 
+@pytest.mark.virtual_time
 async def test_silence_in_the_handshake_is_given_up(authority: Authority, monkeypatch: pytest.MonkeyPatch) -> None:
     """The sink says nothing after STARTTLS's answer."""
 
     async def nothing(*_: object) -> None:
-        await asyncio.sleep(3600)
+        await asyncio.Event().wait()
 
     monkeypatch.setattr(asyncio.StreamWriter, "start_tls", nothing)
     timeouts = Timeouts(connect_s=0.3, command_s=5.0)

@@ -13,8 +13,11 @@ import pytest
 from smtpraft.config import DeliverySettings, RouteSettings
 from smtpraft.delivery import Delivery
 from tests.integration.certificates import Authority, context
+from tests.integration.clock import Clock
 from tests.integration.fake_queue import FakeNode, FakeQueue
 from tests.integration.sinks import Sink
+
+pytestmark = pytest.mark.usefixtures("unhurried")
 
 A = "a@example.org"
 HOST = "localhost"
@@ -82,13 +85,15 @@ async def test_a_refused_password_is_said_with_its_route_and_loses_nothing(
 ) -> None:
     """When the file has the right one, the mail leaves without a restart."""
     write(password_file, "old-one")
-    queue = FakeQueue()
+    queue, clock = FakeQueue(), Clock()
     async with Sink(tls=context(authority.issue(HOST)), smtps=True, passwords={"me": "secret"}) as sink:
         route = RouteSettings("*", f"smtps://{HOST}:{sink.port}", user="me", password_file=str(password_file))
         async with deliver(queue, tmp_path, route):
             queue.accept([A])
             await sink.wait(lambda: bool(sink.sessions) and sink.sessions[0].over.is_set())
+            await queue.wait(lambda: bool(queue.outcomes))
             write(password_file, "secret")
+            clock.skip(2.0)  # to the next probe
             await queue.wait_empty()
             assert len(sink.received) == 1
             assert not queue.bounces

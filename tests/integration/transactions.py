@@ -11,11 +11,12 @@ from smtpraft.delivery.smtp.client import SmtpConnection
 from smtpraft.delivery.smtp.servers import Servers
 from smtpraft.delivery.smtp.session import Timeouts
 from smtpraft.delivery.tls.client import TlsClient
+from tests.integration.clock import HOUR_S
 from tests.integration.sinks import EXTENSIONS, OK, Rule, Sink
 
 CONTENT = b"Subject: hello\r\n\r\n.a line with a dot\r\n..two\r\nend\r\n"
-TIMEOUTS = Timeouts(connect_s=5.0, command_s=5.0)
-IMPATIENT = Timeouts(connect_s=5.0, command_s=1.0)  # for a sink that hangs; what it says before must arrive in time
+TIMEOUTS = Timeouts(connect_s=HOUR_S, command_s=HOUR_S)
+IMPATIENT = Timeouts(connect_s=5.0, command_s=1.0)  # for a sink that hangs, in virtual time
 WITHOUT_PIPELINING = tuple(name for name in EXTENSIONS if name != "PIPELINING")
 
 

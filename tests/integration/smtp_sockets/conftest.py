@@ -9,6 +9,10 @@ from typing import Any
 import pytest
 import uvloop
 
+from smtpraft.smtp import proxy, server
+from smtpraft.tls import server as tls_server
+from tests.integration.clock import HOUR_S, Clock
+
 from .room import Room, StartRoom
 
 
@@ -17,6 +21,21 @@ def pytest_asyncio_loop_factories(
 ) -> Mapping[str, Callable[[], asyncio.AbstractEventLoop]]:
     """Every test here runs once per loop."""
     return {"asyncio": asyncio.new_event_loop, "uvloop": uvloop.new_event_loop}
+
+
+@pytest.fixture(autouse=True)
+def timeouts_out_of_reach(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """No client is cut because the machine is slow. The sessions' timeouts are looked at only in tests with `clock`."""
+    monkeypatch.setattr(proxy, "HEADER_S", HOUR_S)
+    monkeypatch.setattr(tls_server, "HANDSHAKE_S", HOUR_S)
+    if "clock" not in request.fixturenames:
+        monkeypatch.setattr(server, "SWEEP_S_MIN", HOUR_S)
+
+
+@pytest.fixture
+async def clock() -> Clock:
+    """The loop's clock, for the test to set ahead."""
+    return Clock()
 
 
 @pytest.fixture

@@ -15,8 +15,13 @@ from smtpraft.spool.client import Submission
 from smtpraft.spool.types import Envelope, MessageId
 from smtpraft.tls.certificates import Certificates
 from tests.unit.smtp.people import People
+from tests.waiting import LIMIT_S, until
 
-WAIT_S = 20.0  # for what must come; a shared machine may be slow
+
+async def turns() -> None:
+    """Let the loop read what has been sent on loopback, and run what follows from it: it polls once in each turn."""
+    for _ in range(20):
+        await asyncio.sleep(0)
 
 
 class Client:
@@ -34,7 +39,7 @@ class Client:
     async def hear(self) -> bytes:
         """Return one reply, all its lines."""
         reply = b""
-        async with asyncio.timeout(WAIT_S):
+        async with asyncio.timeout(LIMIT_S):
             while True:
                 line = await self.reader.readline()
                 reply += line
@@ -52,7 +57,7 @@ class Client:
     async def hear_all(self) -> bytes:
         """Return everything up to the end of the connection; b"" also if it was reset."""
         heard = b""
-        async with asyncio.timeout(WAIT_S):
+        async with asyncio.timeout(LIMIT_S):
             while True:
                 try:
                     data = await self.reader.read(65536)
@@ -138,16 +143,10 @@ class Room:
             with contextlib.suppress(AttributeError):  # Python 3.11.2 raises it if TLS was closed twice already
                 client.writer.transport.abort()
         await self.server.close()
-        await self.until(lambda: self.server.statistics.connections == 0)
+        await until(lambda: self.server.statistics.connections == 0)
         for client in self._clients:
             with contextlib.suppress(OSError):
                 await client.writer.wait_closed()
-
-    async def until(self, condition: Callable[[], bool]) -> None:
-        """Wait for what must come to be."""
-        async with asyncio.timeout(WAIT_S):
-            while not condition():  # noqa: ASYNC110 -- there is no event to wait for
-                await asyncio.sleep(0.002)
 
     def contents(self) -> list[bytes]:
         """What was accepted, without our `Received:` line."""

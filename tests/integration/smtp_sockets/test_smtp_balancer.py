@@ -6,7 +6,10 @@ import asyncio
 
 import pytest
 
-from .room import StartRoom
+from tests.integration.clock import HOUR_S
+from tests.waiting import until
+
+from .room import StartRoom, turns
 
 LINE = b"PROXY TCP4 192.0.2.7 192.0.2.1 51000 25\r\n"
 BINARY = bytes.fromhex("0d0a0d0a000d0a515549540a2111000c c000022a c0000201 c738 0019")
@@ -89,8 +92,9 @@ async def test_a_drain_cuts_connections_that_have_not_begun(start_room: StartRoo
     room = await start_room(proxy_protocol=["127.0.0.0/8"])
     client = await room.connect()
     await client.say(LINE[:10])
-    await asyncio.sleep(0.05)
-    await room.server.drain(1.0)
+    await until(lambda: room.server._gates, "accepted")
+    await turns()
+    await room.server.drain(HOUR_S)
     assert await client.hear_all() == b""
 
 

@@ -6,13 +6,16 @@ import asyncio
 import email.message
 import smtplib
 import socket
+import sys
 from importlib import resources
 
 import pytest
 
 from smtpraft.errors import NotReplicated, OutcomeUnknown, Stopped
+from tests.integration.clock import HOUR_S, Clock
+from tests.waiting import LIMIT_S, until
 
-from .room import StartRoom
+from .room import StartRoom, turns
 
 
 async def test_smtplib_sends_mail(start_room: StartRoom) -> None:
@@ -24,7 +27,7 @@ async def test_smtplib_sends_mail(start_room: StartRoom) -> None:
     message.set_content(".one\n..two\n\nü\n.\n", cte="8bit")
 
     def send() -> dict[str, tuple[int, bytes]]:
-        with smtplib.SMTP(*room.server.addresses[0], timeout=20) as client:
+        with smtplib.SMTP(*room.server.addresses[0], timeout=LIMIT_S) as client:
             assert client.has_extn("pipelining") is False  # nothing before EHLO
             client.ehlo()
             for extension in ("pipelining", "8bitmime", "smtputf8", "enhancedstatuscodes"):
@@ -52,7 +55,7 @@ async def test_sample_messages_arrive_byte_for_byte(start_room: StartRoom) -> No
     assert len(samples) > 30
 
     def send() -> None:
-        with smtplib.SMTP(*room.server.addresses[0], timeout=20) as client:
+        with smtplib.SMTP(*room.server.addresses[0], timeout=LIMIT_S) as client:
             for sample in samples:
                 assert client.sendmail("a@b.c", ["d@e.f"], sample) == {}
 
@@ -125,19 +128,22 @@ async def test_two_listeners_and_a_failed_start(start_room: StartRoom) -> None:
 # The answer to the final dot.
 
 
-async def test_the_250_waits_for_the_commit(start_room: StartRoom) -> None:
+async def test_the_250_waits_for_the_commit(start_room: StartRoom, monkeypatch: pytest.MonkeyPatch) -> None:
+    clock = Clock()
+    for name in sys.modules.keys() & {"smtpraft.smtp.fast", "smtpraft.smtp.front._front"}:  # these measure the wait
+        monkeypatch.setattr(sys.modules[name], "monotonic", clock.time)
     room = await start_room()
     room.shut_gate()
     client = await room.connect()
     await client.begin_data()
     await client.say(b"x: y\r\n\r\n.\r\n")
-    await room.until(lambda: room.handed_over == 1)
-    with pytest.raises(TimeoutError):
-        async with asyncio.timeout(0.1):
-            await client.reader.read(1)
+    await until(lambda: room.handed_over == 1)
+    clock.skip(5.0)
+    await turns()
+    assert not client.reader._buffer  # type: ignore[attr-defined]
     room.open_gate()
     assert await client.hear() == b"250 2.0.0 Ok: queued as ID1\r\n"
-    assert room.server.statistics.ack_seconds.sum >= 0.1
+    assert room.server.statistics.ack_seconds.sum >= 4.99  # what was skipped; uvloop counts whole milliseconds
 
 
 @pytest.mark.parametrize(
@@ -184,15 +190,15 @@ async def test_a_client_may_vanish_at_any_stage(start_room: StartRoom, stage: st
         await client.say(text)
         if name == stage:
             break
-    await room.until(lambda: room.server.statistics.connections == 1)
+    await until(lambda: room.server.statistics.connections == 1)
     if stage == "commit":
-        await room.until(lambda: room.handed_over == 1)
+        await until(lambda: room.handed_over == 1)
     client.vanish(reset=reset)
     if stage == "commit":
-        await asyncio.sleep(0.05)
+        await turns()
         assert room.server.statistics.connections == 1
         room.open_gate()
-    await room.until(lambda: room.server.statistics.connections == 0)
+    await until(lambda: room.server.statistics.connections == 0)
     assert len(room.accepted) == (stage == "commit")
     assert room.server.memory.used_bytes == 0
 
@@ -200,29 +206,37 @@ async def test_a_client_may_vanish_at_any_stage(start_room: StartRoom, stage: st
 # Time, on the server's own clock.
 
 
-async def test_a_slow_steady_message_gets_through_and_a_silent_client_does_not(start_room: StartRoom) -> None:
-    room = await start_room(command_timeout_s=0.5, data_timeout_s=0.5)
+async def test_a_slow_steady_message_gets_through_and_a_silent_client_does_not(
+    start_room: StartRoom, clock: Clock
+) -> None:
+    room = await start_room(command_timeout_s=180.0, data_timeout_s=180.0)
     client = await room.connect()
     await client.begin_data()
     for _ in range(15):
         await client.say(b"x")
-        await asyncio.sleep(0.1)
+        await turns()
+        clock.skip(30.0)
+        await turns()
     assert await client.ask(b"\r\n.") == 250
+    clock.skip(181.0)
     assert (await client.hear_all()).startswith(b"421 4.4.2 ")
     assert room.server.statistics.timeouts == 1
 
 
-async def test_content_that_stalls_is_cut(start_room: StartRoom) -> None:
-    room = await start_room(command_timeout_s=30.0, data_timeout_s=0.2)
+async def test_content_that_stalls_is_cut(start_room: StartRoom, clock: Clock) -> None:
+    room = await start_room(command_timeout_s=HOUR_S, data_timeout_s=180.0)
     client = await room.connect()
     await client.begin_data()
     await client.say(b"x: y\r\n")
+    await until(lambda: room.server.memory.used_bytes, "the content is there")
+    await turns()
+    clock.skip(181.0)
     assert (await client.hear_all()).startswith(b"421 4.4.2 ")
     assert not room.accepted
 
 
-async def test_a_client_that_never_reads_is_cut(start_room: StartRoom) -> None:
-    room = await start_room(command_timeout_s=0.3)
+async def test_a_client_that_never_reads_is_cut(start_room: StartRoom, clock: Clock) -> None:
+    room = await start_room(command_timeout_s=180.0)
     client = await room.connect(limit=1)
     client.writer.transport.pause_reading()  # type: ignore[attr-defined]
     client.writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
@@ -234,7 +248,8 @@ async def test_a_client_that_never_reads_is_cut(start_room: StartRoom) -> None:
             await client.say(content * 20)
 
     talking = asyncio.create_task(talk_on())
-    await room.until(lambda: room.server.statistics.connections == 0)
+    await until(lambda: any(session._writing_paused for session in room.server._sessions), "the kernel is full")
+    await clock.skip_until(lambda: room.server.statistics.connections == 0, 30.0)
     assert room.accepted  # it was not cut for what it said
     talking.cancel()
     await asyncio.wait([talking])
@@ -253,7 +268,7 @@ async def test_too_many_connections_are_turned_away(start_room: StartRoom) -> No
     assert (await third.hear_all()).startswith(b"421 4.7.0 mx.test ")
     assert room.server.statistics.connections_denied == {"client": 1}
     assert await first.ask(b"QUIT") == 221
-    await room.until(lambda: room.server.statistics.connections == 1)
+    await until(lambda: room.server.statistics.connections == 1)
     fourth = await room.connect()
     await fourth.greet()
 
@@ -282,10 +297,10 @@ async def test_drain_answers_what_is_under_way_and_takes_nothing_new(start_room:
     room.shut_gate()
     await committing.begin_data()
     await committing.say(b"x: y\r\n\r\n.\r\n")
-    await room.until(lambda: room.handed_over == 1)
+    await until(lambda: room.handed_over == 1)
     address = room.server.addresses[0]
 
-    draining = asyncio.create_task(room.server.drain(20.0))
+    draining = asyncio.create_task(room.server.drain(HOUR_S))
     for client in (idle, in_mail):
         assert (await client.hear_all()).startswith(b"421 4.3.2 ")
         client.writer.close()
@@ -304,13 +319,17 @@ async def test_drain_answers_what_is_under_way_and_takes_nothing_new(start_room:
     assert room.server.statistics.connections == 0
 
 
-async def test_drain_is_bounded(start_room: StartRoom) -> None:
+async def test_drain_is_bounded(start_room: StartRoom, caplog: pytest.LogCaptureFixture) -> None:
     room = await start_room()
     client = await room.connect()
     await client.begin_data()
-    started = asyncio.get_running_loop().time()
-    await room.server.drain(0.2)
-    assert asyncio.get_running_loop().time() - started < 5
+    clock = Clock()
+    draining = asyncio.create_task(room.server.drain(HOUR_S))
+    await turns()
+    assert not draining.done()
+    clock.skip(HOUR_S + 1)
+    await until(draining.done)
+    assert "drain ended sessions_left=1" in caplog.text
     await room.server.close()
     assert not (await client.hear_all()).startswith(b"2")
 
@@ -321,7 +340,7 @@ async def test_close_cuts_what_is_left_and_says_nothing(start_room: StartRoom) -
     client = await room.connect()
     await client.begin_data()
     await client.say(b"x: y\r\n\r\n.\r\n")
-    await room.until(lambda: room.handed_over == 1)
+    await until(lambda: room.handed_over == 1)
     await room.server.close()
     assert await client.hear_all() == b""
     assert room.server.statistics.connections == 0
@@ -368,7 +387,7 @@ async def test_a_large_message_uses_its_own_size_of_memory(start_room: StartRoom
     for _ in range(size // len(block)):
         await client.say(block)
         assert room.server.memory.used_bytes <= size
-    await room.until(lambda: room.server.memory.used_bytes > size * 0.99)
+    await until(lambda: room.server.memory.used_bytes > size * 0.99)
     assert await client.ask(b".") == 250
     assert room.server.memory.used_bytes == 0
     assert room.server.statistics.bytes_received == size // len(block) * len(block)

@@ -17,10 +17,12 @@ from smtpraft.smtp import COMPILED, server
 from smtpraft.tls import server as tls_server
 from smtpraft.tls.layer import OLD_CIPHERS
 from tests.integration.certificates import Shop
+from tests.integration.clock import HOUR_S, Clock
 from tests.unit.smtp.halves import plain_modules
 from tests.unit.smtp.people import ANN, PASSWORD, People
+from tests.waiting import LIMIT_S, until
 
-from .room import WAIT_S, Client, Room, StartRoom
+from .room import Client, Room, StartRoom, turns
 
 PLAIN = "fast, plain"
 NAME = "mx.test"
@@ -117,8 +119,8 @@ async def test_plain_text_in_the_place_of_a_handshake_ends_the_connection(room: 
     assert await client.ask(b"STARTTLS") == 220
     await client.say(b"EHLO evil.example\r\nMAIL FROM:<evil@example.org>\r\n")
     assert b"250" not in await client.hear_all()
-    await room.until(lambda: room.server.statistics.tls_failures == 1)
-    await room.until(lambda: room.server.statistics.connections == 0)
+    await until(lambda: room.server.statistics.tls_failures == 1)
+    await until(lambda: room.server.statistics.connections == 0)
 
 
 async def test_starttls_takes_no_argument_and_needs_a_certificate(
@@ -156,10 +158,10 @@ async def test_what_waits_during_a_commit_is_answered_after_it(room: Room, shop:
     assert await client.ask(FROM, b"RCPT TO:<c@d.example>", b"DATA") == 354
     room.shut_gate()
     await client.say(b"Subject: x\r\n\r\n.\r\n")
-    await room.until(lambda: room.handed_over == 1)
+    await until(lambda: room.handed_over == 1)
     for _ in range(3):
         await client.say(b"NOOP\r\n")
-        await asyncio.sleep(0.01)  # in records of their own
+        await turns()  # in records of their own
     room.open_gate()
     assert [(await client.hear())[:3] for _ in range(4)] == [b"250"] * 4
     assert await client.ask(b"QUIT") == 221
@@ -172,7 +174,7 @@ async def test_a_client_that_closed_its_half_is_answered(room: Room, shop: Shop)
         host, port = room.server.addresses[0]
         incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         tls = shop.client().wrap_bio(incoming, outgoing, server_hostname=NAME)
-        with socket.create_connection((host, port), WAIT_S) as plain:
+        with socket.create_connection((host, port), LIMIT_S) as plain:
 
             def step(action: Any, *arguments: Any) -> Any:
                 while True:
@@ -203,7 +205,7 @@ async def test_a_client_that_closed_its_half_is_answered(room: Room, shop: Shop)
 async def test_a_session_that_is_ended_says_so_inside_tls(room: Room, shop: Shop) -> None:
     client = await secured(room, shop)
     await client.greet()
-    draining = asyncio.create_task(room.server.drain(WAIT_S))
+    draining = asyncio.create_task(room.server.drain(HOUR_S))
     assert (await client.hear_all()).startswith(b"421 4.3.2 ")
     client.writer.close()
     await draining
@@ -225,38 +227,39 @@ async def test_a_slow_handshake_in_pieces(room: Room, shop: Shop) -> None:
             for byte in outgoing.read():
                 await client.say(bytes([byte]))
                 await asyncio.sleep(0)
-            async with asyncio.timeout(WAIT_S):
+            async with asyncio.timeout(LIMIT_S):
                 incoming.write(await client.reader.read(65536))
     assert greeting.startswith(b"220 mx.test ")
 
 
 async def test_clients_in_the_handshake_count_and_may_leave(room: Room) -> None:
     silent = [await room.connect(listener=1) for _ in range(3)]
-    await room.until(lambda: room.server.statistics.connections == 3)
+    await until(lambda: room.server.statistics.connections == 3)
     for number, client in enumerate(silent):
         if number:
             await client.say(b"\x16\x03\x01\x00")
         client.vanish(reset=number == 2)
-    await room.until(lambda: room.server.statistics.connections == 0)
+    await until(lambda: room.server.statistics.connections == 0)
 
 
 async def test_who_is_in_the_handshake_does_not_hold_up_the_end(room: Room, shop: Shop) -> None:
     at_once, asked = await room.connect(listener=1), await room.connect()
     await asked.greet()
     assert await asked.ask(b"STARTTLS") == 220
-    await room.until(lambda: room.server.statistics.connections == 2)
-    async with asyncio.timeout(WAIT_S):
-        await room.server.drain(2 * WAIT_S)
+    await until(lambda: room.server.statistics.connections == 2)
+    async with asyncio.timeout(LIMIT_S):
+        await room.server.drain(HOUR_S)
     assert await at_once.hear_all() == await asked.hear_all() == b""
 
 
-async def test_a_client_that_is_silent_in_the_handshake_is_left(
-    start_room: StartRoom, shop: Shop, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(tls_server, "HANDSHAKE_S", 0.05)
+async def test_a_client_that_is_silent_in_the_handshake_is_left(start_room: StartRoom, shop: Shop) -> None:
+    clock = Clock()
     room = await start_room(certificates=shop.read(shop.files(NAME)), listen=["submissions=127.0.0.1:0"])
     client = await room.connect()
     await client.say(b"\x16")
+    await until(lambda: room.server.statistics.connections == 1)
+    await turns()
+    clock.skip(tls_server.HANDSHAKE_S + 1)
     assert await client.hear_all() == b""
     assert room.server.statistics.tls_failures == 1
 
