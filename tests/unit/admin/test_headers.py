@@ -63,6 +63,7 @@ def test_time_grows_with_the_length_and_no_faster(unit: bytes) -> None:
             return super().__getitem__(part)
 
     _decoded(Counting(unit * 1000), {})
-    assert 0 < sum(copied) <= len(unit) * 1000
+    assert copied
+    assert sum(copied) <= len(unit) * 1000
     fields = readable_fields(b"Subject: " + unit * ((4 << 20) // len(unit)) + b"\r\n")
     assert fields[0][0] == "Subject"
