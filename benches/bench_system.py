@@ -4,12 +4,27 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from smtpraft.bench import logwrites, mail
+import pytest
+
+from smtpraft.bench import load, logwrites, mail
 from smtpraft.bench.cluster import BenchCluster, NodesTarget
 from smtpraft.bench.figures import Figures
 from smtpraft.bench.logcluster import LogCluster
 from smtpraft.bench.mail import Case
 from smtpraft.bench.plan import BenchPlan
+
+pytestmark = pytest.mark.nodes
+
+
+@pytest.fixture(autouse=True)
+def by_count(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each run ends after 200 messages: within a given time, a starved machine may not begin one."""
+    run_load = load.run_load
+
+    def counted(protocol: int, ports: list[int], commands: list[bytes], sessions: int, *plan: object) -> object:
+        return run_load(protocol, ports, commands, sessions, 200, 3600.0, *plan[2:])
+
+    monkeypatch.setattr(load, "run_load", counted)
 
 
 def bench_a_little_mail(tmp_path: Path) -> None:

@@ -139,6 +139,7 @@ def test_closed_and_full_streams_show_no_traceback(redirection: str) -> None:
     assert (ended.stderr == "") == (redirection == ">&-")
 
 
+@pytest.mark.nodes
 def test_serve_declines_to_run_without_assertions() -> None:
     ended = subprocess.run(
         [sys.executable, "-O", "-m", "smtpraft", "serve"], capture_output=True, text=True, timeout=60, check=False
