@@ -42,11 +42,13 @@ def half(request: pytest.FixtureRequest) -> ModuleType:
 
 @pytest.fixture
 def loop() -> Iterator[asyncio.AbstractEventLoop]:
+    gc.freeze()  # the collection below need not go through all that pytest holds
     loop = uvloop.new_event_loop()
     yield loop
     loop.run_until_complete(asyncio.sleep(0.01))  # what is left of sessions ends here, not in some later collection
     loop.close()
     gc.collect()
+    gc.unfreeze()
 
 
 def grouped(benchmark: BenchmarkFixture, question: str) -> BenchmarkFixture:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
 from typing import Final
 
@@ -93,11 +94,18 @@ def test_a_new_area_is_the_name_of_its_module() -> None:
     assert {(name, area) for name, area in areas() if area not in {name, "__main__", *RELEASED}} == set()
 
 
-def areas() -> Iterator[tuple[str, str]]:
+@cache
+def areas() -> tuple[tuple[str, str], ...]:
+    return tuple(find_areas())
+
+
+def find_areas() -> Iterator[tuple[str, str]]:
     """Yield each module that makes a logger, and the area that its lines have."""
     for path in PACKAGE.rglob("*.py"):
         name = ".".join(path.relative_to(PACKAGE).with_suffix("").parts)
         text = path.read_text()
+        if "getLogger" not in text:
+            continue
         for node in ast.walk(ast.parse(text)):
             match node:
                 case ast.Call(func=ast.Attribute(attr="getLogger"), args=[ast.Name(id="__name__")]):

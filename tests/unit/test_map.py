@@ -5,8 +5,9 @@ from __future__ import annotations
 import ast
 from collections import Counter
 from collections.abc import Iterator, Mapping
+from functools import cache
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import pytest
 
@@ -74,6 +75,37 @@ def sources() -> list[Path]:
     return sorted([*PACKAGE.rglob("*.py"), *PACKAGE.rglob("*.pyi"), *PACKAGE.rglob("*.pyx"), *PACKAGE.rglob("*.pxi")])
 
 
+class Outline(NamedTuple):
+    """What the tests ask of a file."""
+
+    docstring: str | None
+    imports: list[ast.Import | ast.ImportFrom]
+    classes: list[str]
+    """The public ones, but for protocols."""
+
+
+@cache
+def outline(path: Path) -> Outline:
+    tree = ast.parse(path.read_text(), str(path))
+    return Outline(
+        ast.get_docstring(tree),
+        list(imports_below(tree)),
+        [
+            node.name
+            for node in tree.body
+            if isinstance(node, ast.ClassDef) and node.name[0] != "_" and "Protocol" not in map(ast.unparse, node.bases)
+        ],
+    )
+
+
+def imports_below(parent: ast.AST) -> Iterator[ast.Import | ast.ImportFrom]:
+    for node in ast.iter_child_nodes(parent):
+        if isinstance(node, ast.Import | ast.ImportFrom):
+            yield node
+        elif not isinstance(node, ast.expr):  # no expression holds a statement
+            yield from imports_below(node)
+
+
 def room_of(module: str) -> str:
     """Return the room of a dotted name below `smtpraft`; "" is the package itself."""
     name = module.partition(".")[0] or "__init__"
@@ -82,7 +114,7 @@ def room_of(module: str) -> str:
 
 def imported(path: Path) -> Iterator[tuple[int, str]]:
     """Yield (line, module) of each import of ours, wherever in the file it stands; `a.b` for `smtpraft.a.b`."""
-    for node in ast.walk(ast.parse(path.read_text(), str(path))):
+    for node in outline(path).imports:
         match node:
             case ast.Import(names=names):
                 found = [alias.name for alias in names]
@@ -145,25 +177,25 @@ def test_no_folder_has_more_files_than_one_can_look_over() -> None:
     assert {name: count for name, count in folders.items() if count > FILES_MAX} == {}
 
 
+def test_every_folder_of_the_unit_tests_is_a_folder_of_the_package() -> None:
+    unit = Path(__file__).parent
+    folders = {path.parent.relative_to(unit) for path in unit.rglob("*.py")}
+    assert folders - {path.parent.relative_to(PACKAGE) for path in sources()} == set()
+
+
 def test_every_module_says_what_it_is_for() -> None:
     """And every annotation may name what is defined below it."""
     for path in python_sources():
-        tree = ast.parse(path.read_text())
         if path.suffix == ".py":
-            assert ast.get_docstring(tree), path
-        for node in ast.walk(tree):
+            assert outline(path).docstring, path
+        for node in outline(path).imports:
             if isinstance(node, ast.ImportFrom) and any(alias.name == "*" for alias in node.names):
                 assert path.name == "fastlog.py", f"{path}: a star hides where names come from"
 
 
 def test_a_class_name_has_one_meaning() -> None:
     """A protocol may have the name of the class that fulfils it. Three names are released in two packages each."""
-    names = Counter(
-        node.name
-        for path in PACKAGE.rglob("*.py")
-        for node in ast.parse(path.read_text()).body
-        if isinstance(node, ast.ClassDef) and node.name[0] != "_" and "Protocol" not in map(ast.unparse, node.bases)
-    )
+    names = Counter(name for path in PACKAGE.rglob("*.py") for name in outline(path).classes)
     assert {name for name, count in names.items() if count > 1} == {"Config", "HardState", "PeerStatus"}
 
 
@@ -183,7 +215,7 @@ def test_no_modules_import_each_other_in_a_circle() -> None:
 def needed(path: Path, names: Mapping[str, Path]) -> set[str]:
     """Return the modules of ours that a file imports, wherever in it, and be it for types only."""
     found = set()
-    for node in ast.walk(ast.parse(path.read_text(), str(path))):
+    for node in outline(path).imports:
         if isinstance(node, ast.Import):
             found |= {alias.name.removeprefix("smtpraft.") for alias in node.names}
         elif isinstance(node, ast.ImportFrom) and str(node.module).startswith("smtpraft"):
