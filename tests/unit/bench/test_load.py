@@ -5,6 +5,7 @@ from __future__ import annotations
 import socket
 import struct
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from importlib import import_module
@@ -15,6 +16,7 @@ import pytest
 from smtpraft.bench import load
 from smtpraft.bench.load import Load
 from smtpraft.bench.loadplan import KEYS, SMTP, LoadFailed
+from tests.waiting import LIMIT_S, until_blocking
 
 Handler = Callable[[socket.socket], None]
 
@@ -46,13 +48,15 @@ def server(handle: Handler) -> Iterator[int]:
 
 def _quietly(handle: Handler, connection: socket.socket) -> None:
     with connection, suppress(OSError):
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # each piece leaves at once
         handle(connection)
 
 
 class Smtp:
-    """Takes mail and keeps it; `final` is its answer to the dot."""
+    """Takes mail and keeps it; `final` is its answer to the dot, after `pause_s`."""
 
-    def __init__(self, final: bytes = b"250 2.0.0 Ok\r\n") -> None:
+    def __init__(self, final: bytes = b"250 2.0.0 Ok\r\n", pause_s: float = 0.0) -> None:
+        self.pause_s = pause_s
         self.final = final
         self.taken: list[bytes] = []
         self.sessions = 0
@@ -69,6 +73,7 @@ class Smtp:
                 while (each := lines.readline()) != b".\r\n":
                     content.append(each)
                 self.taken.append(b"".join(content))
+                time.sleep(self.pause_s)
                 connection.sendall(self.final)
             elif verb == b"EHLO":
                 for piece in (b"250-me\r\n25", b"0-SIZE\r\n250 ", b"PIPELINING\r\n"):  # as the network may cut it
@@ -108,10 +113,30 @@ def test_a_session_for_each_message(half: ModuleType) -> None:
 
 
 def test_it_ends_by_time(half: ModuleType) -> None:
-    with server(Smtp()) as port:
-        found = load.send_mail([port], "bob@example.net", 3, 1024, seconds=0.3)
-    assert 0.2 < found.seconds < 2
-    assert found.count >= len(found.waits_ms) > 0
+    """The compiled half reads the clock in C: the server keeps each reply until the time is certainly over."""
+    commands = [b"EHLO c\r\n", b"MAIL\r\n", b"RCPT\r\n", b"DATA\r\n", b"text\r\n.\r\n", b"QUIT\r\n"]
+
+    def answered(smtp: Smtp, seconds: float) -> int:
+        with server(smtp) as port:
+            ended_ns, _, _ = half.run_load(SMTP, [port], commands, 3, 12, seconds, False, 0, 0, LIMIT_S)
+        assert len(ended_ns) == len(smtp.taken)
+        return len(ended_ns)
+
+    assert answered(Smtp(pause_s=0.05), seconds=0.05) <= 3, "no session begins a second message"
+    assert answered(Smtp(pause_s=0.05), seconds=LIMIT_S) == 12
+
+
+def test_of_a_run_that_ends_by_time_the_first_replies_and_the_late_ones_do_not_count(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def run_load(protocol, ports, commands, sessions, messages, seconds, *rest):
+        assert (messages, seconds) == (load.TIMED_MESSAGES_MAX, 10)
+        return [second * 10**9 for second in (1, 2, 9, 11)], [ms * 10**6 for ms in (1, 3, 2, 4)], 0.0
+
+    monkeypatch.setattr(load, "run_load", run_load)
+    found = load.send_mail([1], "bob@example.net", 1, 1024, seconds=10)
+    assert (found.count, found.seconds, found.waits_ms) == (4, 11, [2, 3])
+    assert found.rate == pytest.approx(2 / 8.5)
 
 
 def test_a_refusal_ends_it(half: ModuleType) -> None:
@@ -125,11 +150,11 @@ def test_a_broken_session_ends_it(half: ModuleType) -> None:
 
 
 def test_silence_ends_it(half: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(load, "STUCK_S", 0.5)
+    monkeypatch.setattr(load, "STUCK_S", 0.01)
     waiting = threading.Event()
 
     def silent(connection: socket.socket) -> None:
-        waiting.wait(10)
+        waiting.wait()
 
     try:
         with server(silent) as port, pytest.raises(LoadFailed, match="no reply"):
@@ -141,9 +166,8 @@ def test_silence_ends_it(half: ModuleType, monkeypatch: pytest.MonkeyPatch) -> N
 def test_nobody_there_ends_it(half: ModuleType) -> None:
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
-        port = free.getsockname()[1]
-    with pytest.raises(LoadFailed):
-        load.send_mail([port], "bob@example.net", 2, 1024, messages=10)
+        with pytest.raises(LoadFailed):  # while it is bound, no other test gets this port
+            load.send_mail([free.getsockname()[1]], "bob@example.net", 2, 1024, messages=10)
 
 
 @pytest.mark.parametrize(
@@ -222,7 +246,12 @@ def test_puts_of_etcd(half: ModuleType) -> None:
     grpc = Grpc()
     with server(grpc) as port:
         found: Load = load.write_etcd([port], 2, 256, messages=30)
-    assert found.count == len(set(grpc.keys)) == 30
+    assert found.count == len(grpc.keys) == 30
+    for session in (0, 1):  # how they share the puts is up to the machine
+        numbers = [int(key[6:]) for key in grpc.keys if int(key[:6]) == session]
+        assert numbers == [count % KEYS for count in range(len(numbers))]
+    assert {key[:6] for key in grpc.keys} == {b"000000", b"000001"}
+    until_blocking(lambda: len(grpc.acknowledged) >= 4, lambda: grpc.acknowledged)
     assert sorted(grpc.acknowledged) == [4, 4, 6, 6]
 
 

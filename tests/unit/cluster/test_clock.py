@@ -9,6 +9,8 @@ import pytest
 from smtpraft.cluster.clock import StampClock
 from smtpraft.cluster.timekeeping import Timekeeper
 
+pytestmark = pytest.mark.virtual_time
+
 NOON = 1_800_000_000_000
 DAY = 86_400_000
 

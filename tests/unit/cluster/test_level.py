@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import os
+from random import Random
 
 import msgspec
 import pytest
@@ -42,7 +42,7 @@ class Log:
 
     def up(self, node: NodeId, known: Level | None) -> int:
         """`node` begins a session; None: as the first release does."""
-        random = os.urandom(envelope.NONCE_BYTES)
+        random = Random(self.index).randbytes(envelope.NONCE_BYTES)
         nonce = random if known is None else (mark(known) + random)[: envelope.NONCE_BYTES]
         item = self.put(envelope.encode_open(nonce, node))
         assert isinstance(item, NodeUp)
@@ -63,7 +63,7 @@ class Log:
 
 def test_a_nonce_says_what_its_node_knows_and_a_random_one_nothing() -> None:
     assert said_by(mark(Level(7, 65535)) + bytes(6)) == Level(7, 65535)
-    assert said_by(os.urandom(16)) == FIRST
+    assert said_by(Random(0).randbytes(16)) == FIRST
 
 
 def test_it_rises_at_the_entry_when_all_members_know_more() -> None:

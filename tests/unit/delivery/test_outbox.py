@@ -13,6 +13,9 @@ from smtpraft.delivery.outcomes import GATHER_COUNT, UNREPORTED_MAX, Outbox
 from smtpraft.delivery.schedule import Job
 from smtpraft.errors import Stopped
 from smtpraft.spool.types import Outcome, message_id
+from tests.waiting import until
+
+pytestmark = pytest.mark.virtual_time
 
 
 class Cluster:
@@ -46,11 +49,7 @@ class Desk:
             self.outbox.put(cast(Job, None), Outcome(message_id(number), number, ()))
 
     async def reported(self, count: int) -> None:
-        for _ in range(500):
-            if len(self.cluster.reports) >= count:
-                return
-            await asyncio.sleep(0.001)
-        raise AssertionError(f"{len(self.cluster.reports)} reports")
+        await until(lambda: len(self.cluster.reports) >= count, f"{count} reports", limit_s=0.5)
 
 
 @pytest.fixture

@@ -9,6 +9,7 @@ import pytest
 from smtpraft.logins import bans
 from smtpraft.logins.bans import FIRST_MS, LONGEST_MS, REMEMBERED_MS, Ban, BanError, network_of
 from tests.unit.spool.journal import Single
+from tests.waiting import until
 
 from .conftest import Site
 
@@ -84,9 +85,7 @@ async def refused_once(site: Site) -> None:
     node: Single = site.records._node  # type: ignore[assignment]
     node.refuse = 1_000_000
     site.bans.begin(GUESSER, 10)
-    async with asyncio.timeout(10):
-        while node.refuse == 1_000_000:  # noqa: ASYNC110 - the node is asked by a task of the bans'
-            await asyncio.sleep(0)
+    await until(lambda: node.refuse < 1_000_000, "the node is asked")
     assert site.bans.holds(GUESSER)
 
 

@@ -6,6 +6,7 @@ import asyncio
 import gc
 import subprocess
 import sys
+from types import SimpleNamespace
 
 import pytest
 
@@ -31,11 +32,13 @@ assert after[2]["collections"] == before[2]["collections"]
     ("leads", "patience_s", "collects", "hands_over"),
     [(False, 60.0, True, False), (True, 60.0, False, False), (True, 0.0, True, True)],
 )
+@pytest.mark.virtual_time
 async def test_a_leader_hands_over_before_it_collects(
     leads: bool, patience_s: float, collects: bool, hands_over: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     done: list[str] = []
-    monkeypatch.setattr(garbage, "LOOK_S", 0.001)
+    monkeypatch.setattr(garbage, "time", SimpleNamespace(monotonic=asyncio.get_running_loop().time))
+    monkeypatch.setattr(garbage, "LOOK_S", 1.0)
     monkeypatch.setattr(garbage, "EVERY_S", 0.0)
     monkeypatch.setattr(garbage, "WHILE_LEADING_S", patience_s)
     monkeypatch.setattr(gc, "collect", lambda: done.append("collected") or 0)
@@ -50,9 +53,8 @@ async def test_a_leader_hands_over_before_it_collects(
         done.append("handed over")
 
     task = asyncio.create_task(garbage.collect_now_and_then(leads_others, hand_over))
-    async with asyncio.timeout(10):
-        while looked < 3:  # noqa: ASYNC110 - it tells nobody
-            await asyncio.sleep(0.001)
+    await asyncio.sleep(3.5)
+    assert looked == 3
     task.cancel()
     assert ("collected" in done) == collects
     assert (done[:1] == ["handed over"]) == hands_over

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import datetime as dt
 import os
-import time
 from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
 
 from smtpraft.node.preflight import CLOCK_MIN, clock_doubt, clock_problem, judge_disk, measure_syncs_s
 
@@ -33,15 +35,17 @@ def test_a_clock_behind_the_log_is_spoken_of_and_no_reason_to_stay_down(tmp_path
     assert clock_doubt(tmp_path, now) is None, "an hour is summer time, or a clock that was set"
 
 
-def test_syncs_are_measured_and_nothing_is_left_behind(tmp_path: Path) -> None:
-    def slow(fd: int) -> None:
-        os.fdatasync(fd)
-        time.sleep(0.01)
+def test_syncs_are_measured_and_nothing_is_left_behind(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    now_s = 0
+    syncs_s = iter([9, 3, 1, 5, 2, 4])  # the first gives the file its length
+    monkeypatch.setattr("smtpraft.node.preflight.time", SimpleNamespace(monotonic=lambda: now_s))
 
-    took = measure_syncs_s(tmp_path, slow)
-    assert len(took) == 5
-    assert took == sorted(took)
-    assert took[0] >= 0.01
+    def slow(fd: int) -> None:
+        nonlocal now_s
+        os.fdatasync(fd)
+        now_s += next(syncs_s)
+
+    assert measure_syncs_s(tmp_path, slow) == [1, 2, 3, 4, 5]
     assert list(tmp_path.iterdir()) == []
 
 

@@ -156,12 +156,6 @@ class Peer:
         for _ in range(20):
             await asyncio.sleep(0)
 
-    async def until(self, condition: Callable[[], bool]) -> None:
-        """Wait, in real time, for what a timer of the session brings about."""
-        async with asyncio.timeout(10):
-            while not condition():  # noqa: ASYNC110 -- there is no event to wait for
-                await asyncio.sleep(0.001)
-
     async def finish(self) -> None:
         """The client hangs up."""
         if not self.transport.closed or not self.session.over:

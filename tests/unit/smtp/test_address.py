@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import time
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -109,21 +107,19 @@ def test_nothing_else_comes_out_and_no_control_character_passes(text: str) -> No
 
 
 @pytest.mark.parametrize(
-    "text",
+    ("start", "unit", "end"),
     [
-        "<" + "a" * 100_000,
-        "<" + "a." * 50_000,
-        "<a@" + "a-" * 50_000,
-        "<a@" + "a.-" * 30_000,
-        "<" + "@a," * 30_000,
-        "<@a" + ",@a" * 30_000 + ":",
-        '<"' + "\\a" * 50_000,
-        "<" + "@" * 100_000,
+        ("<", "a", ""),
+        ("<", "a.", ""),
+        ("<a@", "a-", ""),
+        ("<a@", "a.-", ""),
+        ("<", "@a,", ""),
+        ("<@a", ",@a", ":"),
+        ('<"', "\\a", ""),
+        ("<", "@", ""),
     ],
 )
-def test_no_text_takes_long(text: str) -> None:
-    """No regular expression here may go back over what it has read more than a few times."""
-    started = time.process_time()
+def test_no_text_takes_long(start: str, unit: str, end: str) -> None:
+    """A regular expression that goes back over all that it has read would take hours."""
     with pytest.raises(AddressError):
-        parse_path(text)
-    assert time.process_time() - started < 0.5
+        parse_path(start + unit * 1_000_000 + end)

@@ -8,9 +8,15 @@ from typing import Any
 
 import pytest
 
-from smtpraft.smtp import protocol, session
 from smtpraft.smtp.memory import Loan
-from smtpraft.smtp.parties import DATA_BYTES_PER_S_MIN, DATA_GRACE_S, LINGER_S, STRESS_TIMEOUT_S
+from smtpraft.smtp.parties import (
+    CONTENT_WAIT_S,
+    DATA_BYTES_PER_S_MIN,
+    DATA_GRACE_S,
+    LINGER_S,
+    MEMORY_WAIT_S,
+    STRESS_TIMEOUT_S,
+)
 from smtpraft.smtp.rules import (
     ERRORS_MAX,
     JUNK_COMMANDS_MAX,
@@ -18,10 +24,9 @@ from smtpraft.smtp.rules import (
     RECIPIENTS_REFUSED_MAX,
 )
 
-from .halves import plain_modules
 from .peer import MAIL, RCPT, Peer, codes
 
-pytestmark = pytest.mark.usefixtures("engine")
+pytestmark = [pytest.mark.usefixtures("engine"), pytest.mark.virtual_time]
 
 # Sizes and numbers.
 
@@ -90,22 +95,25 @@ def others_hold(peer: Peer, size_bytes: int) -> Loan:
     return loan
 
 
-async def test_a_message_for_which_there_is_no_memory_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in (session, protocol, plain_modules()["protocol"]):
-        monkeypatch.setattr(module, "MEMORY_WAIT_S", 0.01)
-        monkeypatch.setattr(module, "CONTENT_WAIT_S", 0.01)
+async def test_a_message_for_which_there_is_no_memory_is_refused() -> None:
     peer = Peer(max_inflight_bytes=200_000, max_message_bytes=190_000)
     others = others_hold(peer, 150_000)
     assert codes(await peer.say(b"EHLO c\r\n" + MAIL + RCPT)) == [250, 250, 250]
     peer.hear(b"DATA\r\n")
-    await peer.until(lambda: peer.transport.writes[-1].startswith(b"452 4.3.1 "))
+    await asyncio.sleep(MEMORY_WAIT_S - 1)
+    assert codes(peer.output)[-1] == 250
+    await asyncio.sleep(2)
+    assert peer.transport.writes[-1].startswith(b"452 4.3.1 ")
     peer.server.memory.release(others)
     assert codes(await peer.say(b"DATA\r\n")) == [354]  # the transaction is as it was
     finishing, more = others_hold(peer, 60_000), others_hold(peer, 60_000)
     assert peer.server.memory.try_take(finishing, 120_000)  # that one may go beyond the budget
     assert peer.server.memory.try_take(more, 40_000)
     peer.hear(b"x" * 185_000)  # begun, and there is no more
-    await peer.until(lambda: peer.server.memory.used_bytes == 280_000)
+    await asyncio.sleep(CONTENT_WAIT_S - 1)
+    assert peer.server.memory.used_bytes > 280_000
+    await asyncio.sleep(2)
+    assert peer.server.memory.used_bytes == 280_000
     assert (await peer.say(b"\r\n.\r\n")).startswith(b"452 4.3.1 ")
     for loan in (finishing, more):
         peer.server.memory.release(loan)

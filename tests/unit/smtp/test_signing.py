@@ -12,6 +12,7 @@ from smtpraft.errors import NotReplicated
 from smtpraft.node.signing import signer_of
 from smtpraft.smtp.rules import OVERDUE_COMMIT_S
 from tests.unit.dkim.judges import made, verdicts
+from tests.waiting import until
 
 from .peer import MAIL, Peer, codes
 
@@ -43,7 +44,7 @@ class Slow:
 
 
 async def answered(peer: Peer, count: int) -> list[int]:
-    await peer.until(lambda: len(codes(peer.output)) >= count)
+    await until(lambda: len(codes(peer.output)) >= count)
     return codes(peer.output)
 
 
@@ -97,7 +98,7 @@ async def test_signing_is_for_a_thread_and_replies_stay_in_order() -> None:
     peer.hear(b"EHLO c\r\n" + MAIL + TO + TEXT)
     await answered(peer, 5)
     peer.hear(b"NOOP\r\n")
-    await peer.until(lambda: len(signer.threads) == 1)
+    await until(lambda: len(signer.threads) == 1)
     assert codes(peer.output) == [220, 250, 250, 250, 354]
     signer.go_on.set()
     assert await answered(peer, 7) == [220, 250, 250, 250, 354, 250, 250]
@@ -123,24 +124,25 @@ async def test_a_client_that_leaves_while_its_message_is_signed_has_sent_it() ->
     signer = Slow()
     peer = Peer(keys=[KEY], signer_of=lambda keys: signer)
     peer.hear(b"EHLO c\r\n" + MAIL + TO + TEXT)
-    await peer.until(lambda: len(signer.threads) == 1)
+    await until(lambda: len(signer.threads) == 1)
     peer.session.connection_lost(None)
     signer.go_on.set()
-    await peer.until(lambda: len(peer.accepted) == 1 and peer.server.statistics.connections == 0)
+    await until(lambda: len(peer.accepted) == 1 and peer.server.statistics.connections == 0)
     assert peer.server.memory.used_bytes == 0
 
 
-async def test_the_time_for_the_commit_begins_after_the_signature() -> None:
+async def test_the_time_for_the_commit_begins_after_the_signature(monkeypatch: pytest.MonkeyPatch) -> None:
     signer = Slow()
     peer = Peer(keys=[KEY], signer_of=lambda keys: signer, commit_timeout_s=10)
     peer.gate = peer.loop.create_future()
     peer.hear(b"EHLO c\r\n" + MAIL + TO + TEXT)
-    await peer.until(lambda: len(signer.threads) == 1)
-    late = peer.loop.time() + 10 + OVERDUE_COMMIT_S + 0.001
-    await peer.until(lambda: peer.loop.time() > late - 10 - OVERDUE_COMMIT_S)
+    await until(lambda: len(signer.threads) == 1)
+    time = peer.loop.time
+    monkeypatch.setattr(peer.loop, "time", lambda: time() + 3600)  # so long the signature takes
+    signed_at = peer.loop.time()
     signer.go_on.set()
-    await peer.until(lambda: peer.session._waiting_since > late - 10 - OVERDUE_COMMIT_S)
-    peer.session.check_time(late, False)
+    await until(lambda: peer.session._waiting_since >= signed_at)
+    peer.session.check_time(signed_at + 10 + OVERDUE_COMMIT_S - 1, False)
     assert not peer.transport.aborted
     peer.gate.set_result(None)
     assert (await answered(peer, 6))[-1] == 250

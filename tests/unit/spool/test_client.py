@@ -29,8 +29,11 @@ from smtpraft.spool.types import (
     message_id,
     number_of,
 )
+from tests.waiting import until
 
 from .journal import ENVELOPE, TWO, A, B, Bench, Single
+
+pytestmark = pytest.mark.virtual_time
 
 
 @pytest.fixture
@@ -573,10 +576,7 @@ async def test_a_message_is_told_of_at_its_commit_as_the_machine_will_show_it(
     told: list[MessageInfo] = []
     client.subscribe_committed(told.extend)
     message = await client.accept(TWO, [b"Subject: x\r\n\r\n", b"text\r\n"], deadline_s=5)
-    for _ in range(100):
-        await asyncio.sleep(0.001)
-        if told:
-            break
+    await until(lambda: told, limit_s=0.1)
     shown = bench.there(message)
     assert [replace(info, accepted_ms=shown.accepted_ms) for info in told] == [shown]
     assert await client.body(told[0]) == [b"Subject: x\r\n\r\ntext\r\n"]

@@ -9,7 +9,6 @@ from pathlib import Path
 import apsw
 import pytest
 
-from smtpraft.spool import recordclient
 from smtpraft.spool import records as table
 from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.commands import Refusal, encode_record
@@ -20,6 +19,8 @@ from smtpraft.spool.recordclient import NotYet, Records
 from smtpraft.spool.records import Space, SpaceFull
 
 from .journal import B, Bench, Single, replay, tables
+
+pytestmark = pytest.mark.virtual_time
 
 
 @pytest.fixture
@@ -53,10 +54,7 @@ async def test_a_record_is_there_for_all_who_come_later(client: SpoolClient, ben
         assert dict(each.of(Space.POLICIES)) == {"example.org": b"enforce"}
 
 
-async def test_nothing_is_written_while_an_older_release_takes_part(
-    client: SpoolClient, bench: Bench, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(recordclient, "RISE_S", 0.1)
+async def test_nothing_is_written_while_an_older_release_takes_part(client: SpoolClient, bench: Bench) -> None:
     records = Records(Single(bench), bench.machine, client, level=lambda: table.LEVEL - 1)
     with pytest.raises(NotYet):
         await records.write(Space.SUSPENDED, "mx:example.org", b"")

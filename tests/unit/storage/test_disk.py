@@ -14,6 +14,7 @@ from smtpraft.storage import Disk, HardState, RealDisk, Wal
 from smtpraft.storage.disk import RealFile
 from smtpraft.storage.segments.spares import SparePool
 from smtpraft.storage.simdisk import DiskOperation, PowerLoss, SimulatedDisk
+from tests.waiting import until_blocking
 
 # ----------------------------------------------------------------------------------------------------------- both disks
 
@@ -244,12 +245,11 @@ def test_a_thread_keeps_two_spares_ready() -> None:
     spares.start()
     names = set()
     for _ in range(10):
-        while (name := spares.take()) is None:
-            threading.Event().wait(0.001)
-        names.add(name)
+        until_blocking(lambda: spares.count)
+        names.add(spares.take())
+    assert None not in names
     assert len(names) == 10
-    while spares.count < 2:
-        threading.Event().wait(0.001)
+    until_blocking(lambda: spares.count >= 2)
     spares.close()
     assert spares.count == 2
 

@@ -20,6 +20,7 @@ from smtpraft.fastlog import ENTRY_NORMAL, Log
 from smtpraft.storage import HardState, RealDisk, Wal, WalCorrupt, WalFailed, WalWriter, begin_writing
 from smtpraft.storage.fastwriter import COMPILED, CompiledWalWriter
 from smtpraft.storage.promises import BEHIND_MAX, SLOT_BYTES, decode_promise
+from tests.waiting import until
 
 CLUSTER = b"0123456789abcdef"
 SEGMENT_BYTES = 64 * 1024
@@ -29,12 +30,11 @@ PAGE = 4096
 pytestmark = pytest.mark.skipif(not COMPILED, reason="no compiled half")
 
 
-async def eventually(condition: Callable[[], bool]) -> None:
-    for _ in range(WAIT_S * 5000):
-        if condition():
-            return
-        await asyncio.sleep(0.0002)
-    raise AssertionError("in vain")
+@pytest.fixture(autouse=True)
+def never_idle(monkeypatch: pytest.MonkeyPatch) -> None:
+    """No writer finds itself idle and writes a mark, however slow the test."""
+    for module in ("writer", "fastwriter"):
+        monkeypatch.setattr(f"smtpraft.storage.{module}.VOUCH_AFTER_S", 3600.0)
 
 
 class SeededDisk(RealDisk):
@@ -66,6 +66,7 @@ class Bench:
             assert isinstance(self.writer, CompiledWalWriter)
         self.done: list[int] = []
         self.submitted = 0
+        self._progress = asyncio.Event()
 
     def open(self, log: Log) -> Wal:
         path = str(self.directory)
@@ -87,7 +88,7 @@ class Bench:
         first = self.log.last_index + 1
         spans = [memoryview(self.log.append(term, 0, ENTRY_NORMAL, payloads))] if payloads else []
         last = self.log.last_index if payloads else 0
-        self.writer.submit(spans, first if last else 0, last, hard_state, sync, lambda: self.done.append(number))
+        self.writer.submit(spans, first if last else 0, last, hard_state, sync, lambda: self.finish(number))
 
     def job(self, job: Callable[[], object]) -> None:
         self.submitted += 1
@@ -96,15 +97,21 @@ class Bench:
         def run() -> None:
             job()
 
-        self.writer.submit_job(run, lambda: self.done.append(number))
+        self.writer.submit_job(run, lambda: self.finish(number))
+
+    def finish(self, number: int) -> None:
+        self.done.append(number)
+        self._progress.set()
 
     async def settle(self) -> None:
-        await eventually(lambda: len(self.done) >= self.submitted)
+        async with asyncio.timeout(WAIT_S):
+            while len(self.done) < self.submitted:
+                self._progress.clear()
+                await self._progress.wait()
         assert self.done == list(range(1, self.submitted + 1))
 
     async def close(self) -> None:
         await asyncio.to_thread(self.writer.close)
-        await asyncio.sleep(0.01)
         self.wal.close()
 
     def contents(self) -> dict[str, bytes]:
@@ -203,28 +210,37 @@ async def test_a_promise_reaches_its_second_slot_though_the_log_is_never_idle(tm
 
 
 async def test_a_disk_that_finishes_one_thing_after_another_does_not_hang(tmp_path: Path) -> None:
+    """The age counts from when the job before ended. The clock is read in C, so the test compares two moments."""
     async with bench(tmp_path) as made:
-        ended: list[float] = []
+        ends: list[float] = []
+        begins: list[float] = []
+        held = threading.Event()
 
-        def take_time() -> None:
-            threading.Event().wait(0.01)
-            ended.append(monotonic())
-
-        for _ in range(12):
-            made.job(take_time)
-        while len(ended) < 12:
-            before = ended[-2] if len(ended) > 1 else 0.0  # what came before the last is done for sure
+        def look() -> None:
             age_s = made.writer.write_age_s()
-            assert age_s <= monotonic() - before
-            await asyncio.sleep(0.001)
+            begins.append(monotonic() - age_s)  # no earlier than the moment from which the age counts
+            ends.append(monotonic())
+
+        made.job(held.wait)
+        for _ in range(12):
+            made.job(look)
+        held.set()
         await made.settle()
+        assert len(begins) == 12
+        assert all(end <= begin for end, begin in zip(ends[:-1], begins[1:], strict=True))
         assert made.writer.write_age_s() == 0
 
 
 async def test_what_comes_in_meanwhile_goes_out_together_and_all_of_it_is_there(tmp_path: Path) -> None:
     async with bench(tmp_path) as made:
+        go_on = threading.Event()
+        made.job(go_on.wait)
         for turn in range(300):
-            made.submit(b"%d" % turn, os.urandom(turn * 10), hard_state=HardState(1 + turn // 100, "", turn))
+            if turn == 30:  # so many go together, however fast the disk
+                go_on.set()
+            made.submit(
+                b"%d" % turn, random.Random(turn).randbytes(turn * 10), hard_state=HardState(1 + turn // 100, "", turn)
+            )
             if turn % 100 == 50:
                 made.log.truncate(made.log.last_index)
             if turn % 3 == 0:
@@ -250,7 +266,7 @@ async def test_compaction_beside_writing_loses_nothing(tmp_path: Path) -> None:
     async with bench(tmp_path) as made:
         for turn in range(60):
             for _ in range(5):
-                made.submit(os.urandom(2000))
+                made.submit(random.Random(turn).randbytes(2000))
             await asyncio.gather(
                 asyncio.to_thread(made.wal.compact, max(1, made.wal.last_index - 30)),
                 asyncio.to_thread(made.wal.vouch),
@@ -264,14 +280,22 @@ async def test_compaction_beside_writing_loses_nothing(tmp_path: Path) -> None:
     assert log.last_index == last
 
 
-async def test_an_idle_log_vouches_for_its_last_batch(tmp_path: Path) -> None:
+async def test_an_idle_log_vouches_for_its_last_batch(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("smtpraft.storage.fastwriter.VOUCH_AFTER_S", 0.005)
     async with bench(tmp_path) as made:
         made.submit(b"a")
         await made.settle()
-        before = made.wal.stats.batches
-        await eventually(lambda: made.wal.stats.batches > before)
-        await asyncio.sleep(0.7)
-        assert made.wal.stats.batches == before + 1, "once is enough"
+        await until(lambda: made.wal.stats.batches > 1)
+        vouch, asked = made.wal.vouch, []
+
+        def vouch_and_be_asked_again() -> bool:
+            asked.append(vouch())
+            return False
+
+        monkeypatch.setattr(made.wal, "vouch", vouch_and_be_asked_again)
+        made.job(made.writer._pump.ask_again)
+        await until(lambda: len(asked) >= 3)
+        assert made.wal.stats.batches == 2, "once is enough"
 
 
 @pytest.mark.parametrize(("device", "action"), [("/dev/full", "write"), ("/dev/null", "sync")])
@@ -284,7 +308,7 @@ async def test_a_disk_that_fails_ends_the_writer(tmp_path: Path, device: str, ac
     os.close(broken)
     made.submit(b"b")
     made.submit(b"c")
-    await eventually(lambda: bool(made.failures))
+    await until(lambda: bool(made.failures))
     (failure,) = made.failures
     assert isinstance(failure, WalFailed)
     assert action in str(failure)
@@ -306,7 +330,7 @@ async def test_entries_that_do_not_fit_are_an_error_and_nothing_is_written(tmp_p
     made.writer.submit(
         [memoryview(other.append(1, 0, ENTRY_NORMAL, [b"x"]))], 8, 8, None, True, lambda: made.done.append(0)
     )
-    await eventually(lambda: bool(made.failures))
+    await until(lambda: bool(made.failures))
     assert "does not go on the log" in str(made.failures[0])
     assert made.done == [1]
     await asyncio.to_thread(made.writer.close)
@@ -318,7 +342,6 @@ async def test_closing_writes_what_was_submitted_and_takes_nothing_more(tmp_path
     for _ in range(50):
         made.submit(b"a")
     await asyncio.to_thread(made.writer.close)
-    await asyncio.sleep(0.01)
     assert made.done == list(range(1, 51))
     with pytest.raises(Stopped):
         made.submit(b"b")
@@ -366,7 +389,7 @@ async def test_an_acknowledgement_leaves_when_its_entry_is_synced(
                 0
             ].close()
             assert found.last_index >= number
-        await eventually(lambda: told == [True] * 12)
+        await until(lambda: told == [True] * 12)
         leader.socket.close()
 
 
@@ -377,10 +400,11 @@ async def test_what_is_acknowledged_wakes_nobody_if_it_may_wait(tmp_path: Path) 
         made.writer.be_quiet(True)
         append(made, b"one", told)
         assert await leader.hear() == b"one"
-        await asyncio.sleep(0.05)
+        await until(lambda: told or leader.writer._pump.has_done)
+        await asyncio.to_thread(lambda: None)  # the loop sleeps, and would be woken
         assert told == []
         made.writer.catch_up()
-        await eventually(lambda: told == [True])
+        await until(lambda: told == [True])
         append(made, b"two", told)
         assert await leader.hear() == b"two"
         made.submit(b"three")  # Somebody waits for this one, and what came before it is told first.
@@ -394,14 +418,14 @@ async def test_without_its_connection_an_acknowledgement_is_left_to_the_loop(tmp
         made.writer.be_quiet(True)
         told: list[bool] = []
         append(made, b"nobody is there", told)
-        await eventually(lambda: told == [False])
+        await until(lambda: told == [False])
         leader = Leader(made.writer)
         append(made, b"one", told)
         assert await leader.hear() == b"one"
         leader.socket.close()
         append(made, b"the other side is gone", told)
         made.writer.catch_up()
-        await eventually(lambda: told == [False, True, False])
+        await until(lambda: told == [False, True, False])
         assert not leader.writer.say(leader.line, b"ping")
 
 
@@ -416,7 +440,7 @@ async def test_entries_written_together_are_acknowledged_once(tmp_path: Path) ->
             append(made, b"stored %d" % number, told)
         held.set()
         assert await leader.hear() == b"stored 4"
-        await eventually(lambda: told == [True] * 5)
+        await until(lambda: told == [True] * 5)
         leader.socket.close()
 
 
@@ -432,7 +456,7 @@ async def test_an_acknowledgement_for_one_leader_never_goes_to_the_next(tmp_path
         held.set()
         assert await second.hear() == b"for the second"
         assert await first.hear() == b""  # its connection was closed
-        await eventually(lambda: told == [False, True])
+        await until(lambda: told == [False, True])
         assert second.writer.say(second.line, b"ping")
         assert not second.writer.say(first.line, b"ping")
         assert await second.hear() == b"ping"

@@ -13,6 +13,7 @@ from smtpraft.errors import Stopped
 from smtpraft.fastlog import ENTRY_NORMAL, Compacted, Log, Unavailable
 from smtpraft.storage import HardState, Recovery, Wal, WalCorrupt, WalFailed, WalForeign, WalFull
 from smtpraft.storage.simdisk import DiskOperation, PowerCut, PowerLoss, SimulatedDisk
+from tests.waiting import until_blocking
 
 CLUSTER = b"0123456789abcdef"
 SEGMENT_BYTES = 64 * 1024
@@ -310,8 +311,7 @@ def test_a_segment_is_not_recycled_while_it_is_read() -> None:
     assert reading.wait(10)
     compaction = threading.Thread(target=wal.compact, args=(2,))
     compaction.start()
-    while wal.first_index < 3:
-        threading.Event().wait(0.001)
+    until_blocking(lambda: wal.first_index >= 3)
     append(wal, log, b"writes do not wait")
     go_on.set()
     reader.join()

@@ -7,7 +7,6 @@ import errno
 import os
 import threading
 from collections.abc import Callable
-from time import monotonic
 
 import pytest
 
@@ -16,6 +15,7 @@ from smtpraft.fastlog import ENTRY_NORMAL, Log
 from smtpraft.storage import HardState, Wal, WalFailed, WalWriter
 from smtpraft.storage.simdisk import DiskOperation, PowerLoss, SimulatedDisk
 from smtpraft.storage.stats import WalStats
+from tests.waiting import until_blocking
 
 CLUSTER = b"0123456789abcdef"
 WAIT_S = 10
@@ -46,7 +46,10 @@ class Bench:
         self.syncing = threading.Event()
         self.operations: list[str] = []
         self.disk.hook = self.hook
-        self.writer = WalWriter(self.wal, deliver=self.deliver, on_failure=self.failures.append)
+        self.now_s = 1000.0
+        self.writer = WalWriter(
+            self.wal, deliver=self.deliver, on_failure=self.failures.append, clock=lambda: self.now_s
+        )
 
     def hook(self, operation: DiskOperation) -> None:
         self.operations.append(operation.kind)
@@ -86,12 +89,11 @@ class Bench:
         return log
 
 
-def eventually(condition: Callable[[], bool]) -> bool:
-    for _ in range(WAIT_S * 1000):
-        if condition():
-            return True
-        threading.Event().wait(0.001)
-    return False
+@pytest.fixture(autouse=True)
+def no_timers(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The writer never finds itself idle, however slow the test; a full disk is tried again at once."""
+    monkeypatch.setattr("smtpraft.storage.writer.VOUCH_AFTER_S", 3600.0)
+    monkeypatch.setattr("smtpraft.storage.writer.FULL_RETRY_S", 0.001)
 
 
 def test_what_is_submitted_during_a_sync_goes_out_together() -> None:
@@ -177,10 +179,14 @@ def test_a_submission_of_nothing_keeps_its_place_and_costs_no_write() -> None:
 
 def test_an_idle_writer_vouches_for_the_last_batch_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("smtpraft.storage.writer.VOUCH_AFTER_S", 0.02)
+    timeouts_s: list[float | None] = []
+    fetch = WalWriter._fetch
+    monkeypatch.setattr(
+        WalWriter, "_fetch", lambda self, timeout_s: timeouts_s.append(timeout_s) or fetch(self, timeout_s)
+    )
     bench = Bench()
     bench.submit(b"a")
-    assert eventually(lambda: bench.operations[-1:] == ["write"] and bench.wal.stats.batches == 2)
-    threading.Event().wait(0.1)
+    until_blocking(lambda: bench.wal.stats.batches == 2 and timeouts_s[-1] is None, "it vouches, then only waits")
     assert bench.operations == ["write", "sync", "write"]
     bench.submit(b"b")
     bench.wait(lambda: bench.done == [1, 2])
@@ -194,9 +200,11 @@ def test_the_age_of_the_oldest_tells_of_a_disk_that_hangs() -> None:
     bench.go_on.clear()
     bench.submit(b"a")
     assert bench.syncing.wait(WAIT_S)
-    first = bench.writer.write_age_s()
+    bench.now_s += 3
+    assert bench.writer.write_age_s() == 3
     bench.submit(b"b")
-    assert bench.writer.write_age_s() >= first > 0.0
+    bench.now_s += 1
+    assert bench.writer.write_age_s() == 4
     bench.go_on.set()
     bench.wait(lambda: len(bench.done) == 2)
     assert bench.writer.write_age_s() == 0.0
@@ -220,12 +228,11 @@ def test_a_disk_that_finishes_one_write_after_another_does_not_hang() -> None:
     bench.submit(b"a")
     assert reached[0].wait(WAIT_S)
     bench.submit(b"b")
-    threading.Event().wait(0.1)
-    released_at = monotonic()
+    bench.now_s += 60
     gates[0].set()
     assert reached[1].wait(WAIT_S)
-    age_s = bench.writer.write_age_s()
-    assert age_s <= monotonic() - released_at
+    bench.now_s += 1
+    assert bench.writer.write_age_s() == 1
     gates[1].set()
     bench.writer.close()
 
@@ -247,7 +254,8 @@ def test_after_a_failure_nothing_is_answered_any_more() -> None:
     bench.writer.close()
     assert bench.done == [1]
     assert [type(failure) for failure in bench.failures] == [WalFailed]
-    assert bench.writer.write_age_s() > 0.0
+    bench.now_s += 1
+    assert bench.writer.write_age_s() == 1
 
 
 def test_a_submission_that_makes_no_sense_fails_the_writer() -> None:
@@ -264,11 +272,11 @@ def test_a_full_disk_holds_writing_up_until_there_is_room() -> None:
         bench.submit(bytes(300_000))
     bench.wait(lambda: bench.done == [1, 2, 3])
     bench.submit(bytes(300_000))
-    assert eventually(lambda: bench.writer.waiting_for_room)
+    until_blocking(lambda: bench.writer.waiting_for_room)
     assert bench.done == [1, 2, 3]
     bench.disk.capacity_bytes = None
     bench.wait(lambda: bench.done == [1, 2, 3, 4])
-    assert eventually(lambda: not bench.writer.waiting_for_room)
+    until_blocking(lambda: not bench.writer.waiting_for_room)
     bench.writer.close()
     assert bench.failures == []
 
@@ -293,9 +301,11 @@ def test_closing_writes_what_was_submitted_and_takes_nothing_more() -> None:
 
 async def test_it_answers_on_the_loop() -> None:
     loop = asyncio.get_running_loop()
+    disk, submitted = SimulatedDisk(), threading.Event()
     wal, _ = Wal.open(
-        SimulatedDisk(), "/wal", cluster_id=CLUSTER, node_id="node-1", log=Log(), segment_bytes=65536, background=False
+        disk, "/wal", cluster_id=CLUSTER, node_id="node-1", log=Log(), segment_bytes=65536, background=False
     )
+    disk.hook = lambda operation: submitted.wait(WAIT_S)
     writer = WalWriter(wal, deliver=loop.call_soon_threadsafe, on_failure=lambda error: None)
     log = Log()
     answers: list[asyncio.Future[str]] = []
@@ -308,6 +318,7 @@ async def test_it_answers_on_the_loop() -> None:
             future.set_result(threading.current_thread().name)
 
         writer.submit([span], index, index, None, True, done)
+    submitted.set()
     async with asyncio.timeout(WAIT_S):
         assert set(await asyncio.gather(*answers)) == {threading.current_thread().name}
     writer.close()
@@ -329,21 +340,22 @@ def test_a_log_that_may_not_be_written_waits_and_vouches_later(monkeypatch: pyte
     """A write that is refused as a whole is no failed sync; nor is a promise that is refused before it is made."""
     monkeypatch.setattr("smtpraft.storage.writer.VOUCH_AFTER_S", 0.02)
     bench = Bench(promises=True)
-    bench.submit(b"a")
-    bench.wait(lambda: bench.done == [1])
+    refused: list[DiskOperation] = []
 
     def refuse(operation: DiskOperation) -> None:
-        if operation.kind == "write":
+        if operation.kind == "write" and bench.done:
+            refused.append(operation)
             raise OSError(errno.EROFS, os.strerror(errno.EROFS))
 
     bench.disk.hook = refuse
-    threading.Event().wait(0.1)  # it is idle: its mark is refused, again and again
+    bench.submit(b"a")
+    until_blocking(lambda: len(refused) >= 3, "it is idle: its mark is refused, again and again")
     bench.submit(hard_state=HardState(2, "node-2", 1))
-    assert eventually(lambda: bench.writer.read_only)
+    until_blocking(lambda: bench.writer.read_only)
     assert bench.done == [1]
     bench.disk.hook = None
     bench.wait(lambda: bench.done == [1, 2])
-    assert eventually(lambda: not bench.writer.read_only)
+    until_blocking(lambda: not bench.writer.read_only)
     bench.writer.close()
     assert bench.failures == []
 

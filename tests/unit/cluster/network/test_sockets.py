@@ -13,6 +13,7 @@ import pytest
 import uvloop
 
 from smtpraft.cluster.network import sockets
+from tests.waiting import until
 
 LOOPS: Final = {"uvloop": uvloop.new_event_loop, "asyncio": asyncio.new_event_loop}
 BIG: Final = bytes(range(256)) * 64 * 1024  # 16 MiB, more than any kernel takes at once
@@ -82,7 +83,7 @@ def test_nothing_is_written_to_the_descriptor_of_a_transport_that_closes(loop: s
             reading, writing = os.pipe()
             os.set_blocking(reading, False)
             transport.abort()
-            await asyncio.sleep(0.01)
+            await until(lambda: not os.path.exists(f"/dev/fd/{fd}"), "the descriptor is closed")
             os.dup2(writing, fd)
             try:
                 sockets.write(transport, fd, b"250 for somebody else")

@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import random
 import socket
-import threading
 from collections.abc import Iterator
 
 import dns.flags
@@ -101,33 +100,31 @@ def name_server(answers: dict[str, tuple[int, str]]) -> Iterator[str]:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as link:
         link.bind(("127.0.0.1", 0))
 
+        lost: set[str] = set()
+
         def serve() -> None:
-            lost: set[str] = set()
-            while True:
-                data, client = link.recvfrom(1232)
-                if not data:
-                    return
-                query = dns.message.from_wire(data)
-                name = query.question[0].name.to_text(omit_final_dot=True)
-                if name not in lost:
-                    lost.add(name)
-                elif name in answers:
-                    code, record = answers[name]
-                    found = [dns.rrset.from_text(f"{name}.", 300, "IN", "MX", record)] if record else []
-                    response = answer_to(query, *found, rcode=code, flags=dns.flags.AD)
-                    link.sendto(bytes((response[0] ^ 1,)) + response[1:], client)
-                    link.sendto(response, client)
+            data, client = link.recvfrom(1232)
+            query = dns.message.from_wire(data)
+            name = query.question[0].name.to_text(omit_final_dot=True)
+            if name not in lost:
+                lost.add(name)
+            elif name in answers:
+                code, record = answers[name]
+                found = [dns.rrset.from_text(f"{name}.", 300, "IN", "MX", record)] if record else []
+                response = answer_to(query, *found, rcode=code, flags=dns.flags.AD)
+                link.sendto(bytes((response[0] ^ 1,)) + response[1:], client)
+                link.sendto(response, client)
 
-        thread = threading.Thread(target=serve)
-        thread.start()
-        yield f"127.0.0.1:{link.getsockname()[1]}"
-        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as end:
-            end.sendto(b"", link.getsockname())
-        thread.join()
+        loop = asyncio.get_running_loop()
+        loop.add_reader(link, serve)
+        try:
+            yield f"127.0.0.1:{link.getsockname()[1]}"
+        finally:
+            loop.remove_reader(link)
 
 
-async def test_the_resolver_tells_records_from_their_absence_and_from_failures(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("smtpraft.delivery.internet.resolver.PATIENCE_S", (0.3, 0.3))
+@pytest.mark.virtual_time
+async def test_the_resolver_tells_records_from_their_absence_and_from_failures() -> None:
     answers = {
         "found.example": (0, "10 mx.example."),
         "empty.example": (0, ""),
