@@ -23,6 +23,8 @@ def simulate(arguments: argparse.Namespace) -> int:
     first, count = _seeds(arguments)
     only = _faults(arguments.only)
     orders = [Order(seed, arguments.nodes, arguments.seconds, only) for seed in range(first, first + count)]
+    if arguments.fresh and arguments.write_out != "json":  # Now: a run that is killed, or hangs, reports nothing.
+        print(f"fresh seeds {first} to {first + count - 1}; again: --seed {first} --seeds {count}", flush=True)
     totals = Totals()
     progress = _Progress(count, quiet=arguments.write_out == "json")
     failures: list[tuple[Order, Day]] = []

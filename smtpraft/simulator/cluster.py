@@ -27,6 +27,7 @@ from smtpraft.simulator.plan import Plan
 from smtpraft.simulator.records import Committed
 from smtpraft.simulator.timeline import Timeline
 from smtpraft.simulator.violation import Violation
+from smtpraft.smtp import SmtpStatistics
 from smtpraft.spool.machine import SpoolMachine
 from smtpraft.types import NodeId
 
@@ -57,7 +58,9 @@ class Cluster:
         self.snapshots = SnapshotJudge()
         self._opened: dict[NodeId, tuple[bytes, int]] = {}
         """Each node's open session: what it was opened with, and its number."""
-        self.mail_judge = MailJudge(lambda: self.timeline.now) if plan.has("mail") else None
+        self.mail_judge = (
+            MailJudge(lambda: self.timeline.now, lambda: self.invariants.commit_index) if plan.has("mail") else None
+        )
         """Nobody sends mail on the other days."""
         self.calm = False
         """The second phase has begun: nothing new breaks."""
@@ -65,6 +68,10 @@ class Cluster:
         """A checksum over the whole history: two runs of one seed have the same, or something is not determined."""
         self.trace: deque[tuple[int, str, str, str]] = deque(maxlen=TRACE_EVENTS)
         self.faults_seen: Counter[str] = Counter()
+        self.lane_used: Counter[str] = Counter()
+        """What the compiled parts have done, as `Day.lane` has it."""
+        self.smtp_statistics: list[SmtpStatistics] = []
+        """Of every process that has taken mail."""
         self.elections = 0
         names = [NodeId(f"n{number}") for number in range(1, plan.nodes + 1)]
         conf_state = ConfState(voters=tuple(names))

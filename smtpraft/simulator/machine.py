@@ -13,6 +13,7 @@ from typing import Any, Final, TypeVar
 import apsw
 
 from smtpraft.cluster.applier import APPLY_BATCH_BYTES, BUSY_PERIODS, LAZY_BYTES_MAX, Applier, Batch
+from smtpraft.cluster.machine import Item
 from smtpraft.cluster.snapshot.files import READY, SnapshotFiles
 from smtpraft.cluster.snapshot.format import SnapshotInfo
 from smtpraft.simulator import records
@@ -20,6 +21,7 @@ from smtpraft.simulator.judges import facts
 from smtpraft.simulator.loop import ENDS, VirtualLoop
 from smtpraft.simulator.parts import Host
 from smtpraft.simulator.timeline import MS
+from smtpraft.spool import ledger
 from smtpraft.spool.machine import SpoolMachine
 from smtpraft.storage import HardState, Wal, WalFull, WalWriter
 from smtpraft.storage.disk import Buffer
@@ -228,6 +230,12 @@ class ObservedMachine(SpoolMachine):
     """The queue of a simulated node: judges hear how much of it would survive a loss of power."""
 
     host: Host
+
+    def apply(self, items: Sequence[Item | ledger.Run], notes: bytes) -> Sequence[object]:
+        results = super().apply(items, notes)
+        if self._ledger is not None:
+            self.host.world.lane_used["ledger"] += self._ledger.accepted + self._ledger.delivered
+        return results
 
     def checkpoint(self) -> int:
         self.host.aim("crash-apply")

@@ -5,6 +5,7 @@ Both know the node: they are in `host` and `cluster`, above it.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Awaitable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from random import Random
@@ -27,6 +28,7 @@ from smtpraft.simulator.network import Frame, Network
 from smtpraft.simulator.plan import Plan
 from smtpraft.simulator.records import Committed
 from smtpraft.simulator.timeline import Timeline
+from smtpraft.smtp import SmtpStatistics
 from smtpraft.spool.machine import SpoolMachine
 from smtpraft.storage import HardState, Identity, Recovery, Wal
 from smtpraft.storage.room import Room
@@ -69,6 +71,8 @@ class Cluster(Protocol):
     mail_judge: MailJudge | None
     cluster_id: bytes
     calm: bool
+    lane_used: Counter[str]
+    smtp_statistics: list[SmtpStatistics]
     directory: str
     loops: list[VirtualLoop]
     founders: dict[NodeId, Member]

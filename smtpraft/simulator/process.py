@@ -7,7 +7,7 @@ judges hear at its steps; and where it may crash.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from random import Random
@@ -40,6 +40,7 @@ from smtpraft.consensus import (
 )
 from smtpraft.errors import SmtpRaftError
 from smtpraft.simulator import records
+from smtpraft.simulator.direct import DirectRound
 from smtpraft.simulator.judges.facts import Before, LogWrite
 from smtpraft.simulator.judges.hanging import HangingLeader
 from smtpraft.simulator.judges.specification_node import SpecifiedNode
@@ -167,6 +168,8 @@ class Process(Driver):
         self.roster: Roster = self.membership.roster
         node.attach(self, MembershipChanges(self, host.ask))
         self.mail = self._mail_side() if world.mail_judge is not None else None
+        if self.mail is not None:
+            world.smtp_statistics.append(self.mail.statistics)
         loop.introduce = self._introduce
         self.seen_commit, self.seen_term = self.core.commit_index, self.core.term
         host.members_are(self.applier.members.index, self.core.conf_state, self.roster.members)
@@ -174,6 +177,7 @@ class Process(Driver):
     # ---- where judges listen, and crashes are aimed -----------------------------------------------------------------
 
     def _do_now(self) -> None:
+        cast(SpecifiedNode, self.core).moved_by_round()
         if self._puts_off:
             self.want_turn()
         else:
@@ -193,21 +197,27 @@ class Process(Driver):
         self.world.invariants.after_turn(self)
 
     def _store(self, message: Message, must_sync: bool) -> None:
-        judge, entries = self.world.invariants, message.entries
+        entries = message.entries
         if message.snapshot is not None:
-            judge.restores(self, message.snapshot)
+            self.world.invariants.restores(self, message.snapshot)
         if entries:
-            spans = self.log.spans(entries.first, entries.last)
-            judge.handed_out(self, LogWrite(None, entries.first, [mark for _, mark in records.marks(spans)]))
-            if self.leads:
-                for entry in records.committed(spans):
-                    if entry.kind == fastlog.ENTRY_NORMAL and entry.payload[:1] == bytes((envelope.DOWN,)):
-                        self.world.leases.ends(entry.mark.term, envelope.decode_down(entry.payload)[0])
-            if self.plan.has("membership"):
-                for index in records.changes(spans):
-                    judge.change_handed_out(self, index)
-        self.look()
+            self._storing(entries.first, self.log.spans(entries.first, entries.last))
+        else:
+            self.look()
         super()._store(message, must_sync)
+
+    def _storing(self, first: int, spans: Sequence[records.Span]) -> None:
+        """Tell the judges of entries that are handed to the log's writer next, by the driver or by the round."""
+        judge = self.world.invariants
+        judge.handed_out(self, LogWrite(None, first, [mark for _, mark in records.marks(spans)]))
+        if self.leads:
+            for entry in records.committed(spans):
+                if entry.kind == fastlog.ENTRY_NORMAL and entry.payload[:1] == bytes((envelope.DOWN,)):
+                    self.world.leases.ends(entry.mark.term, envelope.decode_down(entry.payload)[0])
+        if self.plan.has("membership"):
+            for index in records.changes(spans):
+                judge.change_handed_out(self, index)
+        self.look()
 
     def _stored(self, message: Message) -> None:
         for response in message.responses:
@@ -300,6 +310,8 @@ class Process(Driver):
 
     async def _begin(self) -> None:
         await self.start()
+        if self._round is not None:
+            self._round = self._inbound.round = DirectRound(self.host, self, self._storing)
         if self.mail is not None:
             await self.mail.start()
 

@@ -67,6 +67,9 @@ class Day:
     """Those that were answered 250."""
     repeats: int = 0
     """Letters that came to somebody more than once."""
+    lane: Counter[str] = field(default_factory=Counter)
+    """What the compiled parts did: `front` messages it answered, `lane` commands it took, `round` turns,
+    `ledger` messages it accepted or ended. Empty if the lane is off."""
     faults: Counter[str] = field(default_factory=Counter)
     trace: list[str] = field(default_factory=list)
 
@@ -125,6 +128,8 @@ def live(plan: Plan, directory: str | None = None) -> Day:
     day.hand_overs = world.hand_overs
     if world.post is not None:
         day.letters, day.repeats = world.post.judge.counts()
+    from_front = sum(each.messages_in_lane for each in world.smtp_statistics)
+    day.lane = world.lane_used + Counter(front=from_front, lane=from_front)
     day.faults = world.faults_seen
     if day.failed:
         day.trace = [

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-from smtpraft.cluster.commands import envelope
+from smtpraft.cluster.commands import envelope, lane
 from smtpraft.cluster.commands.proposals import PATIENCE_S
 from smtpraft.cluster.machine import Command
 from smtpraft.errors import NotReplicated, OutcomeUnknown, Stopped
@@ -153,9 +153,9 @@ class Workload:
         now, foreseen = process.host.monotonic_s(), wanted.foreseen
         try:
             # Every second message takes the lane, so that it and `Proposals` have open numbers at the same time.
-            if not (
-                foreseen and write.number % 2 and proposals.lane.submit(wanted.command, done, foreseen, deadline_s)
-            ):
+            if foreseen and write.number % 2 and proposals.lane.submit(wanted.command, done, foreseen, deadline_s):
+                self.world.lane_used["lane"] += lane.COMPILED
+            else:
                 proposals.propose(wanted.command, done, now + deadline_s, 1.0, foreseen, committed)
         except NotReplicated:
             write.outcome = "refused"

@@ -1,9 +1,8 @@
-"""Bad days from fixed seeds, from fresh ones, and from those that once failed; and that a seed is a history."""
+"""Bad days from fixed seeds, and from those that once failed; and that a seed is a history."""
 
 from __future__ import annotations
 
 import os
-import secrets
 import subprocess
 import sys
 from importlib.util import find_spec
@@ -11,6 +10,9 @@ from typing import Final
 
 import pytest
 
+from smtpraft import lane
+from smtpraft.cli import simulate
+from smtpraft.cli.entry import build_parser
 from smtpraft.simulator.campaign import Order, live_order
 from smtpraft.simulator.plan import FAULTS, Plan
 from smtpraft.simulator.run import Day
@@ -18,7 +20,8 @@ from smtpraft.simulator.run import Day
 from .seeds import PINNED
 
 FIXED: Final = 20
-FRESH: Final = 10
+FURTHER: Final = (314_159_265, 271_828_182)
+"""Five seeds from each, as large as those of `smtpraft simulate --fresh`."""
 SECONDS: Final = 10
 
 DIGESTS: Final = """
@@ -48,13 +51,26 @@ def test_the_promises_hold_on_fixed_seeds(first: int) -> None:
     assert sum(day.reads for day in days) > 50
 
 
-@pytest.mark.parametrize("part", range(2))
-def test_the_promises_hold_on_fresh_seeds(part: int) -> None:
-    """A failure prints the seed, and how to live it again: pin it in `seeds`."""
-    first = secrets.randbelow(10**9)
-    print(f"first seed {first}")
-    for seed in range(first, first + FRESH // 2):
+@pytest.mark.parametrize("first", FURTHER)
+def test_the_promises_hold_on_further_seeds(first: int) -> None:
+    for seed in range(first, first + 5):
         sound(Order(seed, seconds=SECONDS))
+
+
+def test_fresh_seeds_are_printed_before_their_first_day(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    printed: list[str] = []
+
+    def live_none(orders: list[Order], jobs: int) -> list[object]:
+        assert [order.seed for order in orders] == [4711, 4712, 4713]
+        printed.append(capsys.readouterr().out)
+        return []
+
+    monkeypatch.setattr(simulate.secrets, "randbelow", lambda limit: 4711)
+    monkeypatch.setattr(simulate, "live_all", live_none)
+    simulate.simulate(build_parser().parse_args(["simulate", "--fresh", "--seeds", "3"]))
+    assert printed == ["fresh seeds 4711 to 4713; again: --seed 4711 --seeds 3\n"]
 
 
 @pytest.mark.parametrize(("order", "once"), PINNED)
@@ -108,3 +124,5 @@ def test_on_a_day_without_faults_every_letter_is_taken_and_comes_once() -> None:
     """Clients hang up as ever, and destinations refuse: only nodes and their network are well."""
     day = sound(Order(4, nodes=3, seconds=50, only=frozenset({"mail"})))
     assert day.letters > 50
+    has_lane = lane.ENABLED and find_spec("smtpraft.cluster._round") is not None
+    assert set(day.lane) == ({"front", "lane", "round", "ledger"} if has_lane else set())

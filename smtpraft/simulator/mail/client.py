@@ -105,8 +105,9 @@ class MailClient(Party):
         for _ in range(random.choice((1, 1, 1, 2, LETTERS_MAX))):
             letter = self._write()
             in_chunks = random.random() < 0.2  # RFC 3030
+            letter.sender = f"s{letter.number}@{random.choice(DOMAINS)}"
             commands = [
-                b"MAIL FROM:<s%d@%s>\r\n" % (letter.number, random.choice(DOMAINS).encode()),
+                b"MAIL FROM:<%s>\r\n" % letter.sender.encode(),
                 *[b"RCPT TO:<%s>\r\n" % recipient.encode() for recipient in letter.recipients],
                 *([] if in_chunks else [b"DATA\r\n"]),
             ]

@@ -61,6 +61,7 @@ class _Session(Party):
         self._in_content = False
         self._silent = False
         self._notifies = False
+        self._sender = ""
         self._recipients: list[str] = []
         self._speaker = Speaker("", 0, 0)
 
@@ -91,9 +92,10 @@ class _Session(Party):
                 self._answer(self._destination.hello, 0.01)
             case b"MAIL":
                 self._recipients.clear()
-                self._notifies = b"<>" in line
+                self._sender = _address(line)
+                self._notifies = not self._sender
                 if not self._notifies and self._destination.fails(0.01):
-                    self._judge.refused_all(_address(line))
+                    self._judge.refused_all(self._sender)
                     self._say(NEVER_AGAIN)
                 else:
                     self._answer(b"250 2.1.0 Ok\r\n", 0.02)
@@ -155,7 +157,7 @@ class _Session(Party):
             assert notification is not None, content
             failed = [each.decode() for each in _FAILED.findall(content)]
             return [self._judge.returned(self._speaker, notification[1].decode(), failed)]
-        return [self._judge.arrived(self._speaker, recipient, content) for recipient in self._recipients]
+        return [self._judge.arrived(self._speaker, self._sender, recipient, content) for recipient in self._recipients]
 
     def _answer(self, reply: bytes, trouble: float, late_us: int = 0) -> bool:
         """Say that all is well; or, in this share of cases, something else, or nothing. Return whether it did."""

@@ -4,7 +4,8 @@ M1  Answered 250: it reaches every recipient, or its sender hears that it could 
 M4  It comes twice only if the node that was sending it has died, has lost the cluster, or heard nothing between the
     final dot and recording the outcome. No two nodes that live, and are in the cluster, work on the same letter.
 M5  Answered 4yz or 5yz, or never finished: it reaches nobody.
-M6  It arrives as it was sent.
+M6  It arrives as it was sent: from its sender, to its recipients, with nothing added but one `Received:` field.
+M8  The id in a 250 names a committed entry, and that entry holds this letter.
 
 Facts come from both ends: what clients were answered, and what destinations heard. Of the nodes it is known which
 process spoke, in which session of the cluster, and when either ended; and what the log says.
@@ -12,15 +13,19 @@ process spoke, in which session of the cluster, and when either ended; and what 
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from smtpraft.simulator.violation import Violation
+from smtpraft.spool.types import MessageId, index_of
 
 NEVER: Final = 1 << 62
 ON_THE_WAY_US: Final = 10_000
 """So long a final dot may take to a destination, which is much longer than it does."""
+_QUEUED: Final = re.compile(r"250 .* queued as [0-9A-Z]{12}")
+_RECEIVED: Final = re.compile(rb"Received: [^\r\n]+\r\n(?:[ \t][^\r\n]+\r\n)*")
 
 
 class Speaker(NamedTuple):
@@ -44,8 +49,14 @@ class Letter:
     answer: str = ""
     node: str = ""
     """Which it was given to."""
+    sender: str = ""
     finished: bool = False
     """The final dot has left the client."""
+
+    @property
+    def id(self) -> MessageId:
+        """The id that ends its 250."""
+        return MessageId(self.answer.rpartition(" ")[2])
 
 
 @dataclass(slots=True)
@@ -58,10 +69,11 @@ class Arrival:
 
 
 class MailJudge:
-    """Hears of all mail of one cluster. `now` is the timeline's."""
+    """Hears of all mail of one cluster. `now` is the timeline's; `commit_index` the highest that any node knows."""
 
-    def __init__(self, now: Callable[[], int]) -> None:
+    def __init__(self, now: Callable[[], int], commit_index: Callable[[], int]) -> None:
         self._now = now
+        self._commit_index = commit_index
         self.letters: list[Letter] = []
         self.arrivals: dict[str, list[Arrival]] = {}
         """By recipient, of which no two letters have the same."""
@@ -91,6 +103,8 @@ class MailJudge:
         if outcome == "refused" and there:
             raise Violation("M5", f"{letter.node} answers {answer!r} to letter {letter.number}, which {there[0]} has")
         if outcome == "taken":
+            if not (_QUEUED.fullmatch(answer) and 0 < index_of(letter.id) <= self._commit_index()):
+                raise Violation("M8", f"{letter.node} answers {answer!r} to letter {letter.number} before its commit")
             settled = self.arrivals.keys() | self._returned.keys()
             self._owed.update(dict.fromkeys(each for each in letter.recipients if each not in settled))
 
@@ -133,7 +147,7 @@ class MailJudge:
     def _letter_of(self, address: str) -> Letter:
         return self.letters[int(address[1:].partition("@")[0].partition("-")[0])]
 
-    def arrived(self, speaker: Speaker, recipient: str, content: bytes) -> Arrival:
+    def arrived(self, speaker: Speaker, sender: str, recipient: str, content: bytes) -> Arrival:
         """A destination has the whole letter for a recipient, and answers for it from now on."""
         arrival = Arrival(speaker, self._now())
         letter = self._letter_of(recipient)
@@ -142,7 +156,9 @@ class MailJudge:
         if letter.outcome == "refused" or not letter.finished:
             said = letter.answer or "never finished"
             raise Violation("M5", f"{recipient} gets letter {letter.number} from {speaker.node}: {said}")
-        if not content.endswith(letter.content):
+        if sender != letter.sender or recipient not in letter.recipients:
+            raise Violation("M6", f"letter {letter.number} of {letter.sender} comes from {sender} to {recipient}")
+        if not (content.endswith(letter.content) and _RECEIVED.fullmatch(content[: -len(letter.content)])):
             raise Violation("M6", f"letter {letter.number} comes to {recipient} as {content!r}, not {letter.content!r}")
         if not speaker.leased:
             raise Violation("M4", f"{speaker.node} ends letter {letter.number} without a lease")

@@ -96,6 +96,7 @@ class MailSide:
             instance=node.id,
         )
         self._smtp.use_lane(node.lane, self._client)
+        self.statistics = self._smtp.statistics
         self._delivery = _JudgedDelivery(
             PATIENT if patient else DELIVERY,
             client=self._client,

@@ -12,6 +12,7 @@ from smtpraft.simulator.mail.destination import RemoteServer
 from smtpraft.simulator.mail.judge import MailJudge
 from smtpraft.simulator.mail.node import DESTINATIONS, smtp_address
 from smtpraft.simulator.timeline import S
+from smtpraft.simulator.violation import Violation
 from smtpraft.spool import commands
 from smtpraft.spool.types import RecipientState, id_of_entry, number_of
 from smtpraft.types import NodeId
@@ -85,7 +86,7 @@ class Post:
         """Judge the day by what the log has of it: every command that counts, with its session.
 
         Raises:
-            Violation: M4.
+            Violation: M4, M8.
         """
         recipients: dict[int, list[str]] = {}
         recorded: dict[str, set[int]] = {}
@@ -100,4 +101,9 @@ class Post:
                         for result in outcome.results:
                             if result.state == DELIVERED and outcome.number in recipients:
                                 recorded.setdefault(recipients[outcome.number][result.ordinal], set()).add(session)
+        for letter in self.judge.letters:
+            if letter.outcome == "taken" and tuple(recipients.get(number_of(letter.id), ())) != letter.recipients:
+                raise Violation(
+                    "M8", f"letter {letter.number} was answered {letter.answer!r}, which is another message"
+                )
         self.judge.judge(recorded)

@@ -1,0 +1,105 @@
+"""The compiled round as a real node runs it: it hands entries to the log's writer and frames to connections by itself.
+
+Here are the writer and the connections that it needs for that, on the simulated disk and network. One thing differs: no
+writer's thread acknowledges (`cluster.network.acknowledging`), so every acknowledgement leaves through the loop.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from types import SimpleNamespace
+from typing import Final, cast
+
+from smtpraft import fastlog
+from smtpraft.cluster.driver import Driver
+from smtpraft.cluster.network import wire
+from smtpraft.cluster.network.connection import Connection
+from smtpraft.cluster.network.handshake import Channel
+from smtpraft.cluster.rounds import Round
+from smtpraft.consensus.messages import EntryRange
+from smtpraft.simulator.judges.specification_node import SpecifiedNode
+from smtpraft.simulator.parts import Host
+from smtpraft.simulator.records import Span
+from smtpraft.storage import HardState
+from smtpraft.types import NodeId
+
+FRAME_BYTES_MAX: Final = 1 << 24
+
+
+class DirectRound:
+    """The round of one process. `storing` is told of entries before they are written: the first index, and them."""
+
+    acknowledged: Final = False
+    """As `CompiledWalWriter.acknowledged`."""
+
+    def __init__(self, host: Host, driver: Driver, storing: Callable[[int, Sequence[Span]], None]) -> None:
+        assert isinstance(driver.core, SpecifiedNode)
+        self._driver = driver
+        self._raftlog = driver.core.raft.raftlog
+        self._storing = storing
+        self._piece_bytes = host.world.plan.piece_bytes
+        self._used = host.world.lane_used
+        links = {node: SimpleNamespace(outgoing={Channel.BULK: _Wire(host, driver, node)}) for node in host.world.hosts}
+        make = cast(Callable[..., Round], type(driver._round))  # The driver has made one that is not direct.
+        self._round = make(driver, driver._outbound, driver._acknowledging, self, links, driver.core.handed_out)
+
+    def take(self, peer: NodeId, kind: int, head: bytes, tail: bytes) -> bool:
+        """As `Round.take`."""
+        return self._round.take(peer, kind, head, tail)
+
+    def turn(self) -> bool:
+        """As `Round.turn`, which declines what is written in pieces. It knows only a real node's size of a piece."""
+        raftlog = self._raftlog
+        first, last = raftlog.handed_index + 1, raftlog.last_index
+        if (
+            first < last
+            and raftlog.snapshot is None
+            and self._driver.entries.size_bytes(first, last) > self._piece_bytes
+        ):
+            return False
+        taken = self._round.turn()
+        self._used["round"] += taken
+        return taken
+
+    def submit(
+        self,
+        spans: Sequence[memoryview],
+        first: int,
+        last: int,
+        hard_state: HardState,
+        sync: bool,
+        done: Callable[[], None],
+        ack: bytes,
+    ) -> None:
+        """As `CompiledWalWriter.submit`."""
+        assert not ack, "there is no connection for it"
+        self._storing(first, spans)
+        self._driver.writer.submit(spans, first, last, hard_state, sync, done)
+
+
+class _Wire(Connection):
+    """Takes frames for the simulated network: it has no descriptor, so the round leaves all bytes to `write_rest`."""
+
+    def __init__(self, host: Host, driver: Driver, peer: NodeId) -> None:
+        self._fd = -1
+        self.sent_bytes = self.sent_frames = 0
+        self._host = host
+        self._driver = driver
+        self._peer = peer
+        self._frames = fastlog.FrameDecoder(FRAME_BYTES_MAX)
+
+    def is_free(self) -> bool:
+        return True
+
+    def write_rest(self, parts: Sequence[bytes | memoryview], written: int) -> None:
+        host, driver, peer = self._host, self._driver, self._peer
+        assert written == 0
+        assert host.process is not None
+        ((kind, head, tail),) = self._frames.feed(b"".join(parts))
+        message = wire.decode_message(kind, head, tail, sender=driver.id, to=peer)
+        first, _, last, _ = fastlog.block_range(tail)
+        message.entries = EntryRange(first, last)
+        host.world.invariants.sent(host.process, message)
+        host.aim("crash-send")
+        if not driver.transport.send(peer, kind, head, [tail]):
+            driver._unreachable(peer)
