@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from importlib.util import find_spec
+
 import pytest
 
 from .planted.bank import BANK
@@ -9,6 +11,8 @@ from .planted.bug import Bug
 from .planted.hunt import hunt, planted
 
 QUICK = [bug for bug in BANK if bug.quick]
+
+needs_lane = pytest.mark.skipif(find_spec("smtpraft.cluster._round") is None, reason="the lane is not compiled")
 
 
 def names(bug: Bug) -> str:
@@ -28,12 +32,28 @@ def test_the_bank_is_large_and_each_bug_is_another_one() -> None:
     assert len({bug.name for bug in BANK}) == len(BANK)
 
 
+@needs_lane
 @pytest.mark.parametrize("bug", QUICK, ids=names)
 def test_a_planted_bug_is_caught(bug: Bug) -> None:
     catch = hunt(bug, seeds=20, timeout_s=100)
     assert catch.seed is not None, f"{bug.name}: not seen in 20 seeds"
 
 
+@needs_lane
+@pytest.mark.parametrize(
+    ("bug", "reason"),
+    [
+        (Bug("switched off", "lane.py", "ENABLED: Final[bool] = ", "ENABLED = False and "), "no compiled front, lane"),
+        (Bug("not used", "cluster/rounds.py", "if not lane.ENABLED or ", "if True or "), "nothing went through round"),
+    ],
+    ids=["switched off", "not used"],
+)
+def test_a_hunt_without_the_lane_is_an_error(bug: Bug, reason: str) -> None:
+    with pytest.raises(RuntimeError, match=f"the lane is not on: {reason}"):
+        hunt(bug, first=1, seeds=20)
+
+
+@needs_lane
 @pytest.mark.slow
 @pytest.mark.timeout(1900)
 @pytest.mark.parametrize("bug", [bug for bug in BANK if not bug.quick], ids=names)

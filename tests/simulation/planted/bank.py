@@ -10,6 +10,7 @@ from typing import Final
 
 from .bank_cluster import CLUSTER
 from .bank_distance import DISTANCE
+from .bank_lane import LANE
 from .bug import Bug
 
 BANK: Final = (
@@ -123,10 +124,9 @@ BANK: Final = (
     ),
     Bug(
         "one less than a majority commits",
-        "_purecodec.py",
-        "return indexes[(len(indexes) - 1) // 2]",
-        "return indexes[(len(indexes) + 1) // 2]",
-        pure=True,
+        "_fastcodec.pxi",
+        "return values[(count - 1) // 2]",
+        "return values[min(count - 1, (count + 1) // 2)]",
     ),
     Bug(
         "acknowledged before sync",
@@ -584,4 +584,5 @@ BANK: Final = (
     ),
     *CLUSTER,
     *DISTANCE,
+    *LANE,
 )

@@ -13,9 +13,7 @@ class Bug:
     file: str
     old: str
     new: str
-    pure: bool = False
-    """Planted in the plain half, so that runs it."""
     quick: bool = False
-    """Caught within a second or two: hunted in every run of the tests."""
+    """Compiled and caught within a few seconds: hunted in every run of the tests."""
     needs: str = ""
     """Kinds of faults, or `mail`. The hunt skips days that lack one of them: the bug would hardly show there."""

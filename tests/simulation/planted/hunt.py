@@ -1,4 +1,4 @@
-"""Plant one bug into a copy of the package, and live days there until one shows it."""
+"""Plant one bug into a copy of the package, and live days there, with the lane on, until one shows it."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from time import monotonic
 from typing import Final
 
 from .bug import Bug
+from .building import build, source_of_module
 
 PACKAGE: Final = Path(__file__).parents[3] / "smtpraft"
 SEEDS: Final = 2000
@@ -23,24 +24,6 @@ DAY_S: Final = 60
 """Of a processor: longer than any day takes, however slow the machine."""
 CROWD: Final = 100
 """So many times as long it may take on a machine that does other things meanwhile."""
-
-_HUNT: Final = """
-import json, resource, sys, time
-from smtpraft.simulator.campaign import Order, live_order
-from smtpraft.simulator.plan import Plan
-first, count, seconds = map(int, sys.argv[1:4])
-until = float(sys.argv[4])
-resource.setrlimit(resource.RLIMIT_CPU, (int(until) + int(sys.argv[5]), resource.RLIM_INFINITY))
-found = {}
-seed = first
-while seed < first + count and not found and time.process_time() < until:
-    if Plan.draw(seed, seconds=seconds).faults.issuperset(sys.argv[6].split()):
-        _, day = live_order(Order(seed, seconds=seconds))
-        if day.failed:
-            found = {"seed": seed, "rule": day.rule, "text": day.text[:2000]}
-    seed += 1
-print(json.dumps({"seeds": seed, **found}))
-"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,21 +51,21 @@ def planted(bug: Bug) -> str:
 
 
 def hunt(bug: Bug, *, first: int = 0, seeds: int = SEEDS, seconds: int = SECONDS, timeout_s: float = 1200.0) -> Catch:
-    """Live days with the bug until one shows it, or it has taken `timeout_s` of a processor."""
+    """Live days with the bug until one shows it, or it has taken `timeout_s` of a processor.
+
+    Raises:
+        RuntimeError: the bug does not compile, or the copy does not run the lane.
+    """
     begun = monotonic()
     with tempfile.TemporaryDirectory(prefix="smtpraft-planted-") as directory:
         copy = Path(directory) / "smtpraft"
         shutil.copytree(PACKAGE, copy, ignore=shutil.ignore_patterns("*.c"))
         (copy / bug.file).write_text(planted(bug))
-        if (copy / bug.file).with_suffix(".pxd").exists():
-            # The compiled module is made of the right code, and its room and the driver know its layout.
-            for room in {bug.file.partition("/")[0], "cluster"}:
-                for types in (copy / room).rglob("[!_]*.pxd"):
-                    for library in types.parent.glob(f"{types.stem}.*.so"):
-                        library.unlink()
-        environment = {**os.environ, "PYTHONPATH": directory, "SMTPRAFT_PURE": str(int(bug.pure)), "SMTPRAFT_LANE": "0"}
+        if (source := source_of_module(f"smtpraft/{bug.file}")) is not None:
+            build(Path(directory), source)
+        environment = {**os.environ, "PYTHONPATH": directory, "SMTPRAFT_PURE": "0", "SMTPRAFT_LANE": "1"}
         limits = [str(first), str(seeds), str(seconds), str(timeout_s), str(DAY_S)]
-        command = [sys.executable, "-c", _HUNT, *limits, bug.needs]
+        command = [sys.executable, "-P", str(Path(__file__).with_name("days.py")), *limits, bug.needs]
         try:
             done = subprocess.run(
                 command,

@@ -1,0 +1,209 @@
+"""Bugs on the path of usual mail: the compiled front, lane, round and ledger, and the pipeline of deliveries."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from .bug import Bug
+
+_FRONT: Final = "smtp/front/_front.pyx"
+_CONTENT: Final = "smtp/front/_content.pxi"
+_LETTERS: Final = "smtp/front/_letters.pxi"
+_LANE: Final = "cluster/commands/_lane.pyx"
+_ROUND: Final = "cluster/_round.pyx"
+_LEDGER: Final = "spool/_ledger.pyx"
+_PIPELINE: Final = "delivery/smtp/pipeline.py"
+
+LANE: Final = (
+    # The front of a session.
+    Bug(
+        "the front says 250 when it proposes",
+        _FRONT,
+        "        self._dot_at = monotonic()\n",
+        '        self._say(b"250 2.0.0 Ok\\r\\n", 14)\n        self._dot_at = monotonic()\n',
+        needs="mail",
+    ),
+    Bug(
+        "the 250 names the entry before the letter's",
+        _LETTERS,
+        "        self._index = index\n",
+        "        self._index = index\n        write_id(reply + 24, index - 1)\n",
+        needs="mail",
+    ),
+    Bug(
+        "a letter keeps the recipients of the one before it",
+        _FRONT,
+        "        self._recipients = []\n",
+        "        self._recipients = list(self._recipients or ())\n",
+        needs="mail",
+    ),
+    Bug(
+        "a letter keeps the sender of the one before it",
+        _FRONT,
+        "        self._sender = line[11 : 10 + path - 1]\n",
+        "        if self._sender is None:\n            self._sender = line[11 : 10 + path - 1]\n",
+        needs="mail",
+    ),
+    Bug(
+        "a client that hangs up has ended its letter",
+        _FRONT,
+        '        if self._stage != IDLE:\n            self._leave_to_rules(b"")\n        return',
+        "        if self._stage == CONTENT and self._text.size() and self._text.line:\n            self._hand_over()\n"
+        '        if self._stage != IDLE:\n            self._leave_to_rules(b"")\n        return',
+        needs="mail",
+    ),
+    Bug(
+        "a letter that the lane declines loses its content",
+        _FRONT,
+        "        if not front._lane.propose(letter):\n",
+        "        text.drop()\n        if not front._lane.propose(letter):\n",
+        needs="mail",
+    ),
+    Bug(
+        "the rules are given the first recipient alone",
+        _FRONT,
+        "        for each in self._recipients:\n",
+        "        for each in self._recipients[:1]:\n",
+        needs="mail",
+    ),
+    Bug(
+        "content goes back to the rules with its dots unstuffed",
+        _CONTENT,
+        'return text.replace(b"\\r\\n.", b"\\r\\n..") + ',
+        "return text + ",
+        needs="mail",
+    ),
+    Bug(
+        "a chunk loses the dot that begins a line",
+        _CONTENT,
+        "            if event == SCAN_DOT:\n                self.line = 0\n",
+        "            if event == SCAN_DOT:\n                self.line = 0\n                done += 1\n",
+        needs="mail",
+    ),
+    Bug(
+        "delivery from the commit on skips the first octet of the body",
+        _LETTERS,
+        "BodyPart(self._index << 12, self._body_offset, self._body_bytes)",
+        "BodyPart(self._index << 12, self._body_offset + 1, self._body_bytes - 1)",
+        needs="mail",
+    ),
+    # The lane.
+    Bug(
+        "the lane answers at the commit of another node's command",
+        _LANE,
+        "            elif load_u64(payload + 1) == session:\n",
+        "            elif load_u64(payload + 1) == session or (certain and load_u64(payload + 9) in self._open):\n",
+    ),
+    Bug(
+        "the lane answers behind the end of its session",
+        _LANE,
+        "                    certain = False\n",
+        "                    pass\n",
+    ),
+    Bug(
+        "a command of the lane calls all before it done",
+        _LANE,
+        "store_u64(at + 17, done_below)",
+        "store_u64(at + 17, proposal.seq)",
+    ),
+    Bug(
+        "the lane forgets that it has handed a command out",
+        _LANE,
+        "            proposal.handed_out_at = now\n",
+        "",
+    ),
+    Bug(
+        "the lane gives back only what it has not handed out",
+        _LANE,
+        "given = list(self._open.values())",
+        "given = list(self._outbox)",
+    ),
+    # The round.
+    Bug(
+        "the round acknowledges before the sync",
+        _ROUND,
+        "        self.appends.begin(entries.last)\n",
+        "        if answers and answers[0].to != self.core.id:\n            self.driver._send(answers.pop(0))\n"
+        "        self.appends.begin(entries.last)\n",
+    ),
+    Bug("the round writes without a sync", _ROUND, "state, True, write, ack)", "state, False, write, ack)"),
+    Bug(
+        "one write of the round stands for all that follow it",
+        _ROUND,
+        "self.raftlog.stable_to(write.last, write.last_term)",
+        "self.raftlog.stable_to(self.raftlog.last_index, self.raftlog.last_term)",
+    ),
+    Bug("the round takes a refusal for an acknowledgement", _ROUND, " or p[40] or ", " or "),
+    Bug(
+        "the round applies what is not stored", _ROUND, "raftlog.next_committed(False)", "raftlog.next_committed(True)"
+    ),
+    Bug(
+        "the round's frame calls the entry before it committed",
+        _ROUND,
+        "        store_u64(p + 24, message.commit)\n",
+        "        store_u64(p + 24, message.index)\n",
+    ),
+    # The ledger.
+    Bug("the ledger applies a repeat", _LEDGER, " or PySet_Contains(done, number):", ":"),
+    Bug("the ledger applies a repeat that is long done", _LEDGER, "if number < run.below[speaker] or ", "if "),
+    Bug(
+        "the ledger records a delivery for the newest message",
+        _LEDGER,
+        "        if row.state == HANDED or row.owner != node or epoch != row.index:\n            return NULL\n",
+        "        if row.state == HANDED or row.owner != node or epoch != row.index:\n            return NULL\n"
+        "        if self.rows[self.row_count - 1].state == LIVE:\n            outcome.row = self.row_count - 1\n",
+    ),
+    Bug("the ledger takes a deferral for a delivery", _LEDGER, " or state != DELIVERED or delay or ", " or "),
+    Bug("the ledger counts a result of any node", _LEDGER, " or row.owner != node or ", " or "),
+    Bug(
+        "the ledger gives every message to its own node",
+        _LEDGER,
+        "        node = self.nodes[row.owner]\n",
+        "        node = self.own_node\n",
+    ),
+    # The pipeline.
+    Bug(
+        "the pipeline sends a final dot without a lease",
+        _PIPELINE,
+        "lambda: self._desk.may_complete(attempt.job)",
+        "lambda: True",
+        needs="exile",
+    ),
+    Bug(
+        "the pipeline stuffs no dots",
+        _PIPELINE,
+        "stuffer.block(content[0]), ",
+        'stuffer.block(content[0]).replace(b"\\r\\n..", b"\\r\\n."), ',
+        needs="mail",
+    ),
+    Bug(
+        "the pipeline sends the text after a temporary refusal",
+        _PIPELINE,
+        "if reply.code // 100 != wanted:",
+        "if reply.code // 100 not in (wanted, 4):",
+        needs="mail",
+    ),
+    Bug(
+        "the pipeline takes a refusal of the text for success",
+        _PIPELINE,
+        "            if not 200 <= replies[0].code < 300:\n",
+        "            replies[0] = replies[0]._replace(code=250)\n            if not 200 <= replies[0].code < 300:\n",
+        needs="mail",
+    ),
+    Bug(
+        "the pipeline records a delivery for the message behind",
+        _PIPELINE,
+        "        assert attempt.content is not None\n",
+        "        if behind is not None and behind.envelope:\n"
+        "            attempt.job, behind.job = behind.job, attempt.job\n"
+        "        assert attempt.content is not None\n",
+        needs="mail",
+    ),
+    Bug(
+        "the pipeline sends the text of the message behind",
+        _PIPELINE,
+        "        text = attempt.text\n",
+        "        text = (behind or attempt).text or attempt.text\n",
+        needs="mail",
+    ),
+)
