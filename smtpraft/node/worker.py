@@ -120,7 +120,7 @@ def receive_begin(line: socket.socket) -> Begin:
         return data
 
     length, kind = HEAD.unpack(receive(HEAD.size))
-    release = receive(length - 1).decode(errors="replace") if kind == FrameKind.RELEASE else "before 0.1.1"
+    release = receive(length - 1).decode(errors="replace") if kind == FrameKind.RELEASE else "0.1.0"
     if release != RELEASE:
         raise OtherRelease(f"the package on the disk is {RELEASE}, the node runs {release}: restart the node")
     length, _ = HEAD.unpack(receive(HEAD.size))

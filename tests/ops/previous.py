@@ -1,4 +1,4 @@
-"""The release before this one, built from the history: what a rolling upgrade comes from."""
+"""The releases before this one, taken from the history: what a rolling upgrade comes from."""
 
 from __future__ import annotations
 
@@ -10,31 +10,42 @@ from typing import Final
 
 import pytest
 
-from .programs import fetching
+from .programs import fetching, needed
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 
-PREVIOUS: Final = "4d336be7aa366ea3019a4b8460a6f6879674ac9e"
-"""The first release, where there is no tag of one: what is released is a tag, `v…`; then that counts."""
+RELEASES: Final = {"4d336be": 1, "d13857e": 2}
+"""Their commits, oldest first, each with the level that it knows."""
+FIRST: Final = "4d336be"
 
 
-def previous_ref() -> str:
-    """Return the commit of the newest release that this tree comes from, else `PREVIOUS`."""
-    tag = _git("describe", "--tags", "--match", "v*", "--abbrev=0", "HEAD^")
-    return tag.stdout.strip() if tag.returncode == 0 else PREVIOUS
+def unbuilt(ref: str, directories: pytest.TempPathFactory) -> dict[str, str]:
+    """Return the environment in which a node is that of `ref`, with its plain half. Skips as `unpack` does."""
+    directory = directories.getbasetemp() / f"release-{ref}"
+    if not (directory / "source").exists():
+        directory.mkdir(exist_ok=True)
+        unpack(ref, directory, "smtpraft")
+    return running(directory / "source") | {"SMTPRAFT_PURE": "1"}
 
 
-def unpack(ref: str, directory: Path) -> Path:
-    """Put the tree of `ref` below `directory`; return where. With SMTPRAFT_PURE=1 it runs as it is.
+def running(package: Path) -> dict[str, str]:
+    """Return the environment in which a node runs from the package below `package`."""
+    # Without PYTHONSAFEPATH the tree that the tests are started in would come first. Bytecode makes later starts cheap.
+    return {"PYTHONPATH": str(package), "PYTHONSAFEPATH": "1", "PYTHONDONTWRITEBYTECODE": ""}
+
+
+def unpack(ref: str, directory: Path, *paths: str) -> Path:
+    """Put the tree of `ref`, or these paths of it, below `directory`; return where.
 
     Skips the test where there is no history.
     """
     if not (ROOT / ".git").exists():
         pytest.skip("no git history here: no older release can be had")
+    needed("git", "git")
     if _git("cat-file", "-e", f"{ref}^{{commit}}").returncode:
         pytest.skip(f"{ref} is not in this history (a shallow clone?): git fetch --unshallow")
     source, archive = directory / "source", directory / "source.tar"
-    done = _git("archive", "--format=tar", f"--output={archive}", ref)
+    done = _git("archive", "--format=tar", f"--output={archive}", ref, *paths)
     assert done.returncode == 0, done.stderr
     with tarfile.open(archive) as tar:
         tar.extraction_filter = getattr(tarfile, "data_filter", None)  # Debian 12's Python 3.11.2 has none
@@ -42,9 +53,9 @@ def unpack(ref: str, directory: Path) -> Path:
     return source
 
 
-def build_previous(directory: Path) -> Path:
-    """Build the release before this one below `directory`; return what PYTHONPATH must begin with to run it."""
-    source, target = unpack(previous_ref(), directory), directory / "package"
+def build_previous(directory: Path, ref: str = FIRST) -> Path:
+    """Build a release below `directory`; return what PYTHONPATH must begin with to run it."""
+    source, target = unpack(ref, directory), directory / "package"
     install = (sys.executable, "-m", "pip", "install", "-q", "--disable-pip-version-check", "--no-deps")
     # Its dependencies are those of today's environment: they are the same, or newer within the same bounds.
     clean = {name: value for name, value in fetching().items() if not name.startswith("SMTPRAFT_")}

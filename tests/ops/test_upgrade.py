@@ -1,4 +1,4 @@
-"""A cluster goes from the release before this one to this one, node by node, under load; old and new ones lead."""
+"""A cluster goes from each earlier release to this one, node by node, under load; old and new ones lead."""
 
 from __future__ import annotations
 
@@ -6,53 +6,69 @@ import asyncio
 import itertools
 import os
 import shutil
-import tempfile
 import time
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable
+from functools import cache
 from pathlib import Path
 
 import pytest
 
+from smtpraft import __version__
 from smtpraft.client.api import ApiClient
 from smtpraft.client.exits import Exit
 from smtpraft.cluster.level import LEVEL
 from smtpraft.demo.book import ID_FIELD, MessageFate
 from smtpraft.demo.nodes import DemoNode
-from tests.fault.cluster import Cluster, Stage, wait_for
+from tests.fault.cluster import PATIENT, Cluster, Stage
 from tests.fault.load import Load
 from tests.fault.talk import outcome_of
 from tests.fault.town import HOME, POSTMASTER, TEAM, Line, Person, Town, furnish
 from tests.integration.certificates import Shop
+from tests.waiting import LIMIT_S, until
 
-from .previous import build_previous
+from .previous import FIRST, RELEASES, build_previous, running, unbuilt
 
 # `func_only`: building the older release takes minutes on a busy machine, and is no part of a test.
-pytestmark = [pytest.mark.ops, pytest.mark.timeout(300, func_only=True)]
+pytestmark = [pytest.mark.ops, pytest.mark.nodes, pytest.mark.timeout(300, func_only=True)]
 
-LEADS_S = 2.0
-"""So long each combination of leader and followers works under load."""
+MESSAGES = 300
+"""So many each combination of leader and followers takes."""
+
+Environment = dict[str, str]
 
 
 @pytest.fixture(scope="module")
-def previous() -> Iterator[Path]:
-    """The package of the release before this one."""
-    with tempfile.TemporaryDirectory(prefix="smtpraft-previous-") as name:
-        yield build_previous(Path(name))
+def built(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Environment]:
+    """Builds a release, once; gives the environment that runs it."""
+    return cache(lambda release: running(build_previous(tmp_path_factory.mktemp(release), release)))
 
 
-def launch_previous(node: DemoNode, package: Path, **settings: str) -> None:
-    """Start `node` with the release before this one."""
-    # Without PYTHONSAFEPATH the tree that the tests are started in would come first.
-    given = {f"SMTPRAFT_{name}": value for name, value in settings.items()}
-    node.start(os.environ | {"PYTHONPATH": str(package), "PYTHONSAFEPATH": "1"} | given)
+@pytest.fixture
+def previous(built: Callable[[str], Environment], release: str) -> Environment:
+    """The environment that runs the test's `release`, compiled."""
+    return built(release)
+
+
+def launch_previous(node: DemoNode, previous: Environment, **settings: str) -> None:
+    """Start `node` with an earlier release."""
+    node.start(os.environ | previous | {f"SMTPRAFT_{name}": value for name, value in (PATIENT | settings).items()})
+
+
+async def start_previous(cluster: Cluster, previous: Environment) -> None:
+    """Start all nodes with an earlier release; return when they work."""
+    for node in cluster.nodes:
+        launch_previous(node, previous)
+    for node in cluster.nodes:
+        await cluster.wait_ready(node)
+    assert __version__ not in {status["version"] for _, status in await cluster.statuses() if status is not None}
 
 
 async def stop(stage: Stage, node: DemoNode) -> None:
     """Stop `node` in good order; it starts again with `stage.cluster.restart`."""
     stage.terminate(node)
     assert node.process is not None
-    assert await asyncio.to_thread(node.process.wait, 20) == 0
+    assert await asyncio.to_thread(node.process.wait, LIMIT_S) == 0
 
 
 async def lead(cluster: Cluster, node: DemoNode) -> None:
@@ -64,19 +80,16 @@ async def lead(cluster: Cluster, node: DemoNode) -> None:
             endpoint = f"127.0.0.1:{leader.admin_port}"
             ask = ApiClient([], timeout_s=5.0).ask
             await asyncio.to_thread(ask, endpoint, "POST", "/v1/leader/transfer", {"to": node.id})
-            await asyncio.sleep(0.3)
         return leader is node
 
-    await wait_for(leads, f"{node.id} leads")
+    await until(leads, f"{node.id} leads")
 
 
-async def works(cluster: Cluster, load: Load) -> None:
+async def works(cluster: Cluster, load: Load, messages: int = MESSAGES) -> None:
     """The cluster as it is now takes mail, and all that answer are of one mind at one index."""
-    await load.wait_acknowledged(60)
-    until = time.monotonic() + LEADS_S
-    while time.monotonic() < until:
+    for _ in range(messages // 10):
+        await load.wait_acknowledged(10)
         await cluster.statuses()
-        await asyncio.sleep(0.05)
 
 
 async def levels(cluster: Cluster) -> set[object]:
@@ -84,29 +97,44 @@ async def levels(cluster: Cluster) -> set[object]:
     return {status.get("level") for _, status in await cluster.statuses(cluster.running) if status is not None}
 
 
-async def wait_level(cluster: Cluster) -> None:
-    """Return when all nodes use what this release knows."""
+async def wait_level(cluster: Cluster, level: int = LEVEL) -> None:
+    """Return when all nodes work at `level`."""
 
     async def risen() -> bool:
-        return await levels(cluster) == {LEVEL}
+        return await levels(cluster) == {level}
 
-    await wait_for(risen, f"the cluster works at level {LEVEL}")
+    await until(risen, f"the cluster works at level {level}")
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("release", RELEASES)
+async def test_a_cluster_is_upgraded_under_load(
+    tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, release: str
+) -> None:
+    """The short form: nothing is built, and each combination takes a few messages."""
+    await upgrade(tmp_path, release, unbuilt(release, tmp_path_factory), "leader", 20)
 
 
 @pytest.mark.parametrize("first", ["leader", "follower"])
-async def test_the_previous_release_and_this_one_run_side_by_side(tmp_path: Path, previous: Path, first: str) -> None:
+@pytest.mark.parametrize("release", RELEASES)
+async def test_the_previous_release_and_this_one_run_side_by_side(
+    tmp_path: Path, release: str, previous: Environment, first: str
+) -> None:
+    await upgrade(tmp_path, release, previous, first, MESSAGES)
+
+
+async def upgrade(tmp_path: Path, release: str, previous: Environment, first: str, messages: int) -> None:
     """Three nodes are upgraded one by one, the leader or a follower; after each, an old and a new node lead in turn.
 
     The last one brings the cluster to the new level, and goes on under load at that.
     """
-    async with Stage(tmp_path, start=False) as stage:
+    async with Stage(tmp_path, settings=PATIENT, start=False) as stage:
         cluster, journal = stage.cluster, stage.journal
-        for node in cluster.nodes:
-            launch_previous(node, previous)
-        for node in cluster.nodes:
-            await cluster.wait_ready(node)
+        await start_previous(cluster, previous)
+        if release != FIRST:
+            await wait_level(cluster, RELEASES[release])
         async with stage.load(clients_per_node=2) as load:
-            await works(cluster, load)
+            await works(cluster, load, messages)
             old, new = list(cluster.nodes), list[DemoNode]()
             while old:
                 leader = await cluster.leader()
@@ -115,17 +143,17 @@ async def test_the_previous_release_and_this_one_run_side_by_side(tmp_path: Path
                     await lead(cluster, victim)
                 (outage,) = stage.terminate(victim)
                 assert victim.process is not None
-                assert await asyncio.to_thread(victim.process.wait, 20) == 0
+                assert await asyncio.to_thread(victim.process.wait, LIMIT_S) == 0
                 await stage.restart(outage)
                 old.remove(victim)
                 new.append(victim)
                 for node in (*old[:1], new[-1]):
                     await lead(cluster, node)
-                    await works(cluster, load)
+                    await works(cluster, load, messages)
                 if old:
-                    assert await levels(cluster) == {None, 1}
+                    assert await levels(cluster) == ({None, 1} if release == FIRST else {RELEASES[release]})
             await wait_level(cluster)
-            await works(cluster, load)
+            await works(cluster, load, messages)
             await load.finish()
         await stage.settle()
         stage.check_mail()
@@ -181,16 +209,18 @@ class Modern:
 
 
 @pytest.mark.parametrize("first", ["leader", "follower"])
-async def test_what_is_new_waits_for_the_last_old_node(tmp_path: Path, previous: Path, first: str) -> None:
-    """New nodes have certificates, and clients that use all they can; users and aliases come once all nodes are new."""
+@pytest.mark.parametrize("release", RELEASES)
+async def test_what_is_new_waits_for_the_last_old_node(
+    tmp_path: Path, release: str, previous: Environment, first: str
+) -> None:
+    """New nodes have certificates, and clients that use all they can; users and aliases wait for level 2."""
     shop = Shop(tmp_path)
     files = shop.files(HOME)
-    async with Stage(tmp_path, start=False) as stage:
+    async with Stage(tmp_path, settings=PATIENT, start=False) as stage:
         cluster, journal, town = stage.cluster, stage.journal, Town(stage, shop, 0)
-        for node in cluster.nodes:
-            launch_previous(node, previous)
-        for node in cluster.nodes:
-            await cluster.wait_ready(node)
+        await start_previous(cluster, previous)
+        if release != FIRST:
+            await wait_level(cluster, RELEASES[release])
         clients: dict[Modern, asyncio.Task[None]] = {}
         async with stage.load(clients_per_node=2) as load:
             old = list(cluster.nodes)
@@ -200,22 +230,23 @@ async def test_what_is_new_waits_for_the_last_old_node(tmp_path: Path, previous:
                 victim = next((node for node in old if (node is leader) == (first == "leader")), old[0])
                 (outage,) = stage.terminate(victim)
                 assert victim.process is not None
-                assert await asyncio.to_thread(victim.process.wait, 20) == 0
+                assert await asyncio.to_thread(victim.process.wait, LIMIT_S) == 0
                 furnish(victim, town.submissions_port(victim), files)
                 await stage.restart(outage)
                 old.remove(victim)
                 client = Modern(stage, victim)
                 clients[client] = asyncio.create_task(client.run())
-                if old:
+                if old and release == FIRST:
                     with pytest.raises(AssertionError, match="older release"):
                         await town.add_user(victim, f"ann@{HOME}")
                     with pytest.raises(AssertionError, match="older release"):
                         await town.add_alias(victim, TEAM)
-            await town.add_user(victim, f"ann@{HOME}")
-            await town.add_alias(victim, TEAM)
+                elif len(old) == (0 if release == FIRST else 2):
+                    await town.add_user(victim, f"ann@{HOME}")
+                    await town.add_alias(victim, TEAM)
             people = [Person(town, node, f"ann@{HOME}", keeps=True, pace_s=0.05) for node in cluster.nodes]
             sending = [asyncio.create_task(person.run()) for person in people]
-            await wait_for(lambda: all(client.used["DSN"] > 10 for client in clients), "notifications are asked for")
+            await until(lambda: all(client.used["DSN"] > 10 for client in clients), "notifications are asked for")
             await works(cluster, load)
             for sender in (*clients, *people):
                 sender.stops = True
@@ -228,18 +259,16 @@ async def test_what_is_new_waits_for_the_last_old_node(tmp_path: Path, previous:
         assert not journal.repeats()
         assert not journal.of(MessageFate.UNKNOWN)
         used = sum((client.used for client in clients), Counter())
-        assert used["no DSN"]
+        assert bool(used["no DSN"]) == (release == FIRST)
         print(f"\n{first} first: acknowledged={journal.acknowledged} lost=0 used={dict(used)}")
 
 
-async def test_an_old_node_that_comes_back_is_told_to_upgrade(tmp_path: Path, previous: Path) -> None:
+@pytest.mark.parametrize("release", [release for release, level in RELEASES.items() if level < LEVEL])
+async def test_an_old_node_that_comes_back_is_told_to_upgrade(tmp_path: Path, previous: Environment) -> None:
     """With the directory that this release has worked in, and with the old one, from before the upgrade."""
-    async with Stage(tmp_path, start=False, expected=(" ERROR ",)) as stage:
+    async with Stage(tmp_path, settings=PATIENT, start=False, expected=(" ERROR ",)) as stage:
         cluster = stage.cluster
-        for node in cluster.nodes:
-            launch_previous(node, previous)
-        for node in cluster.nodes:
-            await cluster.wait_ready(node)
+        await start_previous(cluster, previous)
         for node in cluster.nodes:
             await stop(stage, node)
             if node is cluster.nodes[-1]:
@@ -251,13 +280,15 @@ async def test_an_old_node_that_comes_back_is_told_to_upgrade(tmp_path: Path, pr
 
         launch_previous(node, previous)
         assert node.process is not None
-        assert await asyncio.to_thread(node.process.wait, 20) == Exit.CONFIG  # which systemd does not restart
+        assert await asyncio.to_thread(node.process.wait, LIMIT_S) == Exit.CONFIG  # which systemd does not restart
         assert "upgrade this node" in log.read_text()
 
         seen = log.stat().st_size
         launch_previous(node, previous, NODE__DATA_DIR=str(tmp_path / "before"))
-        await wait_for(lambda: "upgrade this node" in log.read_bytes()[seen:].decode(), "the others tell it")
-        await asyncio.sleep(1)
+        await until(lambda: "upgrade this node" in log.read_bytes()[seen:].decode(), "the others tell it")
+        async with stage.load(cluster.others(node), clients_per_node=2) as load:
+            await load.wait_acknowledged(60)
+            await load.finish()
         assert not node.ready()
         node.kill()
 
@@ -265,7 +296,8 @@ async def test_an_old_node_that_comes_back_is_told_to_upgrade(tmp_path: Path, pr
         await stage.settle()
 
 
-async def test_the_previous_release_declines_what_this_one_wrote(tmp_path: Path, previous: Path) -> None:
+@pytest.mark.parametrize("release", [release for release, level in RELEASES.items() if level < LEVEL])
+async def test_the_previous_release_declines_what_this_one_wrote(tmp_path: Path, previous: Environment) -> None:
     """There is no way back on the same directory: an old node says so, and leaves the newer database as it is."""
     async with Stage(tmp_path, count=1, expected=(" ERROR ", " CRITICAL ", "Traceback")) as stage:
         (node,) = stage.cluster.nodes
@@ -275,7 +307,29 @@ async def test_the_previous_release_declines_what_this_one_wrote(tmp_path: Path,
         before = database.read_bytes()
         launch_previous(node, previous)
         assert node.process is not None
-        assert await asyncio.to_thread(node.process.wait, 20) == Exit.CONFIG
+        assert await asyncio.to_thread(node.process.wait, LIMIT_S) == Exit.CONFIG
         assert "upgrade this node" in (node.directory / "log").read_text()
         assert database.read_bytes() == before
         await stage.cluster.restart(node)
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("release", [release for release, level in RELEASES.items() if level == LEVEL])
+async def test_a_release_of_the_same_level_opens_what_this_one_wrote(
+    tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, release: str
+) -> None:
+    """A node can go back, and delivers the mail that waited."""
+    previous = unbuilt(release, tmp_path_factory)
+    async with Stage(tmp_path, count=1, settings={"DELIVERY__RETRY_S": "[1]"}) as stage:
+        (node,) = stage.cluster.nodes
+        await wait_level(stage.cluster)
+        await stage.witness.close()  # so that mail waits
+        async with stage.load(clients_per_node=1) as load:
+            await load.wait_acknowledged(5)
+            await load.finish()
+        await stop(stage, node)
+        await stage.witness.open()
+        launch_previous(node, previous, DELIVERY__RETRY_S="[1]")
+        await stage.cluster.wait_ready(node)
+        await stage.settle()
+        stage.check_mail()
