@@ -265,11 +265,11 @@ def test_a_node_without_a_name_for_others_is_told_to_take_one() -> None:
 
 
 def test_without_a_configuration_there_is_nothing_to_say(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    nobody: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(own, "ETC", tmp_path)
     monkeypatch.setattr("os.environ", {})
-    assert main(["dns", "--endpoints", "127.0.0.1:1"]) == 78
+    assert main(["dns", "--endpoints", nobody]) == 78
     assert "name the file of a node" in capsys.readouterr().err
 
 

@@ -86,14 +86,14 @@ def test_what_config_show_prints_is_a_configuration(tmp_path: Path, capsys: pyte
     assert "retry_s = [1, 2.5]" in first
 
 
-def test_no_node_is_69(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["queue", "list", "--endpoints", "127.0.0.1:1"]) == 69
+def test_no_node_is_69(nobody: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["queue", "list", "--endpoints", nobody]) == 69
     assert "no node is running there" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("text", ["all", "../x", "0000?000"])
-def test_what_is_no_queue_id_never_reaches_a_node(text: str, capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["queue", "show", text, "--endpoints", "127.0.0.1:1"]) in (64, 69)
+def test_what_is_no_queue_id_never_reaches_a_node(nobody: str, text: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["queue", "show", text, "--endpoints", nobody]) in (64, 69)
     assert main(["queue", "delete", "ALL", "x"]) == 64
     assert "ALL stands alone" in capsys.readouterr().err
 
@@ -148,9 +148,9 @@ def test_serve_declines_to_run_without_assertions() -> None:
     assert "assertions" in ended.stderr
 
 
-def test_the_client_commands_import_nothing_heavy() -> None:
+def test_the_client_commands_import_nothing_heavy(nobody: str) -> None:
     script = (
-        "import sys; from smtpraft.cli import main; main(['status', '--endpoints', '127.0.0.1:1']); print(*sys.modules)"
+        f"import sys; from smtpraft.cli import main; main(['status', '--endpoints', '{nobody}']); print(*sys.modules)"
     )
     ended = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=60, check=True)
     modules = set(ended.stdout.split())
@@ -160,11 +160,11 @@ def test_the_client_commands_import_nothing_heavy() -> None:
 @pytest.mark.parametrize("command", [["queue", "list"], ["status"]])
 @pytest.mark.parametrize("option", ["--cacert", "--cert", "--key"])
 def test_a_certificate_that_cannot_be_used_is_named(
-    command: list[str], option: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    nobody: str, command: list[str], option: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     missing, empty = str(tmp_path / "nowhere.pem"), tmp_path / "empty.pem"
     empty.touch()
-    at = [*command, "--endpoints", "https://127.0.0.1:1"]
+    at = [*command, "--endpoints", f"https://{nobody}"]
     assert main([*at, option, missing]) == 78
     assert capsys.readouterr().err == f"smtpraft: {option} {missing}: No such file or directory\n"
     if option != "--key":
