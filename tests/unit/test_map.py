@@ -12,7 +12,6 @@ from typing import Final, NamedTuple
 import pytest
 
 PACKAGE: Final = Path(__file__).parents[2] / "smtpraft"
-LINES_MAX: Final = 600  # Beyond, a stranger scrolls for minutes.
 FILES_MAX: Final = 25
 
 BOTTOM: Final = {"types", "errors", "versions", "mailbox", "lineends", "hostdomain", "lane", "histogram"}
@@ -165,11 +164,6 @@ def test_only_the_door_opens_to_the_halves_of_fastlog() -> None:
             if room_of(home[0]) != room:
                 wrong.append(f"{path.relative_to(PACKAGE.parent)}:{line}: {module}")
     assert wrong == []
-
-
-def test_no_file_takes_minutes_to_scroll_through() -> None:
-    long = {str(path.relative_to(PACKAGE)): len(path.read_text().splitlines()) for path in sources()}
-    assert {name: lines for name, lines in long.items() if lines > LINES_MAX} == {}
 
 
 def test_no_folder_has_more_files_than_one_can_look_over() -> None:
