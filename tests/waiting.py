@@ -14,14 +14,17 @@ What = str | Callable[[], object]
 """What was waited for, to be said if it never came; a function is called only then."""
 
 
-async def until(condition: Callable[[], object], what: What = "", limit_s: float = LIMIT_S) -> None:
-    """Return when `condition`, a function or a coroutine function, gives something true. Counts the loop's time."""
+async def until(condition: Callable[[], object], what: What = "", limit_s: float = LIMIT_S) -> float:
+    """Return when `condition`, a function or a coroutine function, gives something true.
+
+    Returns the seconds that this took by the loop's clock, for a figure.
+    """
     loop = asyncio.get_running_loop()
     began = loop.time()
     while True:
         answer = condition()
         if await answer if inspect.isawaitable(answer) else answer:
-            return
+            return loop.time() - began
         await asyncio.sleep(_pause_s(loop.time() - began, what, limit_s))
 
 

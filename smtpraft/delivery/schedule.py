@@ -323,6 +323,15 @@ class Schedule:
         """Messages of running attempts that may have changed hands: `end_rereading` says what became of each."""
         return [message for message, item in self._items.items() if item.unsure]
 
+    @property
+    def unrecorded(self) -> list[MessageId]:
+        """Messages with an attempt that runs, or whose result the cluster has not taken yet."""
+        return [
+            message
+            for message, item in self._items.items()
+            if any(job.state in (JobState.BUSY, JobState.REPORTED) for job in item.jobs.values())
+        ]
+
     def _remove(self, message: MessageId) -> None:
         item = self._items.get(message)
         if item is None:

@@ -11,9 +11,10 @@ from statistics import median
 import pytest
 
 from smtpraft.bench.load import send_mail
-from tests.fault.cluster import wait_for
-from tests.fault.members import log_of
+from tests.fault.cluster import log_of
+from tests.fault.journal import Fault
 from tests.fault.talk import Talk
+from tests.waiting import until
 
 from .sites import enlarge_buffers, running
 
@@ -35,7 +36,7 @@ async def next_250_s(stage, since, nodes):
         later = list(itertools.takewhile(lambda answer: answer.at > since, reversed(stage.journal.answers)))
         return [min((a.at for a in later if a.node == node.id and a.sent_at > since), default=0) for node in nodes]
 
-    await wait_for(lambda: all(firsts()), "mail is taken again")
+    await until(lambda: all(firsts()), "mail is taken again")
     return max(firsts()) - since
 
 
@@ -85,7 +86,7 @@ async def test_a_killed_leader_is_not_waited_for(builds, round_trip_ms, kills):
                 for _ in range(kills if name == "now" else 10):
                     await next_250_s(stage, time.monotonic() + 1, stage.cluster.nodes)
                     leader = await stage.cluster.leader()
-                    outage = stage.journal.outage(leader.id)
+                    outage = stage.journal.outage(leader.id, Fault.ENDS)
                     pauses_ms.append(
                         1000 * max(await probe_s(stage, stage.cluster.others(leader), leader.process.kill))
                     )
@@ -138,7 +139,7 @@ async def test_a_leader_at_the_far_site_moves_once(builds):
         near, term = sites.cluster.others(far), await sites.term()
         for one, other in itertools.combinations(range(4), 2):
             sites.line(near[one], near[other], 1 if one // 2 == other // 2 else 20)
-        moved_s = await wait_for(lambda: "better placed node" in log_of(far), "the leader moves")
+        moved_s = await until(lambda: "better placed node" in log_of(far), "the leader moves")
         await asyncio.sleep(25)
         assert await sites.term() == term + 1
         assert await sites.cluster.leader() in near
@@ -188,9 +189,9 @@ async def test_a_snapshot_fills_the_line(builds, buffers):
             async def is_cut(leader=leader, cluster=sites.cluster):
                 return (await cluster.statuses([leader]))[0][1]["first_index"] > 100
 
-            await wait_for(is_cut, "the log is cut")
+            await until(is_cut, "the log is cut")
             await sites.start(away)
-            await wait_for(lambda leader=leader: "snapshot sent" in log_of(leader), "the snapshot is sent", 120)
+            await until(lambda leader=leader: "snapshot sent" in log_of(leader), "the snapshot is sent", 120)
             size, seconds = re.search(r"snapshot sent .* bytes=(\d+) seconds=(\S+)", log_of(leader)).groups()
             rates[name] = int(size) / float(seconds) / 1e6
             print(f"{buffers} buffers, {name}: {int(size) / 1e6:.0f} MB in {seconds} s, {rates[name]:.0f} MB/s")

@@ -12,38 +12,63 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import re
 import signal
 import time
 from collections import Counter, defaultdict
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final, Self
 
+import smtpraft
 from smtpraft.client.api import ApiClient, Json
 from smtpraft.demo.nodes import DemoCluster, DemoNode, NodeFailed
+from tests.waiting import until
 
-from .journal import Journal, Outage
+from .forking import Forked
+from .journal import Fault, Journal, Outage
 from .load import CLIENTS_PER_NODE, PACE_S, Load
 from .ports import PortBlock
 from .state import at_one_index, difference, read_state
 from .witness import Witness
 
-LEASE_S: Final = 2.0  # the default of cluster.lease_ms
 WAIT_S: Final = 30.0  # for what takes a second or two on an idle machine
 LAST_LINES: Final = 40
+PATIENT: Final = {"CLUSTER__ELECTION_TIMEOUT_MS": "1000", "CLUSTER__LEASE_MS": "10000"}
+"""For tests that count elections: a busy machine causes none. A leader that ends is still replaced at once."""
 
+_PACKAGE_ROOT: Final = str(Path(smtpraft.__file__).resolve().parents[1])
 _LEADS: Final = re.compile(r" role=leader was=\S+ term=(\d+) ")
 _ROUTINE: Final = re.compile(r" smtp\.handler Reception | delivery\.records Delivery ")
 _BAD: Final = re.compile(r" (ERROR|CRITICAL) |Traceback|never retrieved|never awaited|was destroyed")
 
 
+class ForkedNode(DemoNode):
+    """A node that starts in a tenth of the time, unless a launcher has to run it, or it is to run other code."""
+
+    def start(self, environ: Mapping[str, str]) -> None:
+        if self.launcher or environ["PYTHONPATH"].split(os.pathsep)[0] != _PACKAGE_ROOT:
+            super().start(environ)
+            return
+        log = self.directory / "log"
+        log.touch()
+        self.process = Forked(["serve", "--config", str(self.directory / "smtpraft.toml")], environ, log)
+
+
 class Cluster(DemoCluster):
     """The demo's cluster, with faults. Every digest that is seen is compared with those of other nodes."""
 
-    def __init__(self, directory: Path, ports: Sequence[int], count: int, settings: Mapping[str, str]) -> None:
-        """`settings` by the names of environment variables without `SMTPRAFT_`: `DELIVERY__RETRY_S`."""
+    def __init__(
+        self, directory: Path, ports: Sequence[int], count: int, settings: Mapping[str, str], *, forks: bool = True
+    ) -> None:
+        """`settings` by the names of environment variables without `SMTPRAFT_`: `DELIVERY__RETRY_S`.
+
+        Without `forks` each start is that of a new interpreter, as an operator's is.
+        """
         super().__init__(directory, count, ports[0], ports[1 : 1 + 3 * count])
+        if forks:
+            self.nodes = [ForkedNode(**vars(node)) for node in self.nodes]
         self.spare_ports = ports[1 + 3 * count :]
         self._environ |= {f"SMTPRAFT_{name}": value for name, value in settings.items()}
         self.digests: defaultdict[int, dict[str, str]] = defaultdict(dict)
@@ -144,6 +169,16 @@ class Cluster(DemoCluster):
         return "\n\n".join(ends)
 
 
+def log_of(node: DemoNode) -> str:
+    """Return all that the processes of a node have logged."""
+    return "".join(_lines(node))
+
+
+def elections(nodes: Iterable[DemoNode]) -> int:
+    """Return how often these nodes have missed their leader and asked for votes."""
+    return sum(log_of(node).count("role=pre-candidate") for node in nodes)
+
+
 def _lines(node: DemoNode) -> Iterator[str]:
     path = node.directory / "log"
     if path.exists():
@@ -162,13 +197,14 @@ class Stage:
         settings: Mapping[str, str] | None = None,
         expected: Iterable[str] = (),
         start: bool = True,
+        forks: bool = True,
     ) -> None:
         """`expected`: what a log line of level ERROR may hold in this test. Without `start` the test starts nodes."""
-        self.journal = Journal()
+        self.journal = Journal(self.pid_of, lambda node: log_of(self.node(node)))
         self._block = PortBlock()
         ports = self._block.ports
-        self.witness = Witness(ports[0], self.journal.arrived_from)
-        self.cluster = Cluster(directory, ports, count, settings or {})
+        self.witness = Witness(ports[0], self.journal.arrived_from, self.pid_of)
+        self.cluster = Cluster(directory, ports, count, settings or {}, forks=forks)
         self._expected = tuple(expected)
         self._start = start
 
@@ -210,7 +246,7 @@ class Stage:
 
     def kill(self, *nodes: DemoNode) -> list[Outage]:
         """SIGKILL these nodes at once."""
-        outages = [self.journal.outage(node.id) for node in nodes]
+        outages = [self.journal.outage(node.id, Fault.ENDS) for node in nodes]
         for node in nodes:
             assert node.process is not None
             node.process.kill()
@@ -225,8 +261,9 @@ class Stage:
 
     def pause(self, node: DemoNode) -> Outage:
         """SIGSTOP: everything stands still, its sockets stay open, its clocks run on."""
-        outage = self.journal.outage(node.id)
+        outage = self.journal.outage(node.id, Fault.STANDS_STILL)
         self._signal(node, signal.SIGSTOP)
+        os.waitid(os.P_PID, outage.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
         return outage
 
     def resume(self, node: DemoNode) -> None:
@@ -235,13 +272,17 @@ class Stage:
 
     def terminate(self, *nodes: DemoNode) -> list[Outage]:
         """SIGTERM these nodes at once."""
-        outages = [self.journal.outage(node.id) for node in nodes]
+        outages = [self.journal.outage(node.id, Fault.ENDS) for node in nodes]
         for node in nodes:
             self._signal(node, signal.SIGTERM)
         return outages
 
     def node(self, node_id: str) -> DemoNode:
         return next(node for node in self.cluster.nodes if node.id == node_id)
+
+    def pid_of(self, node_id: str) -> int:
+        """Return the newest process of a node, running or not; -1 if the stage has none of that name."""
+        return next((node.process.pid for node in self.cluster.nodes if node.id == node_id and node.process), -1)
 
     @staticmethod
     def _signal(node: DemoNode, number: signal.Signals) -> None:
@@ -299,12 +340,4 @@ def _summary(status: Json) -> dict[str, object]:
     return {name: status[name] for name in names}
 
 
-async def wait_for(condition: Callable[[], bool | Awaitable[bool]], what: str, timeout_s: float = WAIT_S) -> float:
-    """Return the seconds it took until `condition` said yes."""
-    started = time.monotonic()
-    while True:
-        answer = condition()
-        if answer if isinstance(answer, bool) else await answer:
-            return time.monotonic() - started
-        assert time.monotonic() - started < timeout_s, f"not within {timeout_s:.0f} s: {what}"
-        await asyncio.sleep(0.02)
+wait_for = until

@@ -1,14 +1,16 @@
 """What the clients were told and what arrived, with nodes and times: the evidence on which the cluster tests judge.
 
-Times are monotonic seconds of the test's process. Nodes are named by their ids.
+Times are monotonic seconds of the test's process. A verdict rests on their order alone, never on a duration. Nodes are
+named by their ids.
 """
 
 from __future__ import annotations
 
+import enum
 import re
 import time
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -20,13 +22,21 @@ CONNECTIONS_PER_ROUTE: Final = 8  # the default of delivery.connections_per_rout
 REPEATS_PER_KILL_MAX: Final = UNREPORTED_MAX + max(CONNECTIONS_PER_ROUTE, MAILDIR_THREADS)
 """Delivered and not yet recorded (docs/design.md, promise 4): the bound of the outbox, and what is under way."""
 
-RECORDED_S: Final = 3.0
-"""So long the outcome of a delivery may be on its way to the log: an election, and the work of a busy machine."""
-
-BUFFERED_S: Final = 1.0
-"""What a node wrote before it was stopped may be read here a little later."""
+_MAY_REPEAT: Final = re.compile(r" lease lost id=| TransientFailure .* while waiting for the answer to the message")
+"""A node's own records of a message that may arrive twice: it lost its lease, or the reply to the final dot."""
 
 _ATTEMPT_ID: Final = re.compile(rb"^" + ID_FIELD + rb"([^\r\n]*)", re.MULTILINE)
+
+
+@dataclass(frozen=True, slots=True)
+class Origin:
+    """Who brought a copy."""
+
+    node: str
+    pid: int
+    """Of the node's process that made the connection."""
+    invited_at: float = float("inf")
+    """When the sink answered DATA with 354."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,8 +44,12 @@ class Copy:
     """One message that a node handed to the sink."""
 
     at: float
-    node: str
+    origin: Origin
     recipients: tuple[str, ...]
+
+    @property
+    def node(self) -> str:
+        return self.origin.node
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,11 +73,21 @@ class Answer:
 
 @dataclass(frozen=True, slots=True)
 class Trouble:
-    """A client was refused, or its session broke."""
+    """A client was refused, or its session broke. `began_at` is when it began that message, or that session."""
 
+    began_at: float
     at: float
     node: str
     what: str
+
+
+class Fault(enum.Enum):
+    """What became of a node's process."""
+
+    ENDS = "ends"
+    STANDS_STILL = "stands still"
+    RUNS_ON = "runs on"
+    """Without a majority, or without one of its workers."""
 
 
 @dataclass(slots=True)
@@ -71,20 +95,38 @@ class Outage:
     """From `since` to `until` this node was down, or was not yet ready again: trouble with it is no wonder."""
 
     node: str
+    pid: int
+    fault: Fault
     since: float
     until: float = float("inf")
+
+
+@dataclass(frozen=True, slots=True)
+class Causes:
+    """The repeats, by what excuses them."""
+
+    by_outage: list[list[Repeat]]
+    """For each outage: what a process that ended had not recorded, or the one dot of a process that stood still."""
+    by_own_record: list[Repeat]
+    """The node that brought the first copy has logged a lost lease or reply, for at least so many messages."""
+    unexcused: list[Repeat]
 
 
 class Journal(Book):
     """The demo's book, and who, when and where."""
 
-    def __init__(self) -> None:
+    def __init__(self, pid_of: Callable[[str], int], log_of: Callable[[str], str]) -> None:
+        """Both are asked with a node: for its newest process, and for all that it has logged."""
         super().__init__()
         self.copies: defaultdict[str, list[Copy]] = defaultdict(list)
         self.answers: list[Answer] = []
         self.troubles: list[Trouble] = []
         self.outages: list[Outage] = []
         self.last_arrival = time.monotonic()
+        self._pid_of = pid_of
+        self._log_of = log_of
+        self._brought: defaultdict[int, list[str]] = defaultdict(list)
+        """The attempts that each process has brought, in order."""
         self._nodes: dict[str, str] = {}
         self._next_sender = 0
 
@@ -98,13 +140,13 @@ class Journal(Book):
         """Return the node that this attempt was made at."""
         return self._nodes[attempt_id.split("-")[1]]
 
-    def trouble(self, node: str, error: Exception) -> None:
+    def trouble(self, node: str, error: Exception, began_at: float) -> None:
         """Note what a client of `node` met."""
-        self.troubles.append(Trouble(time.monotonic(), node, f"{type(error).__name__}: {error}"))
+        self.troubles.append(Trouble(began_at, time.monotonic(), node, f"{type(error).__name__}: {error}"))
 
-    def outage(self, node: str) -> Outage:
-        """A node is being stopped now."""
-        outage = Outage(node, time.monotonic())
+    def outage(self, node: str, fault: Fault) -> Outage:
+        """A fault of a node begins now."""
+        outage = Outage(node, self._pid_of(node), fault, time.monotonic())
         self.outages.append(outage)
         return outage
 
@@ -114,12 +156,13 @@ class Journal(Book):
         if outcome is MessageFate.ACKNOWLEDGED:
             self.answers.append(Answer(attempt_id, self.node_of(attempt_id), sent_at, time.monotonic()))
 
-    def arrived_from(self, node: str, recipients: list[str], content: bytes) -> None:
-        """Note a copy that `node` delivered."""
+    def arrived_from(self, origin: Origin, recipients: list[str], content: bytes) -> None:
+        """Note a copy that a node delivered."""
         self.last_arrival = time.monotonic()
         if found := _ATTEMPT_ID.search(content):
-            copy = Copy(self.last_arrival, node, tuple(recipients))
-            self.copies[found[1].decode("ascii", "replace")].append(copy)
+            attempt = found[1].decode("ascii", "replace")
+            self.copies[attempt].append(Copy(self.last_arrival, origin, tuple(recipients)))
+            self._brought[origin.pid].append(attempt)
         self.arrived(recipients, content)
 
     def bounced(self, attempt_id: str, recipient: str) -> None:
@@ -143,28 +186,40 @@ class Journal(Book):
                         break
         return found
 
-    def unexcused_repeats(self) -> list[Repeat]:
-        """Return the repeats that no outage explains: the first copy did not come from a node that was just stopped."""
-        return [
-            repeat
-            for repeat in self.repeats()
-            if not any(
-                outage.node == repeat.first.node
-                and outage.since - RECORDED_S <= repeat.first.at <= outage.since + BUFFERED_S
-                for outage in self.outages
-            )
-        ]
+    def causes(self) -> Causes:
+        """Return every repeat with its cause, by promise 4. Each cause excuses a bounded number of messages."""
+        causes = Causes([[] for _ in self.outages], [], [])
+        named: dict[str, int] = {}
+        for repeat in self.repeats():
+            node = repeat.first.node
+            for outage, excused in zip(self.outages, causes.by_outage, strict=True):
+                if self._was_unrecorded(repeat, outage) or (_was_at_its_dot(repeat, outage) and not excused):
+                    excused.append(repeat)
+                    break
+            else:
+                if node not in named:
+                    named[node] = len(_MAY_REPEAT.findall(self._log_of(node)))
+                taken = {other.attempt for other in causes.by_own_record if other.first.node == node}
+                is_named = len(taken | {repeat.attempt}) <= named[node]
+                (causes.by_own_record if is_named else causes.unexcused).append(repeat)
+        return causes
+
+    def _was_unrecorded(self, repeat: Repeat, outage: Outage) -> bool:
+        """True if the process that ended had brought this message, as one of the last that it brought.
+
+        A server of others may show the two copies in either order.
+        """
+        return (
+            outage.fault is Fault.ENDS
+            and outage.since < repeat.again.at
+            and outage.pid in (repeat.first.origin.pid, repeat.again.origin.pid)
+            and repeat.first.origin.pid != repeat.again.origin.pid
+            and repeat.attempt in self._brought[outage.pid][-REPEATS_PER_KILL_MAX:]
+        )
 
     def repeats_by_outage(self) -> list[int]:
         """Return how many repeats each outage explains, in the order of the outages."""
-        counts: Counter[int] = Counter()
-        for repeat in self.repeats():
-            at = repeat.first.at
-            for number, outage in enumerate(self.outages):
-                if outage.node == repeat.first.node and outage.since - RECORDED_S <= at <= outage.since + BUFFERED_S:
-                    counts[number] += 1
-                    break
-        return [counts[number] for number in range(len(self.outages))]
+        return [len(excused) for excused in self.causes().by_outage]
 
     def unexcused_troubles(self) -> list[Trouble]:
         """Return what clients of nodes met that were up."""
@@ -172,7 +227,7 @@ class Journal(Book):
             trouble
             for trouble in self.troubles
             if not any(
-                outage.node == trouble.node and outage.since <= trouble.at <= outage.until + BUFFERED_S
+                outage.node == trouble.node and outage.since <= trouble.at and trouble.began_at <= outage.until
                 for outage in self.outages
             )
         ]
@@ -215,16 +270,24 @@ class Journal(Book):
         assert not self.misrouted, f"{self.misrouted} copies came to people they were not for"
 
     def check_repeats(self) -> None:
-        """Fail if a message came twice without an outage to explain it, or one outage explains too many."""
-        unexcused = self.unexcused_repeats()
+        """Fail if a message came twice, and promise 4 does not excuse it."""
+        unexcused = self.causes().unexcused
         assert not unexcused, f"delivered twice without need: {_some(unexcused)}\noutages: {self.outages}"
-        counts = self.repeats_by_outage()
-        assert max(counts, default=0) <= REPEATS_PER_KILL_MAX, f"repeats by outage: {counts}"
 
     def check_sessions(self) -> None:
         """Fail if a client of a node that was up was refused, or its session broke."""
         unexcused = self.unexcused_troubles()
         assert not unexcused, f"sessions with nodes that were up: {_some(unexcused)}\noutages: {self.outages}"
+
+
+def _was_at_its_dot(repeat: Repeat, outage: Outage) -> bool:
+    """True if the later copy had its 354 when its node was stopped, and ended after that: only the dot was left."""
+    late = repeat.again
+    return (
+        outage.fault is Fault.STANDS_STILL
+        and late.origin.pid == outage.pid != repeat.first.origin.pid
+        and late.origin.invited_at < outage.since < late.at
+    )
 
 
 def _some(items: Sequence[object], count: int = 10) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import base64
 import random
+import time
 from collections.abc import Iterator, Sequence
 from typing import Final, Self
 
@@ -44,6 +45,28 @@ class _Steady(Supply):
         return self._pace_s
 
 
+class _Client(DemoClient):
+    """Stays with one node, and notes each trouble with the beginning of what failed."""
+
+    def __init__(self, node: DemoNode, supply: Supply, journal: Journal) -> None:
+        super().__init__(journal.new_sender(node.id), [node.smtp_port], supply, journal, self._note)
+        self._node = node
+        self._journal = journal
+        self._session_at = self._message_at = 0.0
+
+    async def _session(self, port: int) -> None:
+        self._session_at = self._message_at = time.monotonic()
+        await super()._session(port)
+
+    async def _send(self, number: int, message: bytes) -> None:
+        self._message_at = time.monotonic()
+        await super()._send(number, message)
+
+    def _note(self, error: Exception) -> None:
+        reply = getattr(error, "reply", "421")  # a 421 ends the session, as a broken connection does
+        self._journal.trouble(self._node.id, error, self._session_at if reply.startswith("421") else self._message_at)
+
+
 class Load:
     """`async with Load(nodes, journal) as load: …; await load.finish()`."""
 
@@ -65,23 +88,14 @@ class Load:
     async def __aenter__(self) -> Self:
         for node in self._nodes:
             for _ in range(self._clients_per_node):
-                self._tasks.append(asyncio.create_task(self._client(node).run(), name=f"client of {node.id}"))
+                client = _Client(node, self._supply, self._journal)
+                self._tasks.append(asyncio.create_task(client.run(), name=f"client of {node.id}"))
         return self
 
     async def __aexit__(self, *_: object) -> None:
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
-
-    def _client(self, node: DemoNode) -> DemoClient:
-        journal = self._journal
-        return DemoClient(
-            journal.new_sender(node.id),
-            [node.smtp_port],
-            self._supply,
-            journal,
-            lambda error: journal.trouble(node.id, error),
-        )
 
     async def wait_acknowledged(self, more: int, timeout_s: float = 30.0) -> None:
         """Return when `more` messages have been acknowledged."""

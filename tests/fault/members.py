@@ -11,8 +11,9 @@ from typing import Final
 
 from smtpraft.client.api import Json
 from smtpraft.demo.nodes import DemoNode
+from tests.waiting import until
 
-from .cluster import Cluster, Stage, wait_for
+from .cluster import Cluster, Stage, log_of
 
 COMMAND_S: Final = 30.0
 
@@ -29,7 +30,7 @@ async def found(stage: Stage, founders: Sequence[DemoNode]) -> None:
 async def join(stage: Stage, node: DemoNode, seed: DemoNode) -> None:
     """Start a node with an empty directory that is to join the cluster of `seed`; wait until it waits."""
     launch_joining(stage.cluster, node, seed)
-    await wait_for(lambda: "waiting to be admitted" in log_of(node), f"{node.id} waits to be admitted")
+    await until(lambda: "waiting to be admitted" in log_of(node), f"{node.id} waits to be admitted")
 
 
 def launch_joining(cluster: Cluster, node: DemoNode, seed: DemoNode) -> None:
@@ -76,14 +77,10 @@ async def voting(asked: DemoNode, *nodes: DemoNode) -> None:
         rows = await members(asked)
         return all(node.id in rows and rows[node.id]["role"] == "voter" for node in nodes)
 
-    await wait_for(all_vote, f"{[node.id for node in nodes]} have votes")
+    await until(all_vote, f"{[node.id for node in nodes]} have votes")
 
 
 def wipe(node: DemoNode) -> None:
     """Its disk is lost, with all that was on it."""
     assert not node.running
     shutil.rmtree(node.directory / "data")
-
-
-def log_of(node: DemoNode) -> str:
-    return (node.directory / "log").read_text()

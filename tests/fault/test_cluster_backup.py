@@ -16,8 +16,9 @@ import pytest
 from smtpraft.client.api import ApiClient
 from smtpraft.demo.nodes import DemoCluster, DemoNode
 from smtpraft.spool.records import Space
+from tests.waiting import until
 
-from .cluster import Stage, wait_for
+from .cluster import Stage
 from .state import at_one_index, difference, read_state
 from .town import Line
 
@@ -126,7 +127,7 @@ async def test_a_backup_begins_a_new_cluster_and_its_queue_is_delivered(director
             await stage.witness.open()
             await stage.wait_delivered()
             stage.journal.check_mail()
-            await wait_for(lambda: same_state(restored.nodes), "the queue is empty on all of them")
+            await until(lambda: same_state(restored.nodes), "the queue is empty on all of them")
             for node in restored.nodes:
                 assert read_state(node)["records"] == kept
                 log = (node.directory / "log").read_text()

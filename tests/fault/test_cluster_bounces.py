@@ -12,6 +12,7 @@ import pytest
 from smtpraft.demo.book import MessageFate
 
 from .cluster import Stage
+from .journal import Origin
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(180)]
 
@@ -37,10 +38,10 @@ class Notifications:
         stage.witness.refuses = lambda recipient: recipient in NOBODY
         stage.witness.arrived = self._arrived
 
-    def _arrived(self, node: str, recipients: list[str], content: bytes) -> None:
+    def _arrived(self, origin: Origin, recipients: list[str], content: bytes) -> None:
         about, own = _QUEUE_ID.search(content), _MESSAGE_ID.search(content)
         if about is None or own is None or b"MAILER-DAEMON" not in content.partition(b"\r\n\r\n")[0]:
-            self._journal.arrived_from(node, recipients, content)
+            self._journal.arrived_from(origin, recipients, content)
             return
         attempt = _ATTEMPT.search(content)
         assert attempt is not None

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import itertools
 import os
 import smtplib
-import time
-from collections import defaultdict
+from collections import Counter
 from pathlib import Path
 from typing import Final
 
@@ -16,13 +14,14 @@ import pytest
 from smtpraft.client.api import ApiClient
 from smtpraft.demo.nodes import DemoNode
 from tests.integration.sinks import OK, Sink
+from tests.waiting import until
 
-from .cluster import Stage
+from .cluster import Stage, log_of
+from .test_cluster_commands import typed
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(240)]
 
-RETRY_S: Final = 2.0
-JITTER: Final = 0.1  # the default of delivery.retry_jitter_percent
+HOUR_S: Final = 3600
 MESSAGES: Final = 9
 DAY_S: Final = 86_400
 
@@ -69,15 +68,36 @@ async def lead(stage: Stage, node: DemoNode) -> None:
         )
 
 
+async def due_after_two_tries(stage: Stage, count: int) -> dict[str, int]:
+    """Wait until so many messages are recorded as tried twice; return when each recipient is due again, in ms."""
+    recipients = []
+
+    async def are_recorded() -> bool:
+        queue = await stage.cluster.queue(await stage.cluster.leader())
+        recipients[:] = [message["recipients"][0] for message in queue]
+        return sum(recipient["attempts"] >= 2 for recipient in recipients) == count
+
+    await until(are_recorded, lambda: recipients)
+    return {recipient["address"]: recipient["next_attempt"] for recipient in recipients}
+
+
+def send(node: DemoNode, recipient: str) -> None:
+    with smtplib.SMTP("127.0.0.1", node.smtp_port) as client:
+        client.sendmail("a@example.org", [recipient], "Subject: x\r\n\r\nx")
+
+
 async def test_no_wall_clock_makes_mail_older(directory: Path) -> None:
-    """RFC 5321 §4.5.4.1: mail is given up after days, not when somebody's clock says so."""
-    tried: defaultdict[str, list[float]] = defaultdict(list)
+    """RFC 5321 §4.5.4.1: mail is given up after days, not when somebody's clock says so.
+
+    A message is tried again after a second, and then after an hour: so twice in this test, whatever the clocks do.
+    """
+    tried: Counter[str] = Counter()
     open_again = False
 
     def rule(stage: str, said: str) -> str:
         if stage != "rcpt" or open_again:
             return OK
-        tried[said].append(time.monotonic())
+        tried[said] += 1
         return "450 4.2.0 not now"
 
     async with Stage(directory, start=False) as stage, Sink(rule) as sink:
@@ -85,7 +105,7 @@ async def test_no_wall_clock_makes_mail_older(directory: Path) -> None:
         for node in nodes:
             file = node.directory / "smtpraft.toml"
             text = file.read_text().replace(f"127.0.0.1:{stage.witness.port}", f"127.0.0.1:{sink.port}")
-            file.write_text(text.replace("retry_s = [1]", f"retry_s = [{RETRY_S}]"))
+            file.write_text(text.replace("retry_s = [1]", f"retry_s = [1, {HOUR_S}]"))
         clocks = Clocks(stage, directory)
         right, behind, ahead = nodes
         for node, seconds in ((right, 0), (behind, -2 * 3600), (ahead, 10 * DAY_S)):
@@ -93,10 +113,9 @@ async def test_no_wall_clock_makes_mail_older(directory: Path) -> None:
         await clocks.start(*nodes)
         await lead(stage, right)
         for number in range(MESSAGES):
-            with smtplib.SMTP("127.0.0.1", nodes[number % 3].smtp_port) as client:
-                client.sendmail("a@example.org", [f"b{number}@example.net"], "Subject: x\r\n\r\nx")
+            await asyncio.to_thread(send, nodes[number % 3], f"b{number}@example.net")
+        await due_after_two_tries(stage, MESSAGES)
         await lead(stage, ahead)
-        await asyncio.sleep(RETRY_S / 4)
         stage.kill(ahead)
         await lead(stage, behind)
         clocks.set(ahead, 0)
@@ -107,11 +126,16 @@ async def test_no_wall_clock_makes_mail_older(directory: Path) -> None:
         clocks.set(behind, 0)
         await clocks.start(*nodes)
         await lead(stage, right)
-        await sink.wait(lambda: len(tried) == MESSAGES and min(map(len, tried.values())) >= 3, 60)
+        for number, node in enumerate(nodes, MESSAGES):  # each node tries these after all that it thinks is due
+            await asyncio.to_thread(send, node, f"b{number}@example.net")
+        count = MESSAGES + len(nodes)
+        due = await due_after_two_tries(stage, count)
+        assert list(tried.values()) == [2] * count
+        spread_ms = max(due.values()) - min(due.values())
+        assert spread_ms < 1000 * HOUR_S / 2, "the cluster's time has jumped between the old and the new"
         open_again = True
-        await sink.wait_received(MESSAGES, 60)
+        assert (await typed(right.admin_port, "queue", "flush"))[0] == 0
+        await sink.wait_received(count, 60)
         for node in nodes:
-            assert "Expiration" not in (node.directory / "log").read_text()
-    waits = [later - sooner for moments in tried.values() for sooner, later in itertools.pairwise(moments)]
-    assert min(waits) >= RETRY_S * (1 - JITTER) - 0.1, sorted(waits)
-    assert len(sink.received) == MESSAGES
+            assert "Expiration" not in log_of(node)
+    assert len(sink.received) == count

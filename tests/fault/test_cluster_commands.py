@@ -28,7 +28,6 @@ def send(port: int) -> None:
         client.sendmail("a@example.org", ["b@example.net"], b"Subject: x\r\n\r\nhello\r\n")
 
 
-@pytest.mark.slow
 async def test_without_a_majority_reads_tell_what_one_node_knows(tmp_path: Path) -> None:
     """`kv` tells it too, but its exit status keeps a script from building on it (promise 6)."""
     async with Stage(tmp_path) as stage:
@@ -42,7 +41,7 @@ async def test_without_a_majority_reads_tell_what_one_node_knows(tmp_path: Path)
         message = output.splitlines()[1].split()[0].rstrip("!")
         stage.kill(*others)
 
-        for words, expected, exit_status in (
+        cases = (
             (("queue", "list"), "b@example.net", 0),
             (("queue", "list", "-j"), message, 0),
             (("queue", "show", message), "b@example.net", 0),
@@ -53,8 +52,9 @@ async def test_without_a_majority_reads_tell_what_one_node_knows(tmp_path: Path)
             (("kv", "get", "K"), "V", 75),
             (("kv", "list"), "K", 75),
             (("kv", "get", "K", "--stale"), "V", 0),
-        ):
-            status, output, errors = await typed(port, *words)
+        )
+        answers = await asyncio.gather(*(typed(port, *words) for words, _, _ in cases))  # each waits for a majority
+        for (words, expected, exit_status), (status, output, errors) in zip(cases, answers, strict=True):
             assert (status, expected in output) == (exit_status, True), (words, status, output, errors)
             marked = "this is what" in errors
             assert marked == (words[0] in ("queue", "member", "kv") and "--stale" not in words), (words, errors)

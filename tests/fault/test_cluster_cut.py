@@ -8,19 +8,26 @@ from typing import Final
 
 import pytest
 
-from .cluster import Stage, wait_for
-from .links import Links
-from .test_cluster_outages import owned_by
+from smtpraft.demo.nodes import DemoNode
+from tests.waiting import until
 
-pytestmark = [pytest.mark.fault, pytest.mark.slow, pytest.mark.timeout(120)]
+from .cluster import Stage
+from .links import Links
+from .test_cluster_outages import moved_or_gone
+
+pytestmark = [pytest.mark.fault, pytest.mark.timeout(120)]
 
 QUEUED: Final = 60
-NOTICED_S: Final = 0.4  # an election timeout without a word, and more
+
+
+async def has_noticed(node: DemoNode) -> bool:
+    status = await asyncio.to_thread(node.status)
+    return status is not None and not status["has_quorum"]
 
 
 @pytest.mark.parametrize("victim_leads", [True, False], ids=["leader", "follower"])
 async def test_a_node_without_a_majority_begins_no_delivery(directory: Path, victim_leads: bool) -> None:
-    """Its lease lasts two seconds longer than its contact: what it sent then came twice."""
+    """Its lease lasts two seconds longer than its contact: what it sent then would come twice."""
     async with Stage(directory, settings={"DELIVERY__RETRY_S": "1"}, start=False) as stage:
         cluster, witness = stage.cluster, stage.witness
         async with Links(cluster.nodes, cluster.spare_ports) as links:
@@ -36,10 +43,10 @@ async def test_a_node_without_a_majority_begins_no_delivery(directory: Path, vic
                 await load.wait_acknowledged(QUEUED)
                 await load.finish()
             links.cut(victim)
-            await asyncio.sleep(NOTICED_S)
+            await until(lambda: has_noticed(victim), "it misses the others")
             await witness.open()
             heirs = {node.id for node in survivors}
-            await wait_for(lambda: owned_by(stage, survivors[0], heirs), "the others take its queue over")
+            await until(lambda: moved_or_gone(stage, survivors[0], heirs), "the others take its queue over")
             assert not witness.dots[victim.id]
             await stage.wait_delivered()
             links.heal()

@@ -12,9 +12,11 @@ import pytest
 from smtpraft.client.exits import Exit
 from smtpraft.demo.nodes import DemoNode
 from smtpraft.storage.writer import VOUCH_AFTER_S
+from tests.waiting import until
 
-from .cluster import WAIT_S, Stage, wait_for
+from .cluster import PATIENT, WAIT_S, Stage
 from .figures import Figures
+from .journal import Fault
 from .syscalls import Strace
 from .talk import Talk
 
@@ -23,7 +25,7 @@ pytestmark = [pytest.mark.fault, pytest.mark.timeout(180)]
 WRITES: Final = "pwritev,pwritev2"  # the compiled writer's, and Python's
 HANG_US: Final = 5_000_000
 CRAWL_US: Final = 120_000
-SLOW_US: Final = 300_000
+FOR_GOOD_US: Final = 600_000_000  # until strace leaves
 
 
 def log_files(node: DemoNode) -> list[Path]:
@@ -42,7 +44,7 @@ async def test_a_sync_that_fails_ends_the_node_and_loses_nothing(directory: Path
         async with stage.load() as load:
             for node in (await stage.cluster.leader(), stage.cluster.nodes[0]):
                 await load.wait_acknowledged(40)
-                outage = stage.journal.outage(node.id)
+                outage = stage.journal.outage(node.id, Fault.ENDS)
                 async with Strace(
                     [node], directory / "trace", inject="fdatasync:error=EIO:when=3", only=log_files(node)
                 ):
@@ -70,15 +72,15 @@ async def test_a_log_that_is_refused_every_write_takes_no_mail_and_resumes_by_it
             began = time.monotonic()
             files = [*log_files(node), node.directory / "data" / "promises"]
             async with Strace([node], directory / "trace", inject=f"{WRITES}:error=EROFS", only=files):
-                await wait_for(lambda: replies(stage, node, "452 4.3.1 "), "it says 452", 5)
+                await until(lambda: replies(stage, node, "452 4.3.1 "), "it says 452")
                 figures.add(f"writes refused ({who}): 452 after", [time.monotonic() - began], "s")
-                await wait_for(lambda: led_by_one_of(stage, others), "another leads", 5)
+                await until(lambda: led_by_one_of(stage, others), "another leads")
                 await load.wait_acknowledged(60)
                 await asyncio.sleep(2 * VOUCH_AFTER_S)  # the marks of an idle log are refused, too
                 await stage.cluster.queue(node)
                 assert node.running, node.last_words()
             began = time.monotonic()
-            await wait_for(lambda: replies(stage, node, "250 "), "it takes mail again", 10)
+            await until(lambda: replies(stage, node, "250 "), "it takes mail again")
             figures.add(f"writes refused ({who}): takes mail again after", [time.monotonic() - began], "s")
             await load.wait_acknowledged(60)
             await load.finish()
@@ -103,7 +105,7 @@ async def test_a_leader_whose_disk_hangs_is_replaced(directory: Path, figures: F
             async with Strace(
                 [leader], directory / "trace", inject=f"fdatasync:delay_enter={HANG_US}", only=log_files(leader)
             ):
-                await wait_for(lambda: led_by_one_of(stage, others), "another leads")
+                await until(lambda: led_by_one_of(stage, others), "another leads")
                 figures.add("leader with a hanging disk: replaced after", [time.monotonic() - began], "s")
                 await load.wait_acknowledged(60)
             await load.wait_acknowledged(60)
@@ -124,7 +126,7 @@ async def test_a_leader_whose_disk_crawls_is_replaced_and_stays_so(directory: Pa
             async with Strace(
                 [leader], directory / "trace", inject=f"fdatasync:delay_enter={CRAWL_US}", only=log_files(leader)
             ):
-                await wait_for(lambda: led_by_one_of(stage, others), "another leads")
+                await until(lambda: led_by_one_of(stage, others), "another leads")
                 figures.add("leader with a crawling disk: replaced after", [time.monotonic() - began], "s")
                 for _ in range(10):
                     await load.wait_acknowledged(20)
@@ -136,28 +138,26 @@ async def test_a_leader_whose_disk_crawls_is_replaced_and_stays_so(directory: Pa
                 status = await asyncio.to_thread(leader.status)
                 return status is not None and status["disk"] == "ok"
 
-            await wait_for(quick, "its disk keeps up")
+            await until(quick, "its disk keeps up")
             await load.finish()
         await stage.settle()
         stage.check_mail()
         stage.journal.check_sessions()
 
 
-async def test_the_clients_of_a_node_with_a_slow_disk_do_not_wait_for_it(directory: Path, figures: Figures) -> None:
-    """The other two have synced."""
-    async with Stage(directory) as stage:
+async def test_the_clients_of_a_node_with_a_slow_disk_do_not_wait_for_it(directory: Path) -> None:
+    """The other two have synced: each 250 comes although no sync of this node ends."""
+    async with Stage(directory, settings=PATIENT) as stage:
         slow = stage.cluster.others(await stage.cluster.leader())[0]
+        trace = directory / "trace"
         async with (
-            Strace([slow], directory / "trace", inject=f"fdatasync:delay_enter={SLOW_US}", only=log_files(slow)),
+            Strace([slow], trace, inject=f"fdatasync:delay_enter={FOR_GOOD_US}", only=log_files(slow)),
             Talk(slow, stage.journal) as talk,
         ):
-            took = []
             for _ in range(11):
-                began = time.monotonic()
                 assert (await talk.send()).startswith("250 ")
-                took.append(time.monotonic() - began)
-        figures.add("a follower's disk takes 0.3 s a sync: its clients wait", took, "s")
-        assert sorted(took)[len(took) // 2] < SLOW_US / 2e6
+            await until(lambda: "fdatasync(" in trace.read_text(), "a sync has begun")
+            assert " = 0" not in trace.read_text()
         await stage.settle()
         stage.check_mail()
 
@@ -173,11 +173,10 @@ async def test_a_leader_killed_at_a_system_call_loses_nothing(directory: Path) -
             for when, call in enumerate(("fdatasync", WRITES, "writev", "write", "fdatasync", WRITES), start=1):
                 await load.wait_acknowledged(40)
                 leader = await stage.cluster.leader()
-                outage = stage.journal.outage(leader.id)
+                outage = stage.journal.outage(leader.id, Fault.ENDS)
                 async with Strace([leader], directory / "trace", inject=f"{call}:signal=SIGKILL:when={when}"):
                     code = await wait_end(leader)
                 assert code == -9
-                outage.since = time.monotonic()
                 await load.wait_acknowledged(40)
                 await stage.restart(outage)
             await load.finish()

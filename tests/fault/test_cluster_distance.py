@@ -11,8 +11,9 @@ from typing import Final
 import pytest
 
 from smtpraft.demo.nodes import DemoNode
+from tests.waiting import until
 
-from .cluster import Stage, wait_for
+from .cluster import Stage
 from .figures import Figures
 from .links import Links
 
@@ -33,7 +34,6 @@ def said(node: DemoNode, pattern: re.Pattern[str], skip: int = 0) -> list[tuple[
     return [found.groups() for found in pattern.finditer(text)]
 
 
-@pytest.mark.slow
 async def test_a_network_too_slow_for_the_timeout_is_spoken_of_once(directory: Path, figures: Figures) -> None:
     """Two nodes side by side and one far away, with a timeout that is too low; then with the one that is advised."""
     async with Stage(directory, start=False) as stage:
@@ -48,8 +48,8 @@ async def test_a_network_too_slow_for_the_timeout_is_spoken_of_once(directory: P
 
             links.move(far, ONE_WAY_S)
             await start(CLUSTER__ELECTION_TIMEOUT_MS=str(TIMEOUT_MS))
-            await wait_for(lambda: all(said(node, _FAR) for node in near), "the near ones speak of the far one")
-            await wait_for(lambda: len(said(far, _FAR)) == 2, "the far one speaks of both")
+            await until(lambda: all(said(node, _FAR) for node in near), "the near ones speak of the far one")
+            await until(lambda: len(said(far, _FAR)) == 2, "the far one speaks of both")
             warnings = [line for node in cluster.nodes for line in said(node, _FAR)]
             assert sorted(peer for peer, _, _ in warnings) == sorted([*(node.id for node in near), far.id, far.id])
             measured_ms = [float(text) for _, text, _ in warnings]
@@ -66,16 +66,16 @@ async def test_a_network_too_slow_for_the_timeout_is_spoken_of_once(directory: P
                     assert is_long == (far.id in (node.id, peer)), (node.id, peer, row)
 
             links.move(far, 0.0)
-            await wait_for(lambda: all(said(node, _NEAR) for node in cluster.nodes), "it is near again")
+            await until(lambda: all(said(node, _NEAR) for node in cluster.nodes), "it is near again")
             assert sum(len(said(node, _FAR)) for node in cluster.nodes) == len(warnings), "once each, and no more"
 
             links.move(far, ONE_WAY_S)
             cluster.kill()
             ends = {node.id: (node.directory / "log").stat().st_size for node in cluster.nodes}
             await start(CLUSTER__ELECTION_TIMEOUT_MS=str(advised_ms), CLUSTER__LEASE_MS=str(3 * advised_ms))
-            async with stage.load() as load:
-                await load.wait_acknowledged(200)
+            async with stage.load(clients_per_node=2) as load:
                 await asyncio.sleep(5)  # more than the eight pings that a warning takes
+                await load.wait_acknowledged(10)
                 await load.finish()
             for node in cluster.nodes:
                 assert said(node, _FAR, ends[node.id]) == []

@@ -11,16 +11,16 @@ from pathlib import Path
 import pytest
 
 from benches.system.sink import certificate, sink
+from tests.waiting import until
 
 from .cluster import Stage
 from .figures import Figures
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(180)]
 
-MESSAGES = 1500
+MESSAGES = 600
 
 
-@pytest.mark.slow
 async def test_a_new_tls_connection_for_each_message_costs_no_leader_its_place(
     directory: Path, figures: Figures
 ) -> None:
@@ -43,9 +43,11 @@ async def test_a_new_tls_connection_for_each_message_costs_no_leader_its_place(
             async with stage.load([leader], pace_s=0.0, messages=repeat(b"Subject: x\r\n\r\nhello\r\n")) as load:
                 await load.wait_acknowledged(MESSAGES)
                 await load.finish()
-            async with asyncio.timeout(60):
-                while any(json.loads(await cluster.ask(leader, "/v1/overview"))["queue"].values()):  # noqa: ASYNC110
-                    await asyncio.sleep(0.1)
+
+            async def is_empty() -> bool:
+                return not any(json.loads(await cluster.ask(leader, "/v1/overview"))["queue"].values())
+
+            await until(is_empty, "all is delivered", 60)
             seconds = time.monotonic() - began
             after = json.loads(await cluster.ask(leader, "/v1/status"))
             assert (after["term"], after["leader_id"]) == (before["term"], before["leader_id"])

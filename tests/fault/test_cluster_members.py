@@ -10,10 +10,11 @@ import pytest
 
 from smtpraft.client.exits import Exit
 from smtpraft.demo.nodes import DemoNode
+from tests.waiting import until
 
-from .cluster import Stage, wait_for
+from .cluster import Stage, log_of
 from .figures import Figures
-from .members import add, command, found, join, launch_joining, log_of, members, succeed, voting, wipe
+from .members import add, command, found, join, launch_joining, members, succeed, voting, wipe
 
 SHORT_LOG: Final = {"CLUSTER__MAX_LOG_ENTRIES": "200", "CLUSTER__SNAPSHOT_THRESHOLD": "100"}
 """So that who is new gets a snapshot first."""
@@ -58,7 +59,7 @@ async def test_a_cluster_grows_loses_its_leader_and_has_a_lost_disk_replaced(dir
             wipe(fifth)
             waited = log_of(fifth).count("waiting to be admitted")  # it says so again and again
             launch_joining(cluster, fifth, stays[0])
-            await wait_for(lambda: log_of(fifth).count("waiting to be admitted") > waited, "it waits again")
+            await until(lambda: log_of(fifth).count("waiting to be admitted") > waited, "it waits again")
             await succeed(stays[0], "member", "replace", fifth.id)
             await voting(stays[0], fifth)
             await cluster.wait_ready(fifth)
@@ -100,7 +101,7 @@ async def test_what_is_unwise_is_declined_with_reasons(directory: Path) -> None:
         )
         assert "no member; the members are node-1, node-2, node-3" in await declined("promote", stranger.id)
         cluster.launch(stranger, CLUSTER__PEERS="[]", CLUSTER__NAME="another")
-        await wait_for(lambda: " serving node=" in log_of(stranger), "it serves alone")
+        await until(lambda: " serving node=" in log_of(stranger), "it serves alone")
         assert "belongs to cluster 'another'" in await declined(
             "add", f"{stranger.id}=127.0.0.1:{stranger.cluster_port}"
         )
@@ -113,7 +114,7 @@ async def test_what_is_unwise_is_declined_with_reasons(directory: Path) -> None:
         async def noticed() -> bool:
             return not (await members(first))[third.id]["reachable"]
 
-        await wait_for(noticed, "the leader misses it")
+        await until(noticed, "the leader misses it")
         said = await declined("remove", second.id, "--force")
         assert "this would stop the cluster at once: of 2 voters then, 2 must be there, and node-3 is not" in said
         await succeed(first, "member", "remove", third.id)  # a dead one of three: no less spare than before

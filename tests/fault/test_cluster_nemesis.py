@@ -20,7 +20,7 @@ from smtpraft.demo.nodes import DemoNode
 
 from .cluster import Stage
 from .figures import Figures
-from .journal import Outage
+from .journal import Fault, Outage
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(600)]
 
@@ -99,9 +99,9 @@ class Nemesis:
                 await self._stage.witness.open()
 
     def _begin(self, nodes: tuple[DemoNode, ...], outages: list[Outage]) -> list[Outage]:
-        """Without a majority the others lose the cluster too: what they sent and could not record may be repeated."""
+        """Without a majority the others lose the cluster too."""
         if len(nodes) * 2 > len(self._cluster.nodes):
-            outages += [self._stage.journal.outage(node.id) for node in self._cluster.others(*nodes)]
+            outages += [self._stage.journal.outage(node.id, Fault.RUNS_ON) for node in self._cluster.others(*nodes)]
         return outages
 
     async def _end(self, outages: list[Outage]) -> None:
@@ -121,7 +121,7 @@ class Nemesis:
         outages = self._stage.kill(node)
         for _ in range(3):
             self._cluster.launch(node)
-            await asyncio.sleep(self._source.uniform(0.1, 1.0))
+            await asyncio.sleep(self._source.uniform(0.02, 0.5))  # a forked node imports nothing
             outages += self._stage.kill(node)
         self._cluster.launch(node)
         await self._end(outages)

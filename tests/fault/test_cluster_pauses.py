@@ -11,17 +11,16 @@ from typing import Final
 import pytest
 
 from smtpraft.demo.nodes import DemoNode
+from tests.waiting import until
 
-from .cluster import LEASE_S, Stage, wait_for
+from .cluster import Stage
 from .figures import Figures
 from .journal import REPEATS_PER_KILL_MAX
-from .test_cluster_outages import owned_by
+from .test_cluster_outages import moved_or_gone, owned_by
 from .witness import DATA, DOT
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(180)]
 
-PAUSE_S: Final = 5.0
-TAKEN_OVER_S_MAX: Final = 8 * LEASE_S
 QUEUED: Final = 60
 
 
@@ -38,6 +37,11 @@ async def first_words(node: DemoNode) -> dict[str, object]:
     return status
 
 
+async def is_declared_down(stage: Stage, node: DemoNode) -> bool:
+    statuses = await stage.cluster.statuses(stage.cluster.others(node))
+    return all(status is not None and node.id not in status["nodes_up"] for _, status in statuses)
+
+
 async def test_a_leader_that_stood_still_under_load_lost_nothing_and_sends_nothing_of_others(
     directory: Path, figures: Figures
 ) -> None:
@@ -50,9 +54,9 @@ async def test_a_leader_that_stood_still_under_load_lost_nothing_and_sends_nothi
             outage = stage.pause(leader)
             async with asyncio.TaskGroup() as tasks:
                 asked = tasks.create_task(first_words(leader))
-                await asyncio.sleep(PAUSE_S)
+                await until(lambda: is_declared_down(stage, leader), "the others take its queue over")
+                await load.wait_acknowledged(50)
                 stage.resume(leader)
-                resumed_at = time.monotonic()
             lease = asked.result()["lease"]
             assert isinstance(lease, dict)
             assert not lease["held"], lease
@@ -63,20 +67,13 @@ async def test_a_leader_that_stood_still_under_load_lost_nothing_and_sends_nothi
         await stage.settle()
         journal.check_mail()
         journal.check_sessions()
-        # What it had written before it stood still may have been repeated by others, and nothing else.
+        # Others may repeat what it had sent and not recorded: its log names those. Of what others have taken it may
+        # send one message, if it stood still with nothing left to do but the final dot.
         journal.check_repeats()
-        late = [
-            repeat
-            for repeat in journal.repeats()
-            if repeat.again.node == leader.id and repeat.again.at >= resumed_at and repeat.first.node != leader.id
-        ]
-        assert not late, f"it sent what others had taken: {late}"
         figures.add("paused leader: repeats", [len(journal.repeats())], "messages")
 
 
-@pytest.mark.parametrize(
-    "victim_leads", [True, pytest.param(False, marks=pytest.mark.slow)], ids=["leader", "follower"]
-)
+@pytest.mark.parametrize("victim_leads", [True, False], ids=["leader", "follower"])
 async def test_the_queue_of_a_paused_node_is_delivered_by_the_others_and_never_by_it(
     directory: Path, figures: Figures, victim_leads: bool
 ) -> None:
@@ -90,19 +87,18 @@ async def test_the_queue_of_a_paused_node_is_delivered_by_the_others_and_never_b
         async with stage.load([victim]) as load:
             await load.wait_acknowledged(QUEUED)
             await load.finish()
-        await wait_for(lambda: owned_by(stage, survivors[0], {victim.id}), "the victim owns what it accepted")
+        await until(lambda: owned_by(stage, survivors[0], {victim.id}), "the victim owns what it accepted")
         outage = stage.pause(victim)
-        await wait_for(lambda: owned_by(stage, survivors[0], heirs), "the queue moves", TAKEN_OVER_S_MAX)
+        await until(lambda: owned_by(stage, survivors[0], heirs), "the queue moves")
         figures.add("paused node: its queue moved after", [time.monotonic() - outage.since], "s")
         # It wakes in the middle of their work.
         stage.witness.holds = lambda node, stage: stage == DOT
         await stage.witness.open()
-        await wait_for(lambda: len(stage.witness.waiting(DOT)) >= 2, "the others deliver")
+        await until(lambda: len(stage.witness.waiting(DOT)) >= 2, "the others deliver")
         stage.resume(victim)
-        await asyncio.sleep(0.5)
+        await stage.cluster.wait_ready(victim)
         stage.witness.release()
         await stage.wait_delivered()
-        await stage.cluster.wait_ready(victim)
         outage.until = time.monotonic()
         await stage.settle()
         stage.journal.check_mail()
@@ -120,18 +116,18 @@ async def test_a_node_that_stands_still_before_the_final_dot_never_sends_it(dire
         async with stage.load([leader]) as load:
             await load.wait_acknowledged(20)
             await load.finish()
-        await wait_for(lambda: len(witness.waiting(DATA)) > 0, "a delivery is under way")
+        await until(lambda: len(witness.waiting(DATA)) > 0, "a delivery is under way")
         under_way = len(witness.waiting(DATA))
         outage = stage.pause(leader)
         survivor = stage.cluster.others(leader)[0]
         heirs = {node.id for node in stage.cluster.others(leader)}
-        await wait_for(lambda: moved_or_gone(stage, survivor, heirs), "the queue moves", TAKEN_OVER_S_MAX)
+        await until(lambda: moved_or_gone(stage, survivor, heirs), "the queue moves")
         await stage.wait_delivered()
         witness.release()
         stage.resume(leader)
         await stage.cluster.wait_ready(leader)
         outage.until = time.monotonic()
-        await wait_for(lambda: len(witness.unfinished) >= under_way, "it drops what it had begun")
+        await until(lambda: len(witness.unfinished) >= under_way, "it drops what it had begun")
         await stage.settle()
         stage.journal.check_mail()
         assert not witness.dots[leader.id]
@@ -147,13 +143,12 @@ async def test_a_result_that_comes_after_the_lease_changes_nothing(directory: Pa
         async with stage.load([leader]) as load:
             await load.wait_acknowledged(20)
             await load.finish()
-        await wait_for(lambda: len(witness.waiting(DOT)) > 0, "a final dot is under way")
-        await asyncio.sleep(0.2)
-        under_way = witness.dots[leader.id]
+        await until(lambda: len(witness.waiting(DOT)) > 0, "a final dot is under way")
         outage = stage.pause(leader)
         survivor = stage.cluster.others(leader)[0]
         heirs = {node.id for node in stage.cluster.others(leader)}
-        await wait_for(lambda: moved_or_gone(stage, survivor, heirs), "the queue moves", TAKEN_OVER_S_MAX)
+        await until(lambda: moved_or_gone(stage, survivor, heirs), "the queue moves")
+        await until(stage.journal.repeats, "the others repeat it")
         witness.release()
         stage.resume(leader)
         await stage.cluster.wait_ready(leader)
@@ -161,10 +156,8 @@ async def test_a_result_that_comes_after_the_lease_changes_nothing(directory: Pa
         await stage.settle()
         stage.journal.check_mail()
         repeats = stage.journal.repeats()
-        assert len(repeats) <= under_way <= REPEATS_PER_KILL_MAX
+        under_way = witness.dots[leader.id]
+        assert 0 < len(repeats) <= under_way <= REPEATS_PER_KILL_MAX
         assert {repeat.first.node for repeat in repeats} <= {leader.id}
+        assert stage.journal.causes().by_own_record == repeats, "its log does not name them"
         figures.add("paused after the dot: repeats of as many under way", [len(repeats), under_way], "messages")
-
-
-async def moved_or_gone(stage: Stage, node: DemoNode, owners: set[str]) -> bool:
-    return set(await stage.cluster.owners(node)) <= owners

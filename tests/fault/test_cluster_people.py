@@ -11,8 +11,8 @@ import pytest
 
 from smtpraft.demo.nodes import DemoNode
 from smtpraft.logins.guesses import A_MINUTE
+from tests.waiting import until
 
-from .cluster import wait_for
 from .figures import Figures
 from .town import HOME, PASSWORD, TEAM, Crowd, Line, Town, open_town
 
@@ -114,7 +114,7 @@ async def test_what_one_node_is_told_all_know_and_remember(directory: Path, work
         for _ in range(A_MINUTE):
             assert await can_log_in(town, second, ann, "a guess", client=GUESSER) == "5"
         assert await can_log_in(town, second, ann, client=GUESSER) != "2"
-        await wait_for(lambda: has_ban(town, first), "the ban is committed")
+        await until(lambda: has_ban(town, first), "the ban is committed")
         stage.kill(second)
         assert await can_log_in(town, first, ann, client=GUESSER) != "2"
         assert await can_log_in(town, first, ann, client="192.0.2.1") == "2"
@@ -122,7 +122,7 @@ async def test_what_one_node_is_told_all_know_and_remember(directory: Path, work
         stage.kill(first, third)
         said = (first.directory / "log").stat().st_size
         stage.cluster.launch(first)  # it begins alone, and knows what is on its disk
-        await wait_for(lambda: b" serving " in (first.directory / "log").read_bytes()[said:], "node 1 listens")
+        await until(lambda: b" serving " in (first.directory / "log").read_bytes()[said:], "node 1 listens")
         assert await alone(town, first, ann, f"0{sales}") == ["4"] * 4
         for node in (second, third):
             stage.cluster.launch(node)
@@ -133,10 +133,9 @@ async def test_what_one_node_is_told_all_know_and_remember(directory: Path, work
             assert await is_taken(town, node, f"0{sales}") == "2"
             assert await is_taken(town, node, f"new{sales}") == "5"
         await town.change(third, "bans/delete", network=GUESSER)
-        await wait_for(lambda: is_free(town, first), "the guesser may log in again")
+        await until(lambda: is_free(town, first), "the guesser may log in again")
 
 
-@pytest.mark.slow
 async def test_a_node_that_is_left_alone_lets_nobody_in_and_refuses_nobody_for_good(directory: Path) -> None:
     async with open_town(directory, people=1) as town:
         (ann,), (first, second, third) = town.people, town.stage.cluster.nodes

@@ -11,8 +11,9 @@ import pytest
 from smtpraft.client.api import ApiClient, Json
 from smtpraft.cluster.membership.priority import STEADY_S
 from smtpraft.demo.nodes import DemoNode
+from tests.waiting import until
 
-from .cluster import Stage, wait_for
+from .cluster import PATIENT, Stage, elections
 from .figures import Figures
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(120)]
@@ -25,10 +26,9 @@ async def ask(node: DemoNode, method: str, path: str, body: Json | None = None) 
     return json.loads(answer.body)
 
 
-@pytest.mark.slow
 async def test_leadership_returns_to_the_node_of_higher_priority(directory: Path, figures: Figures) -> None:
     """By transfer, after it has been well for a while: nobody at any node is told no."""
-    async with Stage(directory, start=False) as stage:
+    async with Stage(directory, settings=PATIENT, start=False) as stage:
         preferred, *others = stage.cluster.nodes
         for node in stage.cluster.nodes:
             priority = "100" if node is preferred else "10"
@@ -45,20 +45,23 @@ async def test_leadership_returns_to_the_node_of_higher_priority(directory: Path
 
         # The first leader writes down what it advertises; the others it knows by its configuration. It is an entry of
         # its own after the one that makes a node ready.
-        await wait_for(written_down, "the members are written down", 10)
+        await until(written_down, "the members are written down")
 
-        async with stage.load() as load:
-            await load.wait_acknowledged(60)
+        async with stage.load(clients_per_node=1) as load:
+            await load.wait_acknowledged(20)
+            before = elections(stage.cluster.nodes)
             await ask(others[0], "POST", "/v1/leader/transfer", {"to": others[0].id})
             assert await stage.cluster.leader() is others[0]
+            term = (await ask(others[0], "GET", "/v1/status"))["term"]
 
             async def returned() -> bool:
                 return await stage.cluster.leader() is preferred
 
-            took = await wait_for(returned, "the preferred node leads", 3 * STEADY_S)
-            assert took > STEADY_S / 2, "leadership must not wander"
+            took = await until(returned, "the preferred node leads", 3 * STEADY_S)
+            assert (await ask(preferred, "GET", "/v1/status"))["term"] == term + 1, "leadership must not wander"
+            assert elections(stage.cluster.nodes) == before
             figures.add("leadership returned to the preferred node after", [took], "s")
-            await load.wait_acknowledged(60)
+            await load.wait_acknowledged(20)
             await load.finish()
         await stage.settle()
         stage.check_mail()

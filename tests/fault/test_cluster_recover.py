@@ -13,8 +13,9 @@ from typing import Final
 import pytest
 
 from smtpraft.demo.nodes import DemoNode
+from tests.waiting import until
 
-from .cluster import Stage, wait_for
+from .cluster import Stage
 from .test_cluster_backup import config_of, smtpraft
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(180)]
@@ -53,7 +54,7 @@ async def test_one_survivor_begins_a_new_cluster_and_says_what_is_lost(directory
         async def caught_up() -> bool:
             return {str(message["id"]) for message in await stage.cluster.queue(survivor)} == everything
 
-        await wait_for(caught_up, "the survivor has it all")
+        await until(caught_up, "the survivor has it all")
         file = directory / "recovered.snap"
         data = survivor.directory / "data"
         code, _, complaint = await smtpraft("recover", data, "--save", file)
@@ -99,8 +100,8 @@ async def test_one_survivor_begins_a_new_cluster_and_says_what_is_lost(directory
             assert {str(message["id"]) for message in await stage.cluster.queue(new)} == everything
             stage.cluster.launch(leader)  # it comes back after all
             await stage.witness.open()
-            await wait_for(lambda: stage.journal.undelivered == len(lost), "the recovered mail is delivered")
-            await wait_for(lambda: "belongs to cluster" in (leader.directory / "log").read_text(), "it is turned away")
+            await until(lambda: stage.journal.undelivered == len(lost), "the recovered mail is delivered")
+            await until(lambda: "belongs to cluster" in (leader.directory / "log").read_text(), "it is turned away")
             assert not stage.journal.repeats()
         finally:
             new.kill()

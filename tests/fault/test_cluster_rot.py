@@ -23,8 +23,9 @@ from smtpraft.demo.nodes import DemoNode
 from smtpraft.spool.database.scrub import check_all
 from smtpraft.spool.database.store import DAMAGE, Store
 from smtpraft.spool.errors import SpoolDamaged
+from tests.waiting import until
 
-from .cluster import Stage, wait_for
+from .cluster import Stage, log_of
 from .figures import Figures
 from .test_cluster_transfers import small_messages
 
@@ -91,10 +92,6 @@ def damage(path: Path, random: Random, older: Path) -> str:
         data[random.randrange(used)] ^= 1 << random.randrange(8)
     path.write_bytes(data)
     return kind
-
-
-def log_of(node: DemoNode) -> str:
-    return (node.directory / "log").read_text(errors="replace")
 
 
 def rotten(node: DemoNode) -> bool:
@@ -196,7 +193,7 @@ async def start_again(stage: Stage, node: DemoNode, what: str) -> str:
         index = await newest_applied(stage)
         stage.cluster.launch(node)
         try:
-            await wait_for(lambda index=index: whole(stage, node, index), what, HEAL_S)  # type: ignore[misc]
+            await until(lambda index=index: whole(stage, node, index), what, HEAL_S)  # type: ignore[misc]
         except BaseException as error:
             error.add_note(f"{what}\n{node.last_words(30)}")
             raise
@@ -221,7 +218,7 @@ async def test_a_node_whose_database_lost_the_copies_it_had_made_gets_them_again
         await stage.witness.close()
         async with stage.load(messages=large_messages()) as load:
             await load.wait_acknowledged(300)
-            await wait_for(lambda: compacted(stage), "the logs are compacted")
+            await until(lambda: compacted(stage), "the logs are compacted")
             await load.finish()
         victim = stage.cluster.nodes[0]
         stage.terminate(victim)
@@ -264,14 +261,13 @@ async def test_a_node_whose_mark_of_an_install_is_damaged_gets_all_from_the_othe
         stage.journal.check_mail()
 
 
-@pytest.mark.slow
 async def test_a_majority_whose_databases_are_damaged_stops_and_keeps_its_logs(directory: Path) -> None:
     """What their logs have forgotten only the third may have; what that lacks may be in theirs: so they are kept."""
     async with Stage(directory, settings=SETTINGS, expected=(" ERROR ", "Traceback")) as stage:
         await stage.witness.close()
         async with stage.load(messages=large_messages()) as load:
             await load.wait_acknowledged(300)
-            await wait_for(lambda: compacted(stage), "the logs are compacted")
+            await until(lambda: compacted(stage), "the logs are compacted")
             await load.finish()
         stage.terminate(*stage.cluster.nodes)  # so that SQLite's own log is gone, and hides nothing
         for node in stage.cluster.nodes:
@@ -285,7 +281,7 @@ async def test_a_majority_whose_databases_are_damaged_stops_and_keeps_its_logs(d
         for node in stage.cluster.nodes:
             stage.cluster.launch(node)
         for node in victims:
-            await wait_for(lambda node=node: "If a majority of the members lost" in log_of(node), "it says so", 30)  # type: ignore[misc]
+            await until(lambda node=node: "If a majority of the members lost" in log_of(node), "it says so")
             assert list((data_of(node) / "wal").glob("*.lost"))
             assert (data_of(node) / "spool" / "queue.db.damaged").exists()
         for _, status in await stage.cluster.statuses():

@@ -11,8 +11,9 @@ import pytest
 
 from smtpraft.demo.book import MessageFate
 from smtpraft.demo.nodes import DemoNode
+from tests.waiting import until
 
-from .cluster import Stage, wait_for
+from .cluster import PATIENT, Stage, elections
 from .figures import Figures
 from .witness import DOT
 
@@ -30,19 +31,12 @@ async def wait_exit(node: DemoNode) -> float:
     return time.monotonic() - started
 
 
-def elections(node: DemoNode) -> int:
-    """Return how often this node has missed its leader and asked for votes."""
-    return (node.directory / "log").read_text().count("role=pre-candidate")
-
-
-@pytest.mark.parametrize(
-    "victim_leads", [True, pytest.param(False, marks=pytest.mark.slow)], ids=["leader", "follower"]
-)
+@pytest.mark.parametrize("victim_leads", [True, False], ids=["leader", "follower"])
 async def test_a_node_that_is_told_to_stop_hands_everything_over(
     directory: Path, figures: Figures, victim_leads: bool
 ) -> None:
     """Promise 2, planned: no session with the others breaks, no election is needed, messages under way are answered."""
-    async with Stage(directory) as stage:
+    async with Stage(directory, settings=PATIENT) as stage:
         journal = stage.journal
         async with stage.load() as load:
             for _ in range(3):
@@ -50,13 +44,13 @@ async def test_a_node_that_is_told_to_stop_hands_everything_over(
                 leader = await stage.cluster.leader()
                 victim = leader if victim_leads else stage.cluster.others(leader)[0]
                 others = stage.cluster.others(victim)
-                before = sum(elections(node) for node in others)
+                before = elections(others)
                 (outage,) = stage.terminate(victim)
                 figures.add("SIGTERM of one: ended after", [await wait_exit(victim)], "s")
                 figures.add(
                     "SIGTERM of one: longest wait on another", [max(journal.pauses(outage), default=0) * 1000], "ms"
                 )
-                assert sum(elections(node) for node in others) == before, "leadership was not handed over"
+                assert elections(others) == before, "leadership was not handed over"
                 await load.wait_acknowledged(30)
                 await stage.restart(outage)
             await load.finish()
@@ -98,10 +92,10 @@ async def test_a_destination_that_does_not_answer_does_not_hold_up_the_end(direc
         async with stage.load([leader]) as load:
             await load.wait_acknowledged(30)
             await load.finish()
-        await wait_for(lambda: len(stage.witness.waiting(DOT)) > 0, "a final dot is under way")
-        under_way = stage.witness.dots[leader.id]
+        await until(lambda: len(stage.witness.waiting(DOT)) > 0, "a final dot is under way")
         (outage,) = stage.terminate(leader)
         figures.add("SIGTERM with a mute sink: ended after", [await wait_exit(leader)], "s")
+        under_way = stage.witness.dots[leader.id]
         stage.witness.release()
         await stage.wait_delivered()
         await stage.restart(outage)

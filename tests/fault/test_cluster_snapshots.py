@@ -14,8 +14,9 @@ from typing import Final
 import pytest
 
 from smtpraft.demo.nodes import DemoNode
+from tests.waiting import until
 
-from .cluster import Stage, wait_for
+from .cluster import Stage
 from .figures import Figures
 from .journal import Outage
 
@@ -108,13 +109,13 @@ async def test_a_member_catches_up_by_snapshot_while_sender_and_receiver_die(dir
                 async def forgot(node: DemoNode = node) -> bool:
                     return await first_index(stage, node) > applied + 1
 
-                await wait_for(forgot, f"{node.id} has cut its log", LEFT_BEHIND_S)
+                await until(forgot, f"{node.id} has cut its log", LEFT_BEHIND_S)
             began = time.monotonic()
             stage.cluster.launch(late)
             transfers = Transfers(late)
             for victim in KILLS:
                 seen = len(transfers.begun)
-                await wait_for(functools.partial(transfers.in_the_middle, seen), "a snapshot is on its way", CATCH_UP_S)
+                await until(functools.partial(transfers.in_the_middle, seen), "a snapshot is on its way", CATCH_UP_S)
                 if victim == "receiver":
                     stage.kill(late)
                     stage.cluster.launch(late)
@@ -127,13 +128,12 @@ async def test_a_member_catches_up_by_snapshot_while_sender_and_receiver_die(dir
                 transfers.look()
                 return transfers.installed
 
-            await wait_for(installed, "the snapshot is installed", CATCH_UP_S)
+            await until(installed, "the snapshot is installed", CATCH_UP_S)
             figures.add("snapshot: behind to installed, four kills in between", [time.monotonic() - began], "s")
             await stage.cluster.wait_ready(late)
-            until = time.monotonic()
             for each in stage.journal.outages:
                 if each.node == late.id:
-                    each.until = until
+                    each.until = time.monotonic()
             await load.wait_acknowledged(60)
             await load.finish()
 

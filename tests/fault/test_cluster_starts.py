@@ -15,8 +15,9 @@ from smtpraft.client.exits import Exit
 from smtpraft.demo.nodes import DemoNode
 from smtpraft.storage.batch import BATCH_HEADER_BYTES, BatchHeader, decode_header, encode_header
 from smtpraft.storage.segments.segment import SEGMENT_HEADER_BYTES, decode_segment_header
+from tests.waiting import until
 
-from .cluster import Stage, wait_for
+from .cluster import Stage, log_of
 from .members import succeed, voting
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(180)]
@@ -26,7 +27,7 @@ TROUBLE: Final = (" ERROR ",)
 
 
 async def test_a_port_that_is_taken_is_named(directory: Path) -> None:
-    async with Stage(directory, start=False, expected=TROUBLE) as stage:
+    async with Stage(directory, start=False, expected=TROUBLE, forks=False) as stage:
         node = stage.cluster.nodes[0]
         for setting, port in (
             ("cluster.listen", node.cluster_port),
@@ -77,7 +78,7 @@ async def test_a_directory_of_lowest_id_is_refused_by_raft(directory: Path) -> N
         cluster = stage.cluster
         node = cluster.nodes[0]
         cluster.launch(node)
-        await wait_for(lambda: "serving node=" in log_of(node), "it serves")
+        await until(lambda: "serving node=" in log_of(node), "it serves")
         assert "unsafe under partitions" in log_of(node)
         node.kill()
         code, log = await cluster.fails_to_start(node, CLUSTER__ELECTION="raft")
@@ -97,7 +98,7 @@ async def test_a_node_with_another_secret_never_gets_in(directory: Path) -> None
             cluster.launch(node)
         cluster.launch(stranger, CLUSTER__SECRET_FILE=str(wrong))
         for node in cluster.nodes:
-            await wait_for(lambda node=node: "waiting for " in log_of(node), f"{node.id} waits")  # type: ignore[misc]
+            await until(lambda node=node: "waiting for " in log_of(node), f"{node.id} waits")  # type: ignore[misc]
             assert "a new cluster begins when all of its nodes are there" in log_of(node)
             assert await cluster.ask(node, "/livez") == b"ok\n"
             status = await asyncio.to_thread(node.status)
@@ -114,7 +115,7 @@ async def test_a_node_with_another_secret_never_gets_in(directory: Path) -> None
         async with stage.load(pair) as load:
             await load.wait_acknowledged(50)
             await load.finish()
-        await wait_for(lambda: log_of(stranger).count(" serving node=") == 3, "it runs again")
+        await until(lambda: log_of(stranger).count(" serving node=") == 3, "it runs again")
         status = await asyncio.to_thread(stranger.status)
         assert status is not None
         assert (status["leader_id"], status["has_quorum"]) == (None, False)
@@ -129,7 +130,7 @@ async def test_a_node_with_another_secret_never_gets_in(directory: Path) -> None
         stage.check_mail()
 
 
-@pytest.mark.parametrize("what", ["entry", pytest.param("header", marks=pytest.mark.slow), "file"])
+@pytest.mark.parametrize("what", ["entry", "header", "file"])
 async def test_a_node_whose_log_was_damaged_heals_from_the_others(directory: Path, what: str) -> None:
     """D3: what was synced and is damaged must not pass for a torn tail. It is named, and got back."""
     async with Stage(directory, expected=TROUBLE) as stage:
@@ -152,7 +153,7 @@ async def test_a_node_whose_log_was_damaged_heals_from_the_others(directory: Pat
 
         async with stage.load() as load:
             cluster.launch(victim)
-            await wait_for(lambda: "healed: " in log_of(victim), "it heals")
+            await until(lambda: "healed: " in log_of(victim), "it heals")
             await load.wait_acknowledged(50)
             await load.finish()
         assert f"damaged log file={path if what != 'file' else path.parent}" in log_of(victim)
@@ -230,7 +231,7 @@ async def test_an_emptied_directory_does_not_cost_what_the_others_have(directory
         cluster.launch(second)
         cluster.launch(third)
         waits = re.compile(rf"waiting for .*run smtpraft member replace {second.id} on it")
-        await wait_for(lambda: waits.search(log_of(second)) is not None, "it says that it waits")
+        await until(lambda: waits.search(log_of(second)) is not None, "it says that it waits")
         with pytest.raises(TimeoutError):  # none may lead until the first is back
             async with asyncio.timeout(5):
                 await cluster.leader([second, third])
@@ -250,10 +251,6 @@ async def test_an_emptied_directory_does_not_cost_what_the_others_have(directory
         await cluster.wait_ready(second)
         await stage.settle()
         stage.check_mail()
-
-
-def log_of(node: DemoNode) -> str:
-    return (node.directory / "log").read_text()
 
 
 def segments(node: DemoNode) -> list[Path]:

@@ -21,7 +21,7 @@ MESSAGES: Final = 400
 MESSAGES_PER_SYNC_MIN: Final = 3
 
 # Under strace everything is several times slower; that is no reason to elect.
-PATIENT: Final = {"CLUSTER__ELECTION_TIMEOUT_MS": "2000", "CLUSTER__LEASE_MS": "20000"}
+UNDER_STRACE: Final = {"CLUSTER__ELECTION_TIMEOUT_MS": "2000", "CLUSTER__LEASE_MS": "20000"}
 
 
 def small_messages() -> Iterator[bytes]:
@@ -32,7 +32,7 @@ def small_messages() -> Iterator[bytes]:
 async def test_no_250_leaves_before_two_nodes_have_synced_it(directory: Path, figures: Figures) -> None:
     """Promise 1; Q2, R8, R9."""
     trace = directory / "trace"
-    async with Stage(directory, settings=PATIENT) as stage:
+    async with Stage(directory, settings=UNDER_STRACE) as stage:
         async with (
             Strace(stage.cluster.nodes, trace),
             stage.load(clients_per_node=SESSIONS_PER_NODE, pace_s=0.02, messages=small_messages()) as load,

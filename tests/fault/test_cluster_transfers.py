@@ -14,7 +14,7 @@ import pytest
 from smtpraft.client.api import ApiClient
 from smtpraft.demo.book import MessageFate
 
-from .cluster import Stage
+from .cluster import PATIENT, Stage
 from .figures import Figures
 from .journal import Journal
 
@@ -53,13 +53,12 @@ def quiet_waits_ms(journal: Journal, begin: float, end: float) -> list[float]:
 
 
 async def transfer_often(directory: Path, figures: Figures, count: int) -> None:
-    async with Stage(directory) as stage:
+    async with Stage(directory, settings=PATIENT) as stage:
         journal = stage.journal
         loads = stage.load(clients_per_node=2, pace_s=0.05, messages=small_messages())
         async with loads as load:
-            await load.wait_acknowledged(100)
             begin = time.monotonic()
-            await asyncio.sleep(2)
+            await load.wait_acknowledged(100)
             quiet = quiet_waits_ms(journal, begin, time.monotonic())
             moments = []
             asked = itertools.cycle(stage.cluster.nodes)

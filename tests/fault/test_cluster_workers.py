@@ -13,9 +13,11 @@ from typing import Any
 import pytest
 
 from smtpraft.demo.nodes import DemoNode
+from tests.waiting import until
 
 from .cluster import WAIT_S, Stage
 from .figures import Figures
+from .journal import Fault
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(180)]
 
@@ -43,7 +45,6 @@ async def all_listen(node: DemoNode) -> list[int]:
     return found
 
 
-@pytest.mark.slow
 async def test_workers_and_a_node_are_killed_under_load(directory: Path, figures: Figures) -> None:
     """Each worker of each node once, then the leader: no 250 is lost, and nothing that was refused is delivered."""
     settings = {"SMTP__WORKERS": str(WORKERS)}
@@ -53,7 +54,7 @@ async def test_workers_and_a_node_are_killed_under_load(directory: Path, figures
             await load.wait_acknowledged(100)
             for node in cluster.nodes:
                 for victim in await all_listen(node):
-                    outage = journal.outage(node.id)
+                    outage = journal.outage(node.id, Fault.RUNS_ON)
                     os.kill(victim, signal.SIGKILL)
                     await load.wait_acknowledged(20)
                     assert victim not in await all_listen(node)
@@ -63,9 +64,7 @@ async def test_workers_and_a_node_are_killed_under_load(directory: Path, figures
             left = await asyncio.to_thread(pids, leader)
             (outage,) = stage.kill(leader)
             await load.wait_acknowledged(50)
-            async with asyncio.timeout(5):
-                while any(map(runs, left)):  # noqa: ASYNC110
-                    await asyncio.sleep(0.02)
+            await until(lambda: not any(map(runs, left)), "its workers end with it")
             await stage.restart(outage)
             await all_listen(leader)
             await load.wait_acknowledged(50)

@@ -15,9 +15,11 @@ import pytest
 from smtpraft.client.api import ApiClient
 from smtpraft.client.exits import Exit
 from smtpraft.demo.nodes import DemoNode
+from tests.waiting import until
 
-from .cluster import Stage, wait_for
+from .cluster import Stage, log_of
 from .figures import Figures
+from .journal import Fault
 from .mounts import MIB, Mounts, fill, take_inodes
 from .talk import Talk
 
@@ -64,7 +66,7 @@ async def start_small(stage: Stage, mounts: Mounts, options: str = "size=96m") -
 async def resumes(stage: Stage, nodes: Sequence[DemoNode], figures: Figures, what: str) -> None:
     began = time.monotonic()
     for node in nodes:
-        await wait_for(lambda node=node: takes(node, stage), f"{node.id} takes mail again", RESUME_S)  # type: ignore[misc]
+        await until(lambda node=node: takes(node, stage), f"{node.id} takes mail again", RESUME_S)  # type: ignore[misc]
     figures.add(f"{what}: takes mail again after", [time.monotonic() - began], "s")
 
 
@@ -85,12 +87,12 @@ async def test_a_full_disk_takes_no_mail_and_loses_none(directory: Path, figures
                 fillers = [fill(data(node)) for node in victims]
                 began = time.monotonic()
                 for node in victims:
-                    await wait_for(lambda node=node: refuses(node, stage), f"{node.id} says 452", 3)  # type: ignore[misc]
+                    await until(lambda node=node: refuses(node, stage), f"{node.id} says 452")  # type: ignore[misc]
                 figures.add(f"full disk ({who}): 452 after", [time.monotonic() - began], "s")
                 assert all([await disk_of(node) == "full" for node in victims])
                 if who != "all":
                     others = stage.cluster.others(*victims)
-                    await wait_for(lambda: any_leads(stage, others), "one with room leads", 5)
+                    await until(lambda: any_leads(stage, others), "one with room leads")
                     figures.add(f"full disk ({who}): another leads after", [time.monotonic() - began], "s")
                     before = stage.journal.acknowledged
                     await load.wait_acknowledged(60)
@@ -119,7 +121,7 @@ async def test_a_full_node_still_deletes_from_the_queue(directory: Path) -> None
                 assert (await talk.send()).startswith("250 ")
             fillers = [fill(data(each)) for each in stage.cluster.nodes]
             for each in stage.cluster.nodes:
-                await wait_for(lambda each=each: refuses(each, stage), f"{each.id} says 452", 3)  # type: ignore[misc]
+                await until(lambda each=each: refuses(each, stage), f"{each.id} says 452")  # type: ignore[misc]
             # As `smtpraft queue list` asks: after what is committed, which a full disk applies when it has its ballast.
             (message,) = json.loads(await stage.cluster.ask(node, "/v1/queue"))["messages"]
             answer = await asyncio.to_thread(
@@ -132,7 +134,7 @@ async def test_a_full_node_still_deletes_from_the_queue(directory: Path) -> None
             assert answer.status == 200, answer.body
             assert json.loads(answer.body)
             for each in stage.cluster.nodes:
-                await wait_for(lambda each=each: queue_empty(stage, each), f"{each.id} has forgotten it", 10)  # type: ignore[misc]
+                await until(lambda each=each: queue_empty(stage, each), f"{each.id} has forgotten it")  # type: ignore[misc]
             for filler in fillers:
                 filler.unlink()
 
@@ -149,7 +151,7 @@ async def test_a_node_without_inodes_takes_no_mail(directory: Path, figures: Fig
             async with stage.load(stage.cluster.others(victim)) as load:
                 await load.wait_acknowledged(20)
                 taken = take_inodes(data(victim))
-                await wait_for(lambda: refuses(victim, stage), "it says 452", 3)
+                await until(lambda: refuses(victim, stage), "it says 452")
                 await load.wait_acknowledged(60)
                 for path in taken:
                     path.unlink()
@@ -177,12 +179,12 @@ async def test_a_node_whose_file_system_becomes_read_only_promises_nothing_more(
             others = stage.cluster.others(victim)
             async with stage.load(others) as load, stage.load([victim]) as lost:
                 await load.wait_acknowledged(60)
-                outage = stage.journal.outage(victim.id)
+                outage = stage.journal.outage(victim.id, Fault.ENDS)
                 mounts.fail(data(victim))
                 began = time.monotonic()
-                await wait_for(lambda: ended_or_refuses(victim, stage), "it ends or says 452", 5)
+                await until(lambda: ended_or_refuses(victim, stage), "it ends or says 452")
                 took = time.monotonic() - began
-                await wait_for(lambda: any_leads(stage, others), "another leads", 5)
+                await until(lambda: any_leads(stage, others), "another leads")
                 if stays := await stays_and_serves(stage, victim):
                     figures.add(f"read-only file system ({who}): stays, 452 after", [took], "s")
                     await load.wait_acknowledged(60)
@@ -213,10 +215,6 @@ async def test_a_node_whose_file_system_becomes_read_only_promises_nothing_more(
             stage.journal.check_sessions()
 
 
-def log_of(node: DemoNode) -> str:
-    return (node.directory / "log").read_text(errors="replace")
-
-
 def promised_since(stage: Stage, node: DemoNode, moment: float) -> int:
     """Return how much mail that was sent after `moment` the node has taken."""
     return sum(answer.node == node.id and answer.sent_at > moment for answer in stage.journal.answers)
@@ -237,7 +235,7 @@ async def stays_and_serves(stage: Stage, node: DemoNode) -> bool:
         await stage.cluster.queue(node)
         assert not await asyncio.to_thread(node.ready)
     except Exception as error:
-        await wait_for(lambda: not node.running, f"it ends, for it does not answer: {error!r}", 5)
+        await until(lambda: not node.running, f"it ends, for it does not answer: {error!r}")
     return node.running
 
 
@@ -253,7 +251,7 @@ async def test_a_leader_whose_file_system_stands_still_is_replaced(directory: Pa
             async with stage.load(others) as load:
                 await load.wait_acknowledged(60)
                 mounts.freeze(data(leader))
-                took = await wait_for(lambda: any_leads(stage, others), "another leads", 5)
+                took = await until(lambda: any_leads(stage, others), "another leads")
                 figures.add("leader on a frozen file system: replaced after", [took], "s")
                 await load.wait_acknowledged(100)
                 assert not await any_leads(stage, [leader])

@@ -16,7 +16,8 @@ from typing import Final
 import pytest
 import uvloop
 
-from .cluster import wait_for
+from tests.waiting import until
+
 from .far_side import FarSide
 from .figures import Figures
 from .scale import cluster_for, send, serve, term
@@ -82,7 +83,7 @@ async def test_a_long_queue_can_be_looked_at_and_changed(directory: Path) -> Non
             status = json.loads(await cluster.ask(cluster.nodes[0], "/v1/status"))
             return bool(status["totals"]["messages"] == count)
 
-        await wait_for(only_dead_mail_is_left, "what flowed has left the queue", 60)
+        await until(only_dead_mail_is_left, "what flowed has left the queue", 60)
         for action in ("hold", "release", "delete"):
             endpoint = f"127.0.0.1:{cluster.nodes[1].admin_port}"
             command = [sys.executable, "-m", "smtpraft", "queue", action, "ALL", "-w", "json", "--endpoints", endpoint]

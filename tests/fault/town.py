@@ -25,8 +25,9 @@ from smtpraft.config import CertificateSettings
 from smtpraft.demo.book import ID_FIELD, MessageFate
 from smtpraft.demo.nodes import DemoNode
 from tests.integration.certificates import Shop
+from tests.waiting import until
 
-from .cluster import Stage, wait_for
+from .cluster import Stage
 from .talk import outcome_of
 
 HOME: Final = "people.example"
@@ -201,10 +202,11 @@ class Person:
 
     async def run(self) -> None:
         while not self.stops:
+            began_at = time.monotonic()
             try:
                 await self._session()
             except (OSError, EOFError, TimeoutError) as error:
-                self._journal.trouble(self._node.id, error)
+                self._journal.trouble(self._node.id, error, began_at)
                 await asyncio.sleep(AGAIN_S)
 
     async def _session(self) -> None:
@@ -365,7 +367,7 @@ class Crowd:
                     task.result()
             return self._journal.acknowledged >= enough
 
-        await wait_for(enough_now, f"{more} more messages are acknowledged")
+        await until(enough_now, f"{more} more messages are acknowledged")
 
     async def finish(self) -> None:
         """Begin nothing new; return when what is under way has its answers."""

@@ -11,6 +11,8 @@ from typing import Final
 
 from smtpraft.demo.sink import SinkSession
 
+from .journal import Origin
+
 DATA: Final = "data"
 """The 354 to DATA."""
 DOT: Final = "dot"
@@ -28,9 +30,12 @@ class Unfinished:
 class Witness:
     """An SMTP server on one loopback port. `open`, then `close`, as often as the mail shall have somewhere to go."""
 
-    def __init__(self, port: int, arrived: Callable[[str, list[str], bytes], None]) -> None:
-        """`arrived(node, recipients, content)` is called for each message before its 250 leaves."""
+    def __init__(
+        self, port: int, arrived: Callable[[Origin, list[str], bytes], None], pid_of: Callable[[str], int]
+    ) -> None:
+        """`arrived(origin, recipients, content)` is called for each message before its 250 leaves."""
         self.port = port
+        self.pid_of = pid_of
         self.arrived = arrived
         self.holds: Callable[[str, str], bool] = lambda node, stage: False
         """Asked with a node and `DATA` or `DOT`: shall it wait for that reply until `release`?"""
@@ -73,6 +78,8 @@ class _Session(SinkSession):
         self._witness = witness
         self._held = b""
         self._awaiting_dot = False
+        self._pid = 0
+        self._invited_at = float("inf")
         self.held_stage = ""
 
     @property
@@ -86,6 +93,8 @@ class _Session(SinkSession):
 
     def release(self) -> None:
         """Send the reply that was held."""
+        if self.held_stage == DATA:
+            self._invited_at = time.monotonic()
         held, self._held, self.held_stage = self._held, b"", ""
         if held:
             self._transport.write(held)
@@ -103,17 +112,19 @@ class _Session(SinkSession):
     def _took(self, recipients: list[str], content: bytes) -> None:
         self._awaiting_dot = False
         self._witness.dots[self.node] += 1
-        self._witness.arrived(self.node, recipients, content)
+        self._witness.arrived(Origin(self.node, self._pid, self._invited_at), recipients, content)
 
     def _take_command(self, replies: list[bytes]) -> bool:
         if self._held:
             return False
         more = super()._take_command(replies)
+        if self.helo and not self._pid:  # a process that is dead by now cannot answer our reply, and brings nothing
+            self._pid = self._witness.pid_of(self.node)
         if replies and self._recipients and self._witness.refuses(self._recipients[-1]):
             self._recipients.pop()
             replies[-1] = b"550 5.1.1 No such user\r\n"
         if self._in_data:
-            self._awaiting_dot = True
+            self._awaiting_dot, self._invited_at = True, time.monotonic()
             return self._hold(DATA, replies)
         return more
 

@@ -6,22 +6,20 @@ import json
 import smtplib
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 import pytest
 
 from smtpraft.client.api import ApiClient
 from tests.fault.cluster import Cluster
+from tests.waiting import until_blocking
 
 from .conftest import SENDERS
 from .names import RESOLVER
 from .nodes import ADDRESSES, DOMAIN, nodes
 from .servers import Servers
-
-WAIT_S: Final = 30.0
 
 pytestmark = pytest.mark.internet
 
@@ -37,17 +35,12 @@ def three(internet: Servers, tmp_path_factory: pytest.TempPathFactory) -> Iterat
 def test_mail_for_another_node_is_returned_by_the_first(three: Cluster, internet: Servers) -> None:
     """second.nodes.test has one mail server: node-2. Nobody asks it."""
     first, second = three.nodes[:2]
-    deadline = time.monotonic() + WAIT_S
-    while f"{second.id}.{DOMAIN}" not in known_names(first.admin_port):
-        assert time.monotonic() < deadline, three.last_words()
-        time.sleep(0.1)
+    until_blocking(lambda: f"{second.id}.{DOMAIN}" in known_names(first.admin_port), three.last_words)
     sender = f"around@{SENDERS}"
     with smtplib.SMTP("127.0.0.1", first.smtp_port) as client:
         client.sendmail(sender, [f"somebody@second.{DOMAIN}"], "Subject: around\r\n\r\nhello\r\n")
-    while not (notices := internet.mail_for(sender)):
-        assert time.monotonic() < deadline, three.last_words()
-        time.sleep(0.1)
-    (notice,) = notices
+    until_blocking(lambda: internet.mail_for(sender), three.last_words)
+    (notice,) = internet.mail_for(sender)
     report = next(part for part in notice.message.walk() if part.get_content_type() == "message/delivery-status")
     of_message, of_recipient = report.get_payload()
     assert (str(of_message["Reporting-MTA"]), str(of_recipient["Status"])) == (f"dns; {first.id}.{DOMAIN}", "5.4.6")

@@ -5,12 +5,13 @@ from __future__ import annotations
 import re
 import smtplib
 import tempfile
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
 import pytest
+
+from tests.waiting import until_blocking
 
 from .dovecot import Dovecot
 from .exchangers import CONFIGURATION, DOMAIN, MAIL, STORE, STORE_PORTS, Exchangers, exchangers
@@ -21,7 +22,6 @@ from .signatures import opendkim_objects, passing_signatures
 ANNA: Final = f"anna@{DOMAIN}"
 PASSWORD: Final = "correct horse, battery"
 LINES_MAX: Final = 22
-WAIT_S: Final = 30.0
 
 pytestmark = pytest.mark.internet
 
@@ -52,13 +52,6 @@ def three(
 def label(request: pytest.FixtureRequest) -> str:
     """The name of the test, fit for an address."""
     return re.sub(r"\W+", "-", request.node.name).strip("-")
-
-
-def wait_for(condition: Callable[[], object], what: Callable[[], object]) -> None:
-    deadline = time.monotonic() + WAIT_S
-    while not condition():
-        assert time.monotonic() < deadline, what()
-        time.sleep(0.05)
 
 
 def test_such_a_cluster_takes_few_lines() -> None:
@@ -94,8 +87,8 @@ def test_others_bring_mail_over_verified_tls(
     sender = f"{label}@dane.test"
     with smtplib.SMTP({"postfix": "198.51.100.11", "exim": "198.51.100.15"}[server]) as client:
         client.sendmail(sender, [ANNA, f"nobody@{DOMAIN}"], f"Subject: {label}\r\n\r\nhello\r\n")
-    wait_for(lambda: any(f"Subject: {label}".encode() in mail for mail in store.mail(ANNA)), three.last_words)
-    wait_for(lambda: internet.mail_for(sender), three.last_words)
+    until_blocking(lambda: any(f"Subject: {label}".encode() in mail for mail in store.mail(ANNA)), three.last_words)
+    until_blocking(lambda: internet.mail_for(sender), three.last_words)
     (notice,) = internet.mail_for(sender)
     assert b"550 5.1.1 Error: no such user here" in notice.content
     assert b"RCPT TO" in notice.content
@@ -122,7 +115,7 @@ def test_people_send_with_what_they_have(
         letter = Letter(MAIL, port, mechanism, ANNA, PASSWORD, recipient, content, internet.authority.file, tmp_path)
         assert sent(program, letter) == (0, ""), (port, mechanism, three.last_words())
         recipients.append(recipient)
-    wait_for(lambda: all(map(internet.mail_for, recipients)), three.last_words)
+    until_blocking(lambda: all(map(internet.mail_for, recipients)), three.last_words)
     for recipient in recipients:
         (mail,) = internet.mail_for(recipient)
         assert mail.encrypted
@@ -138,4 +131,4 @@ def test_somebody_hears_why_he_was_not_let_in(three: Exchangers, internet: Serve
     assert status != 0
     assert "server message: 535 5.7.8 Error: authentication credentials invalid" in words
     line = rf"login refused client=198\.51\.100\.3. user='{ANNA}' reason='"
-    wait_for(lambda: re.search(line, three.last_words()), three.last_words)
+    until_blocking(lambda: re.search(line, three.last_words()), three.last_words)

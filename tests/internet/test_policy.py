@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 
 from smtpraft.cluster.level import LEVEL
-from tests.fault.cluster import Stage, wait_for
+from tests.fault.cluster import Stage
+from tests.waiting import until
 
 from .conftest import SENDERS
 from .names import LIAR, RESOLVER
@@ -37,16 +38,16 @@ async def test_a_policy_outlives_its_node_though_its_record_is_hidden(internet: 
             queue = await cluster.queue(second)
             return any(message["sender"] == f"{name}@{SENDERS}" and "deferred" in str(message) for message in queue)
 
-        await wait_for(risen, "the new cluster knows that no older release takes part")
+        await until(risen, "the new cluster knows that no older release takes part")
         await asyncio.to_thread(send, first.smtp_port, "before")
-        await wait_for(lambda: waits("before"), "the first node holds mail back, as the policy says")
+        await until(lambda: waits("before"), "the first node holds mail back, as the policy says")
         stage.kill(first)
         await asyncio.to_thread(send, second.smtp_port, "after")
 
         async def tried() -> bool:
             return arrived(internet) or await waits("after")
 
-        await wait_for(tried, "the second node tries")
+        await until(tried, "the second node tries")
         assert not arrived(internet)
 
 

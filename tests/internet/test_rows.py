@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import re
 import smtplib
-import time
 from collections.abc import Iterator
 from typing import Final
 
@@ -13,6 +12,7 @@ import pytest
 
 from smtpraft.client.api import Json
 from tests.fault.cluster import Cluster
+from tests.waiting import until_blocking
 
 from .conftest import SENDERS
 from .nodes import nodes
@@ -38,10 +38,8 @@ def sent(internet: Servers, tmp_path_factory: pytest.TempPathFactory) -> Iterato
 
 @pytest.mark.parametrize("row", ROWS, ids=lambda row: row.name)
 def test_mail_goes_where_its_domain_says(row: Row, sent: Cluster, internet: Servers) -> None:
-    deadline = time.monotonic() + ANSWER_S
-    while (found := outcome(row, sent, internet)) is None:
-        assert time.monotonic() < deadline, f"nothing became of it: {sent.last_words()}"
-        time.sleep(0.1)
+    until_blocking(lambda: outcome(row, sent, internet), sent.last_words, ANSWER_S)
+    found = outcome(row, sent, internet)
     match row.expected:
         case Waits(status):
             assert isinstance(found, Waits)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import re
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Final
@@ -14,7 +14,7 @@ import pytest
 
 from smtpraft.demo.book import ID_FIELD
 from tests.fault.cluster import Stage
-from tests.fault.journal import Journal
+from tests.fault.journal import Origin
 
 from .nodes import equip
 from .servers import Servers
@@ -36,8 +36,12 @@ def letters() -> Iterator[bytes]:
 
 
 @asynccontextmanager
-async def noting(servers: Servers, journal: Journal) -> AsyncIterator[None]:
-    """Write down all mail of `letters` that the servers take, with the node that brought it."""
+async def noting(servers: Servers, stage: Stage, earlier: Mapping[tuple[str, str], int]) -> AsyncIterator[None]:
+    """Write down all mail of `letters` that the servers take, with the process that brought it.
+
+    A server may file a message seconds after it took it. `earlier` names the process, by node and attempt, where that
+    is not the node's newest.
+    """
 
     async def look() -> None:
         seen = 0
@@ -46,7 +50,10 @@ async def noting(servers: Servers, journal: Journal) -> AsyncIterator[None]:
             for mail in mails[seen:]:
                 start = mail.content.find(ID_FIELD)
                 if start >= 0:
-                    journal.arrived_from(mail.client.partition(".")[0], [mail.recipient], mail.content[start:])
+                    node, content = mail.client.partition(".")[0], mail.content[start:]
+                    attempt = content.removeprefix(ID_FIELD).split(maxsplit=1)[0].decode()
+                    origin = Origin(node, earlier.get((node, attempt), stage.pid_of(node)))
+                    stage.journal.arrived_from(origin, [mail.recipient], content)
             seen = len(mails)
             await asyncio.sleep(LOOK_S)
 
@@ -62,14 +69,20 @@ async def test_mail_arrives_encrypted_and_signed_though_the_leader_dies(internet
     """0 lost, repeats only of what was in flight, DKIM `pass`, DANE verified."""
     keys = ",".join(f"demo.example={key.selector}:{key.file}" for key in internet.signing_keys)
     settings = {"DELIVERY__ROUTES": "*=mx:", "DKIM__KEYS": keys}
-    async with Stage(tmp_path, settings=settings, start=False) as stage, noting(internet, stage.journal):
+    earlier: dict[tuple[str, str], int] = {}
+    async with Stage(tmp_path, settings=settings, start=False) as stage, noting(internet, stage, earlier):
         equip(stage.cluster, internet.authority.file)
         await stage.cluster.start()
         async with stage.load(messages=letters()) as load:
             await load.wait_acknowledged(100)
             (outage,) = stage.kill(await stage.cluster.leader())
             await load.wait_acknowledged(100)
-            await stage.restart(outage)
+            await load.finish()
+        survivors = stage.cluster.running
+        await stage.settle(survivors)  # the queue is empty: the next process gets none of this mail
+        earlier |= {(outage.node, attempt): outage.pid for attempt in stage.journal.attempts}
+        await stage.restart(outage)
+        async with stage.load(messages=letters()) as load:
             await load.wait_acknowledged(50)
             await load.finish()
         await stage.settle()
