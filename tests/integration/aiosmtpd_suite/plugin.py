@@ -5,23 +5,28 @@ codes of RFC 2034. Addresses are put into the brackets that a path has (RFC 5321
 controller that stops ends our sessions, which have no task that it could cancel.
 
 What does not apply stands in `left_out.toml` with its reason; it must fail, or it does apply.
+
+Their tests name fixed ports, 8025 and 9025. Each controller listens on a port of this run's own block instead.
 """
 
 from __future__ import annotations
 
 import fnmatch
+import os
 import tomllib
-from collections import Counter
+from collections import Counter, defaultdict
 from pathlib import Path
 from typing import Any
 
 import aiosmtpd.controller
 import aiosmtpd.smtp
 import pytest
-from aiosmtpd.controller import BaseController
+from aiosmtpd.controller import BaseController, InetMixin
 from aiosmtpd.testing.statuscodes import StatusCode
 
 from smtpraft.config import ENGINE_FAST, ENGINES
+from tests.fault.ports import PortBlock
+from tests.waiting import LIMIT_S
 
 from .engine import SERVERS, engine_class
 
@@ -43,7 +48,18 @@ def pytest_configure(config: pytest.Config) -> None:
             SERVERS.pop().abandon()
         cancel_tasks(controller, stop_loop)
 
+    block = PortBlock()
+    config.add_cleanup(block.close)
+    ports: defaultdict[int, int] = defaultdict(iter(block.ports).__next__)
+    initialize = InetMixin.__init__
+
+    def with_own_port(controller: InetMixin, *arguments: Any, **options: Any) -> None:
+        initialize(controller, *arguments, **options)
+        controller.port = ports[controller.port]
+
+    os.environ["AIOSMTPD_CONTROLLER_TIMEOUT"] = str(LIMIT_S)  # for a controller to start
     for name, function in {
+        (InetMixin, "__init__"): with_own_port,
         (BaseController, "cancel_tasks"): end_sessions,
         (StatusCode, "__eq__"): _same_code,
         (StatusCode, "__ne__"): lambda code, reply: not _same_code(code, reply),
