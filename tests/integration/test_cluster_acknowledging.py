@@ -14,15 +14,16 @@ from smtpraft import lane
 from smtpraft.cluster import Node
 from smtpraft.cluster.network.handshake import Channel
 from smtpraft.storage.fastwriter import COMPILED, CompiledWalWriter
+from tests.waiting import until
 
-from .test_cluster_node import Cluster, wait_until
+from .cluster import Cluster, SteadyCluster
 
 pytestmark = pytest.mark.skipif(not COMPILED or not lane.ENABLED, reason="no log's thread that could do it")
 
 
 @pytest.fixture
 async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
-    made = Cluster(tmp_path, 3, election_timeout_ms=1000, lease_ms=10_000)  # a busy disk must not move the leader
+    made = SteadyCluster(tmp_path, 3)
     await made.start_all()
     yield made
     await made.stop_all()
@@ -34,7 +35,7 @@ async def followers(cluster: Cluster) -> tuple[Node, list[Node]]:
 
 
 async def wait_connected(node: Node, leader: Node) -> None:
-    await wait_until(lambda: node._driver._acknowledging.leader == leader.id)
+    await until(lambda: node._driver._acknowledging.leader == leader.id)
 
 
 @pytest.fixture
@@ -65,7 +66,7 @@ async def test_a_lost_connection_is_replaced_and_nothing_waits_for_it(
             await wait_connected(node, leader)
         before = leader._driver.entries.last_index
         await leader.replicate(b"whole=%d" % number)
-        await wait_until(lambda before=before: all(acknowledged[node._driver.writer] > before for node in others))
+        await until(lambda before=before: all(acknowledged[node._driver.writer] > before for node in others))
 
 
 async def test_without_a_free_descriptor_the_loop_acknowledges(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -73,7 +74,7 @@ async def test_without_a_free_descriptor_the_loop_acknowledges(tmp_path: Path, m
         raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
 
     monkeypatch.setattr(os, "dup", full)
-    cluster = Cluster(tmp_path, 3)
+    cluster = SteadyCluster(tmp_path, 3)
     await cluster.start_all()
     try:
         leader, others = await followers(cluster)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 from random import Random
@@ -13,11 +14,13 @@ import pytest
 from smtpraft.cluster import Node, NodeOptions, Peer
 from smtpraft.cluster.settings import derive_cluster_id
 from smtpraft.cluster.upkeep import abstention
+from smtpraft.cluster.upkeep.abstention import Abstention
 from smtpraft.consensus import LogLost
 from smtpraft.storage import WalCorrupt
 from smtpraft.types import NodeId
+from tests.waiting import LIMIT_S, until
 
-from .test_cluster_node import Cluster, kv, wait_until
+from .cluster import Cluster, kv
 
 N1, N2, N3 = (NodeId(f"n{number}") for number in (1, 2, 3))
 PLACES = 24
@@ -74,7 +77,22 @@ async def holds(cluster: Cluster, node_id: NodeId, told: list[int]) -> None:
     assert [number for number in told if machine.get(f"k{number}") is None] == []  # type: ignore[attr-defined]
 
 
+@pytest.fixture
+def watched(monkeypatch: pytest.MonkeyPatch) -> Counter[Abstention]:
+    """How often each node has looked whether it is whole again. It does at every sweep, as it counts ticks."""
+    looks: Counter[Abstention] = Counter()
+    watch = Abstention.watch
+
+    def counted(self: Abstention, durable_index: int) -> None:
+        looks[self] += 1
+        watch(self, durable_index)
+
+    monkeypatch.setattr(Abstention, "watch", counted)
+    return looks
+
+
 @pytest.mark.parametrize("seed", range(0, PLACES, 6))
+@pytest.mark.nodes
 async def test_a_node_heals_wherever_its_log_was_damaged(tmp_path: Path, seed: int) -> None:
     """One place at a time; then the healed node is half of a majority that keeps every acknowledged command."""
     cluster = Cluster(tmp_path, 3)
@@ -92,7 +110,7 @@ async def test_a_node_heals_wherever_its_log_was_damaged(tmp_path: Path, seed: i
         random.choice(DAMAGES)(random.choice(files), random)
         node = await cluster.start(victim)
         abstained += node.status().abstains
-        await wait_until(lambda node=node: not node.status().abstains and node.has_quorum())  # type: ignore[misc]
+        await until(lambda node=node: not node.status().abstains and node.has_quorum())  # type: ignore[misc]
         await holds(cluster, victim, told)
         # Without one of the others its vote and its log count.
         other = random.choice([node for node in (N1, N2, N3) if node != victim])
@@ -106,11 +124,12 @@ async def test_a_node_heals_wherever_its_log_was_damaged(tmp_path: Path, seed: i
     await cluster.stop_all()
 
 
+@pytest.mark.nodes
 async def test_a_majority_that_lost_the_same_stops_loudly(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch, watched: Counter[Abstention]
 ) -> None:
     """Nobody can tell what was acknowledged, so nobody may say that it was nothing."""
-    monkeypatch.setattr(abstention, "SAY_EVERY_S", 2.0)
+    monkeypatch.setattr(abstention, "SAY_EVERY_S", 3600.0)
     cluster = Cluster(tmp_path, 3)
     await cluster.start_all()
     told: list[int] = []
@@ -124,15 +143,21 @@ async def test_a_majority_that_lost_the_same_stops_loudly(
         data[4 * PAGE : 5 * PAGE] = bytes(PAGE)
         path.write_bytes(data)
     caplog.set_level(logging.WARNING)
+    watched.clear()
     await cluster.start_all()
-    await asyncio.sleep(3)
+    await until(lambda: len(watched) == 3 and min(watched.values()) >= 30, "several election timeouts")
+    for each in watched:
+        each._say_at = 0.0
+    watched.clear()
+    await until(lambda: len(watched) == 3 and min(watched.values()) >= 3)
     assert all(cluster.nodes[victim].status().abstains for victim in victims)
     assert not any(node.is_leader or node.has_quorum() for node in cluster.nodes.values())
     assert sum("If a majority of the members lost theirs" in message for message in caplog.messages) == 2
     await cluster.stop_all()
 
 
-async def test_the_abstention_outlives_a_restart(tmp_path: Path) -> None:
+@pytest.mark.nodes
+async def test_the_abstention_outlives_a_restart(tmp_path: Path, watched: Counter[Abstention]) -> None:
     cluster = Cluster(tmp_path, 3)
     await cluster.start_all()
     told: list[int] = []
@@ -140,12 +165,13 @@ async def test_the_abstention_outlives_a_restart(tmp_path: Path) -> None:
     await cluster.stop_all()
     delete(next((tmp_path / N1 / "wal").glob("*.wal")), Random(1))
     for _ in range(3):  # Alone it gets nothing back.
+        watched.clear()
         node = await cluster.start(N1)
-        await asyncio.sleep(0.5)
+        await until(lambda: watched.total() >= 5)
         assert node.status().abstains
         await cluster.stop(N1)
     await cluster.start_all()
-    await wait_until(lambda: not cluster.nodes[N1].status().abstains)
+    await until(lambda: not cluster.nodes[N1].status().abstains)
     await holds(cluster, N1, told)
     await cluster.stop_all()
     node = await cluster.start(N1)
@@ -153,13 +179,13 @@ async def test_the_abstention_outlives_a_restart(tmp_path: Path) -> None:
     await cluster.stop_all()
 
 
+@pytest.mark.nodes
 async def test_a_log_that_ends_before_the_state_machine_was_damaged(tmp_path: Path) -> None:
     """No trace of it in the log: the state machine alone knows that there was more."""
     cluster = Cluster(tmp_path, 3)
     await cluster.start_all()
     told: list[int] = []
     await load(cluster, 10, told)
-    await asyncio.sleep(0.7)
     await cluster.stop(N1)
     folder = tmp_path / N1
     copy = {path: path.read_bytes() for path in [*folder.glob("wal/*.wal"), folder / "promises"]}
@@ -171,14 +197,15 @@ async def test_a_log_that_ends_before_the_state_machine_was_damaged(tmp_path: Pa
         path.write_bytes(data)
     node = await cluster.start(N1)
     assert node.status().abstains
-    await wait_until(lambda: not node.status().abstains)
+    await until(lambda: not node.status().abstains)
     await holds(cluster, N1, told)
     await cluster.stop_all()
 
 
+@pytest.mark.nodes
 async def test_a_disk_that_went_back_in_time_is_noted_before_the_node_ends(tmp_path: Path) -> None:
     """Nothing on it tells, only the leader knows. Whoever leads later: the node has no vote until it is whole."""
-    cluster = Cluster(tmp_path, 3)
+    cluster = Cluster(tmp_path, 3, election_timeout_ms=1000, lease_ms=10_000)
     await cluster.start_all()
     told: list[int] = []
     await load(cluster, 10, told)
@@ -194,18 +221,19 @@ async def test_a_disk_that_went_back_in_time_is_noted_before_the_node_ends(tmp_p
     for path, data in copy.items():
         path.write_bytes(data)
     node = await cluster.start(victim)
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(LIMIT_S):
         assert isinstance(await node.wait_failed(), LogLost)
     await cluster.stop(victim)
     await cluster.stop(leader.id)  # nobody is left who knows
     node = await cluster.start(victim)
     assert node.status().abstains
     await cluster.start(leader.id)
-    await wait_until(lambda: not node.status().abstains)
+    await until(lambda: not node.status().abstains)
     await holds(cluster, victim, told)
     await cluster.stop_all()
 
 
+@pytest.mark.nodes
 async def test_a_state_machine_that_was_lost_comes_back_as_a_snapshot(tmp_path: Path) -> None:
     """What it would need of its own log is compacted."""
     cluster = Cluster(tmp_path, 3, max_log_entries=10, snapshot_threshold=10)
@@ -216,13 +244,13 @@ async def test_a_state_machine_that_was_lost_comes_back_as_a_snapshot(tmp_path: 
     for _ in range(60):
         await leader.replicate(b"large=" + b"x" * 100_000)
     await holds(cluster, N1, told)
-    await wait_until(lambda: cluster.nodes[N1]._driver.wal.first_index > 20)
+    await until(lambda: cluster.nodes[N1]._driver.wal.first_index > 20)
     await cluster.stop(N1)
     for suffix in ("", "-wal", "-shm"):
         (tmp_path / f"n1.db{suffix}").unlink(missing_ok=True)
     node = await cluster.start(N1)
     assert node.status().abstains
-    await wait_until(lambda: not node.status().abstains)
+    await until(lambda: not node.status().abstains)
     await holds(cluster, N1, told)
     await cluster.stop_all()
 
@@ -243,6 +271,7 @@ async def test_a_node_of_its_own_refuses_a_damaged_log(tmp_path: Path) -> None:
     await cluster.stop_all()
 
 
+@pytest.mark.nodes
 async def test_a_node_that_began_alone_and_grew_heals_from_the_others(tmp_path: Path) -> None:
     """Its configuration names nobody: that it has company is in its data directory."""
     cluster = Cluster(tmp_path, 2)
@@ -266,14 +295,13 @@ async def test_a_node_that_began_alone_and_grew_heals_from_the_others(tmp_path: 
         return node
 
     first = await start(one)
-    await wait_until(lambda: first.has_quorum())
+    await until(lambda: first.has_quorum())
     told: list[int] = []
     await load(cluster, 10, told)
     second = await start(two, join=((one.host, one.port),))
     await first.change_members("add", members=[f"{two.id}={two.host}:{two.port}"])
-    await wait_until(lambda: second.has_quorum() and len(first.members()) == 2)
+    await until(lambda: second.has_quorum() and len(first.members()) == 2)
     await load(cluster, 10, told)
-    await asyncio.sleep(0.7)
     await cluster.stop(N1)
     (path,) = (tmp_path / N1 / "wal").glob("*.wal")
     data = bytearray(path.read_bytes())

@@ -10,16 +10,21 @@ import pytest
 
 from smtpraft.cluster import Node
 from smtpraft.errors import NotReplicated, SmtpRaftError
+from tests.waiting import until
 
-from .test_cluster_node import Cluster, wait_until
+from .cluster import Cluster, SteadyCluster
 
 pytestmark = [pytest.mark.timeout(60)]
 
 
 @pytest.fixture(params=[False, True], ids=["read-index", "lease-reads"])
-async def cluster(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[Cluster]:
-    # Long enough for a machine that has much else to do: an election would begin the counts anew.
-    made = Cluster(tmp_path, 3, lease_reads=request.param, election_timeout_ms=1000, lease_ms=5000)
+def lease_reads(request: pytest.FixtureRequest) -> bool:
+    return bool(request.param)
+
+
+@pytest.fixture
+async def cluster(lease_reads: bool, tmp_path: Path) -> AsyncIterator[Cluster]:
+    made = SteadyCluster(tmp_path, 3, lease_reads=lease_reads)  # an election would begin the counts anew
     await made.start_all()
     yield made
     await made.stop_all()
@@ -33,6 +38,8 @@ def rounds(node: Node) -> int:
 async def test_reads_on_all_nodes_see_what_was_written_before(cluster: Cluster) -> None:
     leader = await cluster.leader()
     await leader.replicate(b"k=0")
+    if cluster.options["lease_reads"]:
+        await until(leader._driver.core.lease_held)
     confirmed = rounds(leader)
     for number in range(1, 10):
         for node in cluster.nodes.values():
@@ -43,7 +50,7 @@ async def test_reads_on_all_nodes_see_what_was_written_before(cluster: Cluster) 
                 assert cluster.machines[reader.id].get("k") == str(number)  # type: ignore[attr-defined]
     assert leader.is_leader
     if cluster.options["lease_reads"]:
-        assert rounds(leader) - confirmed < 40, "of 81 reads; a busy machine may miss heartbeats, and the lease with it"
+        assert rounds(leader) == confirmed
     else:
         assert rounds(leader) - confirmed >= 81, "each asked after the one before was answered"
 
@@ -57,15 +64,21 @@ async def test_what_is_asked_together_is_one_read_of_the_core(cluster: Cluster) 
     assert rounds(leader) - confirmed <= 1
 
 
-async def test_a_leader_without_a_majority_answers_no_read(cluster: Cluster) -> None:
+@pytest.mark.nodes
+async def test_a_leader_without_a_majority_answers_no_read(tmp_path: Path, lease_reads: bool) -> None:
     """Its lease runs out before the others can have elected anybody; then it asks, and nobody answers."""
-    leader = await cluster.leader()
-    await leader.replicate(b"k=0")
-    for node_id in [node_id for node_id in cluster.nodes if node_id != leader.id]:
-        await cluster.nodes[node_id]._driver.close()  # as if it died: it hands nothing over
-    await wait_until(lambda: not leader._driver.core.lease_held())
-    with pytest.raises(NotReplicated, match="no majority confirmed the read"):
-        await leader.read_index(deadline_s=0.5)
+    cluster = Cluster(tmp_path, 3, lease_reads=lease_reads, election_timeout_ms=1000, lease_ms=5000)
+    await cluster.start_all()
+    try:
+        await (await cluster.leader()).replicate(b"k=0")
+        leader = await cluster.leader()
+        # As if they died: they hand nothing over.
+        await asyncio.gather(*(node._driver.close() for node in cluster.nodes.values() if node is not leader))
+        await until(lambda: not leader._driver.core.lease_held())
+        with pytest.raises(NotReplicated, match="no majority confirmed the read"):
+            await leader.read_index(deadline_s=0.5)
+    finally:
+        await cluster.stop_all()
 
 
 async def test_nobody_forgets_a_leader_whose_lease_is_read_from(cluster: Cluster) -> None:

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from pathlib import Path
-from time import monotonic
 
 import msgspec
 import pytest
@@ -15,8 +14,9 @@ from smtpraft.cluster.snapshot import snapshots
 from smtpraft.cluster.upkeep import retention
 from smtpraft.consensus import ConfState
 from smtpraft.types import NodeId
+from tests.waiting import until
 
-from .test_cluster_node import Cluster
+from .cluster import Cluster, SteadyCluster
 
 pytestmark = [pytest.mark.timeout(60)]
 
@@ -25,20 +25,26 @@ VALUE = "x" * 20_000
 
 
 @pytest.fixture
-async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Cluster]:
-    monkeypatch.setattr(retention, "PRESENT_S", 0.5)
-    cluster = Cluster(tmp_path, 3, max_log_entries=10, snapshot_threshold=10)
+def absent(monkeypatch: pytest.MonkeyPatch) -> set[NodeId]:
+    """The members that a leader stops waiting for at once. No other member's last word is ever too old."""
+    members: set[NodeId] = set()
+    retain_index = retention.retain_index
+
+    def judged(core, last_word_at, now, *indexes):
+        return retain_index(core, lambda node: last_word_at(node) if node in members else now, now, *indexes)
+
+    monkeypatch.setattr(retention, "PRESENT_S", 0.0)
+    monkeypatch.setattr(retention, "retain_index", judged)
+    return members
+
+
+@pytest.fixture
+async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
+    cluster = SteadyCluster(tmp_path, 3, max_log_entries=10, snapshot_threshold=10)
     await cluster.start_all()
     yield cluster
     for node_id in list(cluster.nodes):
         await cluster.stop(node_id)
-
-
-async def wait_for(condition: Callable[[], bool], timeout_s: float = 20.0) -> None:
-    deadline = monotonic() + timeout_s
-    while not condition():
-        assert monotonic() < deadline, "not in time"
-        await asyncio.sleep(0.02)
 
 
 async def fill(node: Node, count: int, start: int = 0) -> None:
@@ -58,34 +64,32 @@ def leader(cluster: Cluster) -> Node:
     return next(node for node in cluster.nodes.values() if node.is_leader)
 
 
-async def left_behind(cluster: Cluster, node_id: NodeId, count: int = 120) -> None:
+async def left_behind(cluster: Cluster, node_id: NodeId, absent: set[NodeId]) -> None:
     """Stop a node, and go on without it until the log has forgotten what it needs."""
-    await wait_for(lambda: any(node.is_leader for node in cluster.nodes.values()))
     await fill(cluster.nodes[node_id], 1, 1000)
     applied = cluster.nodes[node_id].applied_index
     await cluster.stop(node_id)
-    await wait_for(lambda: any(node.is_leader for node in cluster.nodes.values()))
-    await asyncio.sleep(0.7)  # it is not waited for any more
-    await fill(leader(cluster), count)
-    await wait_for(lambda: all(node.status().first_index > applied + 1 for node in cluster.nodes.values()))
+    absent.add(node_id)
+    await fill(await cluster.leader(), 120)
+    await until(lambda: all(node.status().first_index > applied + 1 for node in cluster.nodes.values()))
+    absent.clear()
 
 
-async def test_a_member_that_was_away_catches_up_by_snapshot(cluster: Cluster) -> None:
-    await left_behind(cluster, N3)
+async def test_a_member_that_was_away_catches_up_by_snapshot(cluster: Cluster, absent: set[NodeId]) -> None:
+    await left_behind(cluster, N3, absent)
     node = await cluster.start(N3)
-    await wait_for(lambda: installs(node) == 1 and node.applied_index == leader(cluster).applied_index)
+    await until(lambda: installs(node) == 1 and node.applied_index == leader(cluster).applied_index)
     assert [value(cluster, N3, number) for number in (0, 60, 119)] == [f"{n}{VALUE}" for n in (0, 60, 119)]
     await node.replicate(b"after=it")
-    status = node.status()
-    assert status.first_index > 100
-    assert status.commit_index == status.applied_index == status.last_index
+    assert node.status().first_index > 100
+    await until(lambda: (status := node.status()).commit_index == status.applied_index == status.last_index)
     assert sorted(path.name for path in (cluster.folder / "n3" / "snapshot").iterdir()) == []
 
 
-async def test_it_starts_again_from_what_was_installed(cluster: Cluster) -> None:
-    await left_behind(cluster, N2)
+async def test_it_starts_again_from_what_was_installed(cluster: Cluster, absent: set[NodeId]) -> None:
+    await left_behind(cluster, N2, absent)
     node = await cluster.start(N2)
-    await wait_for(lambda: installs(node) == 1 and node.applied_index == leader(cluster).applied_index)
+    await until(lambda: installs(node) == 1 and node.applied_index == leader(cluster).applied_index)
     await cluster.stop(N2)
     node = await cluster.start(N2)
     assert value(cluster, N2, 119) == f"119{VALUE}"
@@ -93,20 +97,21 @@ async def test_it_starts_again_from_what_was_installed(cluster: Cluster) -> None
     assert installs(node) == 0
 
 
-async def test_two_members_share_one_copy_and_it_is_removed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-
-    monkeypatch.setattr(retention, "PRESENT_S", 0.5)
-    monkeypatch.setattr(snapshots, "COPY_IDLE_S", 1.0)
-    cluster = Cluster(tmp_path, 5, max_log_entries=10, snapshot_threshold=10)
+async def test_two_members_share_one_copy_and_it_is_removed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, absent: set[NodeId]
+) -> None:
+    cluster = SteadyCluster(tmp_path, 5, max_log_entries=10, snapshot_threshold=10)
     await cluster.start_all()
     try:
-        await wait_for(lambda: any(node.is_leader for node in cluster.nodes.values()))
         away = [node_id for node_id, node in cluster.nodes.items() if not node.is_leader][:2]
         for node_id in away:
             await cluster.stop(node_id)
-        await asyncio.sleep(0.7)
-        await fill(leader(cluster), 120)
+        absent.update(away)
         first = leader(cluster)
+        behind = first.applied_index
+        await fill(first, 120)
+        await until(lambda: first.status().first_index > max(100, behind + 1))
+        absent.clear()
         made: list[str] = []
         write = cluster.machines[first.id].write_snapshot  # type: ignore[attr-defined]
 
@@ -117,18 +122,19 @@ async def test_two_members_share_one_copy_and_it_is_removed(tmp_path: Path, monk
 
         monkeypatch.setattr(cluster.machines[first.id], "write_snapshot", counted)
         nodes = await asyncio.gather(*(cluster.start(node_id) for node_id in away))
-        await wait_for(lambda: [installs(node) for node in nodes] == [1, 1])
-        await wait_for(lambda: all(node.applied_index == first.applied_index for node in nodes))
+        await until(lambda: [installs(node) for node in nodes] == [1, 1])
+        await until(lambda: all(node.applied_index == first.applied_index for node in nodes))
         assert len(made) == 1
-        await wait_for(lambda: not list((tmp_path / first.id / "snapshot").iterdir()))
+        monkeypatch.setattr(snapshots, "COPY_IDLE_S", 0.0)
+        await until(lambda: not list((tmp_path / first.id / "snapshot").iterdir()))
     finally:
         for node_id in list(cluster.nodes):
             await cluster.stop(node_id)
 
 
-async def test_a_copy_from_before_a_member_was_added_is_not_sent_to_it(cluster: Cluster) -> None:
+async def test_a_copy_from_before_a_member_was_added_is_not_sent_to_it(cluster: Cluster, absent: set[NodeId]) -> None:
     """It could not restore from it, and would be sent the same one for ever."""
-    await left_behind(cluster, N3)
+    await left_behind(cluster, N3, absent)
     snapshots = leader(cluster)._driver.snapshots
     await snapshots._renew()
     copy = snapshots._copy
@@ -136,29 +142,29 @@ async def test_a_copy_from_before_a_member_was_added_is_not_sent_to_it(cluster: 
     others = tuple(node for node in copy.info.conf_state.voters if node != N3)
     copy.info = msgspec.structs.replace(copy.info, conf_state=ConfState(voters=others))
     node = await cluster.start(N3)
-    await wait_for(lambda: installs(node) == 1 and node.applied_index == leader(cluster).applied_index)
+    await until(lambda: installs(node) == 1 and node.applied_index == leader(cluster).applied_index)
 
 
 async def test_what_a_member_had_proposed_before_the_snapshot_is_unknown(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, absent: set[NodeId]
 ) -> None:
     """It was applied, or never will be: a node that saw neither must not say one of the two."""
-    await wait_for(lambda: any(node.is_leader for node in cluster.nodes.values()))
     node = next(node for node in cluster.nodes.values() if not node.is_leader)
     # Its acknowledgements come through, what the others send does not: as behind a half-dead switch.
     await node.replicate(b"before=it")
     receive = node._driver.frames_received
     deaf = True
     monkeypatch.setattr(node._driver, "frames_received", lambda peer, frames: None if deaf else receive(peer, frames))
-    asking = asyncio.create_task(node.replicate(b"asked=for", deadline_s=20))
-    await asyncio.sleep(0.7)
+    asking = asyncio.create_task(node.replicate(b"asked=for", deadline_s=3600))
+    await until(lambda: cluster.machines[leader(cluster).id].get("asked") == "for")
+    absent.add(node.id)
     others = [other for other in cluster.nodes.values() if other is not node]
-    await wait_for(lambda: any(other.is_leader for other in others))
     applied = node.applied_index
-    await fill(next(other for other in others if other.is_leader), 120)
-    await wait_for(lambda: all(other.status().first_index > applied + 1 for other in others))
+    await fill(leader(cluster), 120)
+    await until(lambda: all(other.status().first_index > applied + 1 for other in others))
+    absent.clear()
     deaf = False
     with pytest.raises(OutcomeUnknown):
         await asking
-    await wait_for(lambda: installs(node) == 1)
+    await until(lambda: installs(node) == 1)
     await node.replicate(b"after=it")

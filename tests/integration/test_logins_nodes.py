@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
 
-from smtpraft.cluster import Node, NodeOptions, Peer, derive_cluster_id, free_port
+from smtpraft.cluster import Node, NodeOptions, Peer, derive_cluster_id
 from smtpraft.config import Config, SmtpSettings
 from smtpraft.logins.conversation import LoginResult, Step
 from smtpraft.logins.guesses import A_MINUTE
@@ -18,7 +18,11 @@ from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.machine import SpoolMachine
 from smtpraft.spool.recordclient import Records
 from smtpraft.types import NodeId
+from tests.fault.ports import PortBlock
 from tests.unit.logins.clients import login, plain, scram
+from tests.waiting import until
+
+pytestmark = pytest.mark.nodes
 
 ANNA = "anna@example.org"
 WELCOME = Step(LoginResult.WELCOME, user=ANNA)
@@ -63,17 +67,13 @@ class Member:
 
 @pytest.fixture
 async def members(tmp_path: Path) -> AsyncIterator[list[Member]]:
-    peers = [Peer(NodeId(f"n{number}"), "127.0.0.1", free_port()) for number in range(1, 4)]
+    block = PortBlock()
+    peers = [Peer(NodeId(f"n{number}"), "127.0.0.1", block.ports[number]) for number in range(1, 4)]
     members = [Member(tmp_path, peers, number) for number in range(3)]
     await asyncio.gather(*(member.start() for member in members))
     yield members
     await asyncio.gather(*(member.stop() for member in members))
-
-
-async def wait_until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(20):
-        while not condition():  # noqa: ASYNC110 - what is waited for lies in another node's reach
-            await asyncio.sleep(0.01)
+    block.close()
 
 
 async def test_what_one_node_is_told_counts_on_all_at_once(members: list[Member]) -> None:
@@ -99,14 +99,14 @@ async def test_a_ban_holds_everywhere_and_outlives_its_node(members: list[Member
     await first.people.users.add(ANNA, "first password")
     for number in range(A_MINUTE):
         assert await login(second.logins, ANNA, f"guess {number}", client=GUESSER) == WRONG
-    await wait_until(lambda: first.people.bans.holds(GUESSER) and third.people.bans.holds(GUESSER))
+    await until(lambda: first.people.bans.holds(GUESSER) and third.people.bans.holds(GUESSER))
     members.remove(second)
     await second.stop()
     assert await plain(first.logins, ANNA, "first password", client=GUESSER) == WRONG
     (ban,) = third.people.bans.list()
     assert (ban.network, ban.failures, ban.times) == (GUESSER, A_MINUTE, 1)
     await third.people.bans.delete(GUESSER)
-    await wait_until(lambda: not first.people.bans.holds(GUESSER))
+    await until(lambda: not first.people.bans.holds(GUESSER))
     assert await plain(first.logins, ANNA, "first password", client=GUESSER) == WELCOME
 
 
