@@ -15,7 +15,6 @@ import socket
 import sys
 import tempfile
 import textwrap
-import time
 from pathlib import Path
 from typing import Final
 
@@ -23,6 +22,7 @@ import smtpraft
 from smtpraft.client.api import ApiClient
 from smtpraft.demo.nodes import DemoCluster, DemoNode
 from tests.integration.sinks import Sink
+from tests.waiting import until
 
 PACKAGE: Final = Path(smtpraft.__file__).parent
 SETTLED_S: Final = 3.0  # by then nothing is left of the messages before
@@ -74,10 +74,11 @@ def queued(node: DemoNode) -> int:
 async def until_recorded(sink: Sink, count: int, witness: DemoNode) -> None:
     """Wait until `count` messages arrived, and another node than the one that is watched knows that they are done."""
     await sink.wait_received(count)
-    deadline = time.monotonic() + 10
-    while await asyncio.to_thread(queued, witness):
-        assert time.monotonic() < deadline, "a delivery was not recorded"
-        await asyncio.sleep(0.02)
+
+    async def recorded() -> bool:
+        return not await asyncio.to_thread(queued, witness)
+
+    await until(recorded, "the delivery is recorded")
 
 
 async def message_path() -> set[tuple[str, str]]:

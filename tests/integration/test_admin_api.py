@@ -42,6 +42,7 @@ from smtpraft.spool.types import (
     number_of,
 )
 from smtpraft.types import NodeId
+from tests.waiting import LIMIT_S
 
 TOKEN = b"0123456789abcdef"
 
@@ -274,7 +275,7 @@ class Bench:
     async def raw(self, request: str) -> str:
         reader, writer = await asyncio.open_connection(*self.admin.address)
         writer.write(request.encode())
-        answer = await asyncio.wait_for(reader.readuntil(b"\r\n"), 5)
+        answer = await asyncio.wait_for(reader.readuntil(b"\r\n"), LIMIT_S)
         writer.close()
         return answer.decode()
 

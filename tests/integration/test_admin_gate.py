@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import time
 
 import pytest
 
 from smtpraft.admin import gate
 from smtpraft.admin.gate import Gate
+from tests.waiting import LIMIT_S
 
 
 class Echo(asyncio.Protocol):
@@ -22,7 +24,7 @@ class Echo(asyncio.Protocol):
 
 async def test_the_silent_make_room_for_those_who_ask(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(gate, "connections_max", lambda: 4)
-    monkeypatch.setattr(gate, "SILENT_S", 0.5)
+    monkeypatch.setattr(gate, "SILENT_S", 3600.0)
     waiting: dict[Gate, None] = {}
     server = await asyncio.get_running_loop().create_server(lambda: Gate(waiting, Echo, lambda: 0), "127.0.0.1", 0)
     address = server.sockets[0].getsockname()[:2]
@@ -30,8 +32,14 @@ async def test_the_silent_make_room_for_those_who_ask(monkeypatch: pytest.Monkey
     reader, writer = await asyncio.open_connection(*address)
     writer.write(b"GET")
     assert await reader.readexactly(3) == b"GET"
-    async with asyncio.timeout(10):
-        for quiet, _ in silent:  # the first at once, the others in time
+    async with asyncio.timeout(LIMIT_S):
+        for quiet, _ in silent[:3]:
+            assert await quiet.read() == b""
+    assert len(waiting) == 3
+    loop = asyncio.get_running_loop()
+    monkeypatch.setattr(loop, "time", lambda: time.monotonic() + gate.SILENT_S)
+    async with asyncio.timeout(LIMIT_S):
+        for quiet, _ in silent[3:]:
             assert await quiet.read() == b""
     writer.write(b"more")
     assert await reader.readexactly(4) == b"more", "who has spoken is left alone"

@@ -10,6 +10,7 @@ import pytest
 
 from smtpraft.admin.events.feed import Feed
 from smtpraft.spool.types import Envelope
+from tests.waiting import LIMIT_S
 
 from .test_admin_site import daemon
 
@@ -18,7 +19,7 @@ async def test_head_answers_as_get_without_content(tmp_path: Path) -> None:
     """RFC 9110 §9.3.2. The connection is then good for the next request, which any stray byte would spoil."""
     async with daemon(tmp_path / "data") as (node, _):
         body = b"\r\n" + b"x" * 700_000 + b"\r\n"
-        message = await node.client.accept(Envelope("", ("to@y.example",)), [body], deadline_s=5)
+        message = await node.client.accept(Envelope("", ("to@y.example",)), [body], deadline_s=LIMIT_S)
         host, port = node.admin.address
         reader, writer = await asyncio.open_connection(host, port)
         paths = ["/", "/v1/status", "/v1/queue", f"/v1/queue/{message}/body", "/v1/snapshot", "/v1/events", "/metrics"]

@@ -165,6 +165,7 @@ async def test_aliases_of_another_server_are_taken_over_and_the_rest_is_named(
         assert (alias.name, alias.targets) == ("root@example.org", [ANN, "shop@example.com"])
 
 
+@pytest.mark.nodes
 async def test_what_is_typed_at_one_node_holds_at_the_others(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -4,47 +4,74 @@ from __future__ import annotations
 
 import asyncio
 import json
-import time
+import sys
+from dataclasses import dataclass
 from pathlib import Path
+from types import FrameType
 
 import aiohttp
 
+import smtpraft
 from smtpraft.spool.types import Changes, Envelope
 from tests.integration.test_admin_site import daemon
+from tests.waiting import LIMIT_S
 
 RECIPIENTS = 1000
 MESSAGES = 30
+PACKAGE = str(Path(smtpraft.__file__).parent)
 
 
-async def ask(session: aiohttp.ClientSession, path: str) -> tuple[bytes, float]:
-    """Return an answer, and the processor time of this thread, the loop's, that it took."""
-    began = time.thread_time()
-    async with session.get(path) as answer:
-        assert answer.status == 200, await answer.text()
-        body = await answer.read()
-    return body, time.thread_time() - began
+@dataclass
+class Work:
+    """What this thread, the loop's, does for requests: lines of the package, and characters of JSON read or written."""
+
+    lines: int = 0
+    json_characters: int = 0
+
+    def follow(self, frame: FrameType, event: str, value: object) -> object:
+        """For `sys.settrace`."""
+        if event == "call":
+            if not frame.f_code.co_filename.startswith((PACKAGE, json.__file__)):
+                return None
+            task = asyncio.current_task()
+            return self.follow if task and task.get_coro().__qualname__.startswith("RequestHandler.") else None
+        if event == "line":
+            self.lines += 1
+        elif event == "return" and frame.f_code.co_filename == json.__file__:
+            self.json_characters += len(frame.f_locals.get("s", value))
+        return self.follow
+
+
+async def ask(session: aiohttp.ClientSession, path: str) -> tuple[bytes, Work]:
+    """Return an answer, and what it took of the loop."""
+    work, before = Work(), sys.gettrace()
+    sys.settrace(work.follow)
+    try:
+        async with session.get(path) as answer:
+            assert answer.status == 200, await answer.text()
+            return await answer.read(), work
+    finally:
+        sys.settrace(before)
 
 
 async def test_looking_at_messages_of_many_recipients_takes_little_from_the_loop(tmp_path: Path) -> None:
-    """The measure is what it takes this thread, now, to write the whole list as JSON once."""
+    """Less than a line, and less than a character of JSON, for each recipient of one message."""
     envelope = Envelope("news@x.example", tuple(f"someone{number}@y.example" for number in range(RECIPIENTS)))
     async with daemon(tmp_path) as (node, session):
-        messages = [await node.client.accept(envelope, [b"\r\n"], deadline_s=5) for _ in range(MESSAGES)]
+        messages = [await node.client.accept(envelope, [b"\r\n"], deadline_s=LIMIT_S) for _ in range(MESSAGES)]
         page, _ = await ask(session, "/v1/queue")
         found = json.loads(page)
         assert [message["id"] for message in found["messages"]] == messages
         assert len(found["messages"][-1]["recipients"]) == RECIPIENTS
-        began = time.thread_time()
-        json.dumps(found)
-        whole_s = time.thread_time() - began
-        for path, share in (
-            ("/v1/queue", 2),
-            ("/v1/queue?linearizable=0&limit=12&recipients=1", 5),
-            (f"/v1/queue/{messages[0]}", 5),
-            (f"/v1/queue/{messages[0]}/trace", 5),
+        for path in (
+            "/v1/queue",
+            "/v1/queue?linearizable=0&limit=12&recipients=1",
+            f"/v1/queue/{messages[0]}",
+            f"/v1/queue/{messages[0]}/trace",
         ):
-            took = min([(await ask(session, path))[1] for _ in range(5)])
-            assert took < whole_s / share, path
+            _, work = await ask(session, path)
+            assert 0 < work.lines < RECIPIENTS, path
+            assert work.json_characters < RECIPIENTS, path
 
 
 async def test_changing_all_messages_goes_in_pieces_that_delivery_can_follow(tmp_path: Path) -> None:
@@ -53,7 +80,7 @@ async def test_changing_all_messages_goes_in_pieces_that_delivery_can_follow(tmp
     heard: list[Changes] = []
     async with daemon(tmp_path) as (node, session):
         envelope = Envelope("a@x.example", ("b@y.example",))
-        accepting = (node.client.accept(envelope, [b"\r\n"], deadline_s=20) for _ in range(count))
+        accepting = (node.client.accept(envelope, [b"\r\n"], deadline_s=LIMIT_S) for _ in range(count))
         await asyncio.gather(*accepting)
         node.client.subscribe(heard.append)
         for action, changed in (("hold", count), ("release", count), ("delete", count), ("delete", 0)):

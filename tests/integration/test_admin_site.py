@@ -28,6 +28,7 @@ from smtpraft.config import (
 from smtpraft.node.daemon import Daemon
 from smtpraft.node.systemd import ServiceManager
 from smtpraft.spool.types import Envelope
+from tests.waiting import LIMIT_S
 
 from .logging_kept import logging_as_it_was
 
@@ -36,14 +37,14 @@ OPENAPI = Path(__file__).parents[2] / "smtpraft" / "admin" / "openapi.json"
 
 @contextlib.asynccontextmanager
 async def daemon(
-    directory: Path, token: bytes = b"", read_token_file: str = "", users: str = "cluster"
+    directory: Path, token: bytes = b"", read_token_file: str = "", users: str = "cluster", **smtp: Any
 ) -> AsyncIterator[tuple[Daemon, aiohttp.ClientSession]]:
     """Run one node, whose mail goes nowhere yet, and a client of its API."""
     config = Config(
         node=NodeSettings(data_dir=str(directory)),
         cluster=ClusterSettings(segment_bytes=1024 * 1024),
         auth=AuthSettings(users),
-        smtp=SmtpSettings(listen=["127.0.0.1:0"], local_domains=["a.example", "example.org"]),
+        smtp=SmtpSettings(listen=["127.0.0.1:0"], local_domains=["a.example", "example.org"], **smtp),
         delivery=DeliverySettings(routes=[RouteSettings("*", "smtp://127.0.0.1:1")]),
         admin=AdminSettings(listen="127.0.0.1:0", read_token_file=read_token_file),
     )
@@ -58,11 +59,11 @@ async def daemon(
             yield node, session
 
 
-async def read_events(response: aiohttp.ClientResponse, until: str, timeout_s: float = 10.0) -> list[tuple[str, Any]]:
+async def read_events(response: aiohttp.ClientResponse, until: str) -> list[tuple[str, Any]]:
     """Return the events of a stream up to the first one called `until`."""
     found: list[tuple[str, Any]] = []
     name = ""
-    async with asyncio.timeout(timeout_s):
+    async with asyncio.timeout(LIMIT_S):
         async for line in response.content:
             key, _, value = line.decode().rstrip("\n").partition(": ")
             if key == "event":
@@ -85,7 +86,7 @@ async def test_a_node_shows_its_page_its_overview_and_a_messages_life(tmp_path: 
         message = await node.client.accept(
             Envelope("<b>@x.example", ("to@y.example",)),
             [b"Subject: =?utf-8?q?=C3=A4?= <b>\r\nFrom: a@b\r\n\r\nhello\r\n"],
-            deadline_s=5,
+            deadline_s=LIMIT_S,
         )
         async with session.get("/v1/overview") as answer:
             view = await answer.json()
@@ -118,7 +119,7 @@ async def test_events_tell_of_the_queue_and_end_with_the_node(tmp_path: Path) ->
     async with daemon(tmp_path) as (node, session), session.get("/v1/events?topics=queue,overview") as stream:
         assert stream.status == 200
         assert [name for name, _ in await read_events(stream, "overview")][-1] == "overview"
-        message = await node.client.accept(Envelope("", ("to@y.example",)), [b"\r\n"], deadline_s=5)
+        message = await node.client.accept(Envelope("", ("to@y.example",)), [b"\r\n"], deadline_s=LIMIT_S)
         found = await read_events(stream, "queue")
         assert found[-1][1]["kind"] == "accepted"
         assert found[-1][1]["message"] == message

@@ -11,6 +11,8 @@ import pytest
 
 from smtpraft.bench.logcluster import LogCluster
 
+pytestmark = pytest.mark.nodes
+
 WRITE: bytes = struct.pack(">I", 16 + 8) + b"k" * 16 + b"v" * 8
 
 

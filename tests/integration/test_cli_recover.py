@@ -11,6 +11,7 @@ import pytest
 from smtpraft.cli import main
 from smtpraft.client.exits import Exit
 from smtpraft.spool.types import Envelope, index_of
+from tests.waiting import LIMIT_S
 
 from .test_admin_site import daemon
 from .test_cli_status import endpoint, typed
@@ -22,7 +23,7 @@ async def test_a_restore_that_fails_leaves_nothing_and_is_typed_again(
     """A file that may not grow is a disk without room."""
     saved, home, config = tmp_path / "saved", tmp_path / "new", tmp_path / "new.toml"
     async with daemon(tmp_path / "old") as (node, _):
-        await node.client.accept(Envelope("", ("to@y.example",)), [b"\r\nhello\r\n"], deadline_s=5)
+        await node.client.accept(Envelope("", ("to@y.example",)), [b"\r\nhello\r\n"], deadline_s=LIMIT_S)
         assert (await typed(capsys, "snapshot", "save", str(saved), "--endpoints", endpoint(node)))[0] == 0
     config.write_text(f'[cluster]\nname = "other"\n[node]\nid = "node-9"\ndata_dir = "{home}"\n')
     command = ("snapshot", "restore", str(saved), "--config", str(config))
@@ -40,7 +41,7 @@ async def test_a_restore_that_fails_leaves_nothing_and_is_typed_again(
 async def test_a_backup_has_all_that_was_acknowledged(tmp_path: Path) -> None:
     async with daemon(tmp_path) as (node, _):
         for _ in range(20):
-            message = await node.client.accept(Envelope("", ("to@y.example",)), [b"\r\nhello\r\n"], deadline_s=5)
+            message = await node.client.accept(Envelope("", ("to@y.example",)), [b"\r\nhello\r\n"], deadline_s=LIMIT_S)
             async with node.node.snapshot() as copy:
                 assert copy.info.index >= index_of(message)
 

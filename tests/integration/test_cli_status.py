@@ -16,6 +16,7 @@ from smtpraft.client.exits import Exit
 from smtpraft.cluster.commands import lane
 from smtpraft.node.daemon import Daemon
 from smtpraft.spool.types import Envelope
+from tests.waiting import LIMIT_S, until
 
 from .test_admin_site import daemon
 
@@ -39,7 +40,9 @@ async def test_a_message_is_found_followed_and_reported_without_secrets(
     async with daemon(tmp_path / "data") as (node, _):
         monkeypatch.setenv("SMTPRAFT_ENDPOINTS", f"unix:{tmp_path / 'data' / 'admin.sock'}")
         sender = "\x1b]0;title\x07"[:1] + "who@x.example"
-        message = await node.client.accept(Envelope(sender, ("to@y.example",)), [b"\r\nsecret body\r\n"], deadline_s=5)
+        message = await node.client.accept(
+            Envelope(sender, ("to@y.example",)), [b"\r\nsecret body\r\n"], deadline_s=LIMIT_S
+        )
 
         status, output, _ = await typed(capsys, "where", message)
         assert status == 0
@@ -97,13 +100,12 @@ async def test_checks_exit_as_monitoring_expects(tmp_path: Path, capsys: pytest.
         assert status == 0
         assert json.loads(output)["status"] == "OK"
         for _ in range(2):
-            await node.client.accept(Envelope("", ("to@y.example",)), [b"\r\n"], deadline_s=5)
-        for _ in range(30):  # an overview is up to a second old
-            status, output, _ = await typed(capsys, "check", "queue", "--warning", "2", *at)
-            if status == 1:
-                break
-            await asyncio.sleep(0.1)
-        assert status == 1, output
+            await node.client.accept(Envelope("", ("to@y.example",)), [b"\r\n"], deadline_s=LIMIT_S)
+
+        async def warns() -> bool:
+            return (await typed(capsys, "check", "queue", "--warning", "2", *at))[0] == 1
+
+        await until(warns, "two messages are a warning")  # an overview is up to a second old
         status, output, _ = await typed(capsys, "check", "queue", "--warning", "1", "--critical", "2", *at)
         assert status == 2, output
         status, output, _ = await typed(capsys, "check", "cert", *at)

@@ -13,7 +13,8 @@ import pytest
 from smtpraft.spool.types import DsnRequest
 from tests.integration.house import House
 from tests.integration.sinks import EXTENSIONS, OK, Sink
-from tests.integration.test_serve import served, wait_for
+from tests.integration.test_serve import served
+from tests.waiting import until_blocking
 
 A, B = "a@example.org", "b@example.org"
 ASKED = DsnRequest("HDRS", "QQ+2B1", (("SUCCESS,FAILURE", "rfc822;Old+2BA@example.org"), ("NEVER", "")))
@@ -115,6 +116,7 @@ async def test_an_older_node_in_the_cluster_keeps_all_as_it_was(house: House) ->
     assert house.queue.bounces == []
 
 
+@pytest.mark.nodes
 def test_a_real_node_takes_the_wish_and_fulfils_it(tmp_path: Path) -> None:
     def reports() -> list[bytes]:
         mails = [path.read_bytes() for path in (tmp_path / "smtpraft-data/mail/example.net").rglob("new/*")]
@@ -128,11 +130,11 @@ def test_a_real_node_takes_the_wish_and_fulfils_it(tmp_path: Path) -> None:
                 client.ehlo()
                 return client.has_extn("dsn")
 
-        wait_for(offered)
+        until_blocking(offered)
         with smtplib.SMTP("127.0.0.1", port, timeout=20) as client:
             wishes = ["NOTIFY=SUCCESS", "ORCPT=rfc822;was@example.org"]
             client.sendmail("me@example.net", [A], b"Subject: x\r\n\r\n", ["ENVID=e1"], wishes)
-        wait_for(reports)
+        until_blocking(reports)
     [report] = reports()
     _, [about, recipient] = told(report)
     assert (about["Original-Envelope-Id"], recipient["Action"]) == ("e1", "delivered")

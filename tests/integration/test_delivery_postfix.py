@@ -7,6 +7,7 @@ import re
 import socket
 import tempfile
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -18,8 +19,11 @@ from smtpraft.delivery.smtp.client import SmtpConnection
 from smtpraft.delivery.smtp.session import Server, Timeouts
 from smtpraft.delivery.tls.client import TlsClient
 from smtpraft.delivery.tls.demand import Check, TlsDemand, Use
+from tests.fault.ports import PortBlock
 from tests.integration.certificates import Authority, tlsa
 from tests.integration.sinks import Sink
+
+pytestmark = pytest.mark.nodes
 
 NAME = "mx.example.org"
 TIMEOUTS = Timeouts(connect_s=10.0, command_s=60.0)
@@ -42,19 +46,13 @@ tlsmgr unix - - n 1000? 1 tlsmgr
 """
 
 
-def free_port() -> int:
-    with socket.socket() as unused:
-        unused.bind(("127.0.0.1", 0))
-        return int(unused.getsockname()[1])
-
-
 class Relay:
     """A Postfix that sends all on to the port `sink`."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, ports: range) -> None:
         self.authority = Authority()
         self.certificate = self.authority.issue(NAME)
-        self.sink, self.starttls, self.smtps = free_port(), free_port(), free_port()
+        self.sink, self.starttls, self.smtps = ports[:3]
         file = directory / "certificate.pem"
         file.write_bytes(self.certificate.private_key_and_cert_chain_pem.bytes())
         main = MAIN.format(sink=self.sink, certificate=file)
@@ -68,9 +66,9 @@ def relay() -> Iterator[Relay]:
         if os.environ.get("SMTPRAFT_REQUIRE_PROGRAMS"):
             pytest.fail(reason)
         pytest.skip(reason)
-    with tempfile.TemporaryDirectory(prefix="smtpraft-relay-") as directory:
+    with tempfile.TemporaryDirectory(prefix="smtpraft-relay-") as directory, closing(PortBlock()) as block:
         Path(directory).chmod(0o755)  # Postfix has users of its own, who may not enter pytest's directories
-        relay = Relay(Path(directory))
+        relay = Relay(Path(directory), block.ports)
         relay.instance.begin()
         try:
             yield relay

@@ -6,12 +6,10 @@ import asyncio
 import os
 import shutil
 import signal
-import socket
 import subprocess
 import tempfile
-import time
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 
 import pytest
@@ -20,11 +18,16 @@ from smtpraft.config import Address
 from smtpraft.logins import dovecot as module
 from smtpraft.logins.conversation import LoginResult, Step
 from smtpraft.logins.dovecot import DovecotLogins
+from tests.fault.ports import PortBlock
 from tests.unit.logins.clients import login, plain, said_to, scram
+from tests.waiting import until, until_blocking
 
 PROGRAM = shutil.which("dovecot", path=f"{os.environ['PATH']}:/usr/sbin")
 
-pytestmark = pytest.mark.skipif(PROGRAM is None or os.geteuid() != 0, reason="needs dovecot-core, as root")
+pytestmark = [
+    pytest.mark.nodes,
+    pytest.mark.skipif(PROGRAM is None or os.geteuid() != 0, reason="needs dovecot-core, as root"),
+]
 
 SETTINGS = """\
 base_dir = {run}
@@ -65,13 +68,11 @@ WRONG = Step(LoginResult.WRONG)
 class Judge:
     """A Dovecot that does nothing but know people."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, port: int) -> None:
         self.directory = directory
         self.run = directory / "run"
         self.socket = str(self.run / "auth-client")
-        with socket.socket() as unused:
-            unused.bind(("127.0.0.1", 0))
-            self.port = int(unused.getsockname()[1])
+        self.port = port
         (directory / "users").write_text(USERS)
         self._process: subprocess.Popen[bytes] | None = None
         self._groups: list[int] = []
@@ -82,11 +83,9 @@ class Judge:
         assert PROGRAM is not None
         self._process = subprocess.Popen([PROGRAM, "-F", "-c", str(file)], start_new_session=True)
         self._groups.append(self._process.pid)
-        until = time.monotonic() + 30
-        while not os.path.exists(self.socket):
-            assert self._process.poll() is None, self.log()
-            assert time.monotonic() < until, self.log()
-            time.sleep(0.02)
+        process = self._process
+        until_blocking(lambda: os.path.exists(self.socket) or process.poll() is not None, self.log)
+        assert process.poll() is None, self.log()
 
     def stop(self, *, gently: bool = False) -> None:
         """Gently: those who are connected are served on."""
@@ -110,10 +109,11 @@ class Judge:
 
 @pytest.fixture
 def judge() -> Iterator[Judge]:
-    with tempfile.TemporaryDirectory(prefix="smtpraft-dovecot-") as name:  # a socket's path has 107 bytes at most
+    # A socket's path has 107 bytes at most.
+    with tempfile.TemporaryDirectory(prefix="smtpraft-dovecot-") as name, closing(PortBlock()) as block:
         directory = Path(name)
         directory.chmod(0o755)  # its parts have users of their own
-        judge = Judge(directory)
+        judge = Judge(directory, block.ports[0])
         try:
             yield judge
         finally:
@@ -147,12 +147,6 @@ async def ask() -> AsyncIterator[Callable[[Address | str], DovecotLogins]]:
     yield make
     for logins in made:
         await logins.close()
-
-
-async def wait_for(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(30):
-        while not condition():  # noqa: ASYNC110 - another process brings it about
-            await asyncio.sleep(0.01)
 
 
 @pytest.mark.parametrize("over", ["socket", "tcp"])
@@ -197,17 +191,17 @@ async def test_clients_are_told_to_come_again_while_dovecot_is_away(
     assert logins.mechanisms == ("PLAIN",)
     assert await plain(logins, "anna@example.org", "correct horse") == Step(LoginResult.UNAVAILABLE)
     judge.start("plain login")
-    await wait_for(logins._linked.is_set)
+    await until(logins._linked.is_set)
     assert logins.mechanisms == ("PLAIN", "LOGIN")
     assert await plain(logins, "anna@example.org", "correct horse") == ANNA
     conversation = logins.converse("LOGIN", "192.0.2.1")
     await said_to(conversation, None)
     judge.stop()
     assert await said_to(conversation, b"anna@example.org") == Step(LoginResult.UNAVAILABLE)
-    await wait_for(lambda: not logins._linked.is_set())
+    await until(lambda: not logins._linked.is_set())
     assert logins.mechanisms == ("PLAIN", "LOGIN")
     judge.start("plain")
-    await wait_for(logins._linked.is_set)
+    await until(logins._linked.is_set)
     assert await plain(logins, "anna@example.org", "correct horse") == ANNA
     assert isinstance(logins._guesses, Counted)
     assert not logins._guesses.failures
@@ -220,12 +214,12 @@ async def test_a_dovecot_that_was_started_anew_is_asked(
     monkeypatch.setattr(module, "RENEW_S", 0.2)
     judge.start()
     logins = ask(judge.socket)
-    await wait_for(logins._linked.is_set)
+    await until(logins._linked.is_set)
     conversation = logins.converse("LOGIN", "192.0.2.1")
     await said_to(conversation, None)
     judge.stop(gently=True)
     judge.start("plain")
-    await wait_for(lambda: logins.mechanisms == ("PLAIN",))
+    await until(lambda: logins.mechanisms == ("PLAIN",))
     assert await said_to(conversation, b"anna@example.org") == Step(LoginResult.CHALLENGE, b"Password:")
     assert await said_to(conversation, b"correct horse") == ANNA
     assert await plain(logins, "anna@example.org", "correct horse") == ANNA

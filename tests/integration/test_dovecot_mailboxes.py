@@ -22,7 +22,7 @@ from tests.unit.recipients.conftest import records
 
 __all__ = ["records"]
 
-pytestmark = pytest.mark.skipif(bool(dovecot.why_not()), reason=dovecot.why_not() or "it runs")
+pytestmark = [pytest.mark.nodes, pytest.mark.skipif(bool(dovecot.why_not()), reason=dovecot.why_not() or "it runs")]
 
 
 @pytest.fixture

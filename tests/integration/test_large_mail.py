@@ -1,21 +1,25 @@
-"""Many large messages at once beside small ones, on a real node: all are taken, and the small ones hardly notice."""
+"""Many large messages at once beside small ones, on a real node: all are taken, and the small ones do not wait."""
 
 from __future__ import annotations
 
 import asyncio
+import itertools
 import re
-import statistics
-import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
 
+from smtpraft.smtp import memory
+from tests.waiting import LIMIT_S, until
+
+from .test_admin_site import daemon
 from .test_serve import Served, served
 
 MIB = 1024 * 1024
 BLOCK = (b"z" * 998 + b"\r\n") * 100
+PACE_S = 0.02
 OTHER_MEMORY_MIB = 64 + 64  # cluster.log_cache_bytes, and what is under way to the disk
 
 
@@ -26,18 +30,15 @@ class Form:
     large: int
     large_bytes: int
     small: int
-    usual_s: float
     settings: dict[str, str]
 
 
-QUICK = Form(
-    10, 3_500_000, 20, 0.5, {"SMTP__MAX_INFLIGHT_BYTES": str(8 * MIB), "SMTP__MAX_MESSAGE_BYTES": str(4 * MIB)}
-)
-WHOLE = Form(10, 45_000_000, 100, 5.0, {})
+QUICK = Form(10, 3_500_000, 20, {"SMTP__MAX_INFLIGHT_BYTES": str(8 * MIB), "SMTP__MAX_MESSAGE_BYTES": str(4 * MIB)})
+WHOLE = Form(10, 45_000_000, 100, {})
 
 
 class Client:
-    """One session. The messages count up in `waits_s`."""
+    """One session."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader, self._writer = reader, writer
@@ -69,28 +70,28 @@ async def connect(port: int) -> Client:
     return client
 
 
-async def large(port: int, size_bytes: int) -> bytes:
+async def large(port: int, size_bytes: int, may_end: asyncio.Event | None = None) -> bytes:
     client = await connect(port)
     await client.begin()
     await client.send(size_bytes)
+    if may_end is not None:
+        await may_end.wait()
     return await client.end()
 
 
-async def small(port: int, count: int, over: Callable[[], bool]) -> list[float]:
-    """Let `count` clients send one message after another until it is `over`; return how long each took."""
-    waits_s: list[float] = []
+async def small(port: int, count: int, over: Callable[[int], bool]) -> None:
+    """Let `count` clients send one message after another, each until `over` is true of how many it has sent."""
 
     async def one() -> None:
         client = await connect(port)
-        while not over():
-            began = time.monotonic()
+        for sent in itertools.count(1):
             await client.begin()
             assert (await client.end()).startswith(b"250 ")
-            waits_s.append(time.monotonic() - began)
-            await asyncio.sleep(0.02)
+            if over(sent):
+                return
+            await asyncio.sleep(PACE_S)
 
     await asyncio.gather(*(one() for _ in range(count)))
-    return waits_s
 
 
 def peak_mib(node: Served) -> int:
@@ -101,21 +102,37 @@ def peak_mib(node: Served) -> int:
 @pytest.mark.parametrize(
     "form", [QUICK, pytest.param(WHOLE, marks=[pytest.mark.slow, pytest.mark.timeout(300)])], ids=["quick", "whole"]
 )
+@pytest.mark.nodes
 async def test_large_messages_are_all_taken_and_small_ones_pass_by(tmp_path: Path, form: Form) -> None:
     with served(tmp_path, DELIVERY__ROUTES="*=discard:", **form.settings) as node:
         port, _ = await asyncio.to_thread(node.serving)
-        end = time.monotonic() + form.usual_s
-        usual_s = await small(port, form.small, lambda: time.monotonic() > end)
+        await small(port, form.small, lambda sent: sent == 5)
         before_mib = peak_mib(node)
         senders = [asyncio.create_task(large(port, form.large_bytes)) for _ in range(form.large)]
-        beside_s = await small(port, form.small, lambda: all(sender.done() for sender in senders))
+        await small(port, form.small, lambda _: all(sender.done() for sender in senders))
         assert [sender.result()[:4] for sender in senders] == [b"250 "] * form.large
-        assert statistics.median(beside_s) < 10 * statistics.median(usual_s)
         if form is WHOLE:
             assert peak_mib(node) - before_mib < 128 + 50 + OTHER_MEMORY_MIB
 
 
+async def test_small_messages_finish_while_large_ones_wait_for_memory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The large ones hold all that they may have, and their final dots are held back until the small ones are done."""
+    monkeypatch.setattr(memory, "IDLE_S_MIN", 3600.0)  # none gives way
+    async with daemon(tmp_path, max_inflight_bytes=8 * MIB, max_message_bytes=4 * MIB) as (node, _):
+        port, budget, may_end = node.smtp.addresses[0][1], node.smtp.memory, asyncio.Event()
+        senders = [asyncio.create_task(large(port, QUICK.large_bytes, may_end)) for _ in range(QUICK.large)]
+        await until(lambda: budget.is_short, "a large message waits for memory")
+        async with asyncio.timeout(LIMIT_S):
+            await small(port, QUICK.small, lambda sent: sent == 3)
+        assert budget.is_short
+        may_end.set()
+        assert [answer[:4] for answer in await asyncio.gather(*senders)] == [b"250 "] * QUICK.large
+
+
 @pytest.mark.slow
+@pytest.mark.nodes
 async def test_large_messages_that_are_never_finished_give_way(tmp_path: Path) -> None:
     """They would hold their memory until `smtp.data_timeout_s` is over: three minutes."""
     with served(tmp_path, DELIVERY__ROUTES="*=discard:", **QUICK.settings) as node:

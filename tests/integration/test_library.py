@@ -33,6 +33,7 @@ def test_the_example_on_the_page_is_the_file_and_is_short() -> None:
     assert len(example.splitlines()) < LINES_MAX
 
 
+@pytest.mark.nodes
 def test_the_example_prints_what_the_page_says() -> None:
     done = subprocess.run(
         [sys.executable, str(DOCS / "examples" / "tally.py")], capture_output=True, text=True, timeout=60, check=False

@@ -14,9 +14,12 @@ import pytest
 import trustme
 
 from smtpraft.client.api import ApiClient
+from tests.waiting import until_blocking
 
 from .certificates import Shop
-from .test_serve import served, wait_for
+from .test_serve import served
+
+pytestmark = pytest.mark.nodes
 
 PRINTER: Final = "printer@example.org"
 SCAN: Final = f"From: Printer <{PRINTER}>\nTo: anna@example.org\nSubject: Scan\n\nattached\n.\nnothing\n"
@@ -61,7 +64,7 @@ def test_a_printer_sends_a_scan(tmp_path: Path, engine: str) -> None:
             assert [say(line) for line in said] == [250, 334, 235, 250, 250, 354], node.log
             assert say(SCAN.replace("\n.\n", "\n..\n") + "\r\n.\r\n") == 250, node.log
         inbox = tmp_path / "smtpraft-data" / "mail" / "example.org" / "anna" / "new"
-        wait_for(lambda: inbox.is_dir() and list(inbox.iterdir()))
+        until_blocking(lambda: inbox.is_dir() and list(inbox.iterdir()))
         (file,) = inbox.iterdir()
     content = file.read_bytes()
     message = email.message_from_bytes(content, policy=email.policy.default)

@@ -11,7 +11,10 @@ import pytest
 from smtpraft.client.api import ApiClient
 from tests.integration.sinks import Sink
 from tests.integration.test_delivery_mailboxes import knows_anna
-from tests.integration.test_serve import Served, served, wait_for
+from tests.integration.test_serve import Served, served
+from tests.waiting import until_blocking
+
+pytestmark = pytest.mark.nodes
 
 ANNA, SHOP, STRANGER = "anna@example.org", "shop@example.org", "stranger@far.example"
 
@@ -55,7 +58,7 @@ def mail(node: Served, store: Sink, world: Sink) -> None:
         "shop@elsewhere.example": 550,
     }
     assert refused["nobody@example.org"][1].startswith(b"5.1.1")
-    wait_for(lambda: len(world.received) == 1 and len(store.received) == 1)
+    until_blocking(lambda: len(world.received) == 1 and len(store.received) == 1)
     assert send(port, "", world.received[0].sender) == {}
     assert send(port, STRANGER, world.received[0].sender) != {}
-    wait_for(lambda: len(world.received) == 2)
+    until_blocking(lambda: len(world.received) == 2)

@@ -13,10 +13,15 @@ import ssl
 from pathlib import Path
 from typing import Final
 
+import pytest
+
 from smtpraft.client.api import ApiClient
 from tests.integration.certificates import Shop
 from tests.integration.sinks import OK, Sink
-from tests.integration.test_serve import Served, served, wait_for
+from tests.integration.test_serve import Served, served
+from tests.waiting import until_blocking
+
+pytestmark = pytest.mark.nodes
 
 ANNA: Final = "anna@example.org"
 PASSWORD: Final = "correct horse, battery"
@@ -128,7 +133,7 @@ async def test_only_those_who_may_send_mail_elsewhere(tmp_path: Path) -> None:
 
 def knock(node: Served, context: ssl.SSLContext, store: Sink, world: Sink) -> None:
     """Try all doors."""
-    wait_for(lambda: " serving " in node.log, 20)
+    until_blocking(lambda: " serving " in node.log)
     places = node.log.partition(" smtp=")[2].split()[0].split(",")
     mx, plain, submission, submissions = (int(place.rpartition(":")[2]) for place in places)
     admin = node.log.partition(" admin=")[2].split()[0]
@@ -162,4 +167,4 @@ def knock(node: Served, context: ssl.SSLContext, store: Sink, world: Sink) -> No
     with client(submission, STRANGER, tls=True) as logged_in:
         logged_in.login(ANNA, PASSWORD)
         logged_in.sendmail(ANNA, ["eve@far.example"], "Subject: hello\r\n\r\nhello\r\n")
-    wait_for(lambda: len(world.received) >= 3 and len(store.received) >= 4 * len(HERE), 30)
+    until_blocking(lambda: len(world.received) >= 3 and len(store.received) >= 4 * len(HERE))

@@ -14,6 +14,7 @@ from smtpraft.cli.sendmail.servers import SubmissionServer
 from smtpraft.cli.sendmail.submission import SubmissionReports, submit
 from smtpraft.client.exits import CommandError, Exit
 from tests.integration.sinks import DISCONNECT, EXTENSIONS, HANG, OK, Sink
+from tests.integration.test_serve import refusing_port
 
 NO_REPORTS = SubmissionReports()
 MAIL = Mail("me@x.example", ("a@x.example", "b@x.example"), b"Subject: s\r\n\r\n.dot\r\nx\r\n")
@@ -43,10 +44,9 @@ async def test_before_the_text_every_failure_leads_to_the_next_server(stage, rep
 
 async def test_a_server_that_is_silent_or_gone_is_passed_over(monkeypatch):
     monkeypatch.setattr(submission, "REPLY_WITH_OTHERS_S", 0.3)
-    with socket.create_server(("127.0.0.1", 0)) as nobody:
-        gone = nobody.getsockname()[1]
     async with Sink(refusing("connect", HANG)) as silent, Sink() as serving:
-        await sent(MAIL, gone, silent, serving)
+        with refusing_port() as gone:
+            await sent(MAIL, gone, silent, serving)
         assert len(serving.received) == 1
 
 

@@ -12,7 +12,6 @@ import socket
 import stat
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from itertools import count
 from pathlib import Path
@@ -20,6 +19,12 @@ from pathlib import Path
 import pytest
 
 from smtpraft.client.api import ApiClient
+from tests.waiting import LIMIT_S, until_blocking
+
+TEST_S_MAX = 60
+"""pytest ends a test by then. So a duration beyond it is in another unit, or counts from another beginning."""
+
+pytestmark = pytest.mark.nodes
 
 
 class Served:
@@ -41,15 +46,14 @@ class Served:
 
     def serving(self) -> tuple[int, int]:
         """Wait until it serves; return the SMTP and the admin port."""
-        deadline = time.monotonic() + 20
-        while time.monotonic() < deadline and self.process.poll() is None:
-            if found := re.search(r" serving .* smtp=127\.0\.0\.1:(\d+) admin=127\.0\.0\.1:(\d+)", self.log):
-                return int(found[1]), int(found[2])
-            time.sleep(0.02)
-        raise AssertionError(self.log)
+        pattern = re.compile(r" serving .* smtp=127\.0\.0\.1:(\d+) admin=127\.0\.0\.1:(\d+)")
+        until_blocking(lambda: pattern.search(self.log) or self.process.poll() is not None, lambda: self.log)
+        found = pattern.search(self.log)
+        assert found, self.log
+        return int(found[1]), int(found[2])
 
     def ended(self) -> int:
-        return self.process.wait(25)
+        return self.process.wait(LIMIT_S)
 
 
 @contextlib.contextmanager
@@ -62,12 +66,21 @@ def served(directory: Path, **settings: str) -> Iterator[Served]:
         node.process.wait()
 
 
-def wait_for(found: object, seconds: float = 10) -> None:
-    assert callable(found)
-    deadline = time.monotonic() + seconds
-    while not found():
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
+@contextlib.contextmanager
+def refusing_port() -> Iterator[int]:
+    """Yield a port that refuses connections, and that no other test can take meanwhile."""
+    with socket.socket() as bound:
+        bound.bind(("127.0.0.1", 0))
+        yield bound.getsockname()[1]
+
+
+def refuses(port: int) -> bool:
+    """True if nobody listens on `port`."""
+    try:
+        socket.create_connection(("127.0.0.1", port), LIMIT_S).close()
+    except ConnectionError:
+        return True
+    return False
 
 
 def refused(directory: Path, **settings: str) -> tuple[int, str]:
@@ -83,26 +96,28 @@ def metrics_of(admin_port: int) -> dict[str, float]:
     return {name: float(value) for name, value in lines}
 
 
+@pytest.mark.timeout(TEST_S_MAX)
 def test_the_metrics_tell_what_a_node_has_done(tmp_path: Path) -> None:
     """One message that cannot be delivered yet, counted where it passed."""
-    with socket.create_server(("127.0.0.1", 0)) as nobody:
-        port = nobody.getsockname()[1]
-    with served(tmp_path, DELIVERY__ROUTES=f"*=smtp://127.0.0.1:{port}", CLUSTER__SEGMENT_BYTES="1048576") as node:
+    with (
+        refusing_port() as port,
+        served(tmp_path, DELIVERY__ROUTES=f"*=smtp://127.0.0.1:{port}", CLUSTER__SEGMENT_BYTES="1048576") as node,
+    ):
         smtp_port, admin_port = node.serving()
-        wait_for(lambda: ApiClient([]).ask(f"127.0.0.1:{admin_port}", "GET", "/readyz").status == 200)
+        until_blocking(lambda: ApiClient([]).ask(f"127.0.0.1:{admin_port}", "GET", "/readyz").status == 200)
         before = metrics_of(admin_port)
         with smtplib.SMTP("127.0.0.1", smtp_port) as client:
             client.sendmail("a@example.org", ["b@example.net"], b"Subject: x\r\n\r\nhello\r\n")
-        wait_for(lambda: metrics_of(admin_port)['smtpraft_queue_messages{state="deferred"}'] == 1)
-        wait_for(lambda: metrics_of(admin_port)["smtpraft_queue_oldest_age_seconds"] > 0)
+        until_blocking(lambda: metrics_of(admin_port)['smtpraft_queue_messages{state="deferred"}'] == 1)
+        until_blocking(lambda: metrics_of(admin_port)["smtpraft_queue_oldest_age_seconds"] > 0)
         after = metrics_of(admin_port)
-    assert 0 < after["smtpraft_queue_oldest_age_seconds"] < 60
+    assert 0 < after["smtpraft_queue_oldest_age_seconds"] < TEST_S_MAX
     assert before["smtpraft_queue_oldest_age_seconds"] == 0
     for name in ("raft_proposals_committed_total", "raft_proposals_applied_total", "raft_batch_entries_count"):
         assert after[f"smtpraft_{name}"] >= before[f"smtpraft_{name}"] + 2, name
     assert after["smtpraft_raft_batch_entries_sum"] >= after["smtpraft_raft_batch_entries_count"]
     took = after["smtpraft_raft_commit_duration_seconds_sum"] - before["smtpraft_raft_commit_duration_seconds_sum"]
-    assert 0 < took < 60
+    assert 0 < took < TEST_S_MAX
     assert after["smtpraft_raft_commit_duration_seconds_count"] >= 2, "the message, and that it must wait"
     assert after["smtpraft_raft_proposals_failed_total"] == 0
     assert after["smtpraft_wal_segments"] == 1
@@ -114,11 +129,11 @@ def test_the_metrics_tell_what_a_node_has_done(tmp_path: Path) -> None:
 def test_without_a_file_one_node_takes_mail_into_a_maildir(tmp_path: Path) -> None:
     with served(tmp_path) as node:
         smtp_port, admin_port = node.serving()
-        wait_for(lambda: ApiClient([]).ask(f"127.0.0.1:{admin_port}", "GET", "/readyz").status == 200)
+        until_blocking(lambda: ApiClient([]).ask(f"127.0.0.1:{admin_port}", "GET", "/readyz").status == 200)
         with smtplib.SMTP("127.0.0.1", smtp_port, timeout=20) as client:
             client.sendmail("a@example.org", ["b@example.org"], b"Subject: x\r\n\r\nhello\r\n")
         mailbox = tmp_path / "smtpraft-data" / "mail" / "example.org" / "b" / "new"
-        wait_for(lambda: mailbox.is_dir() and list(mailbox.iterdir()))
+        until_blocking(lambda: mailbox.is_dir() and list(mailbox.iterdir()))
         (message,) = mailbox.iterdir()
         text = message.read_bytes()
         assert b"Received: from" in text
@@ -139,10 +154,9 @@ def test_a_message_that_waits_survives_a_restart(tmp_path: Path) -> None:
         node.process.kill()
         node.ended()
     with served(tmp_path, **nowhere) as node:
-        node.log_path.write_text("")
         _, admin_port = node.serving()
         asked = ApiClient([f"127.0.0.1:{admin_port}"])
-        wait_for(lambda: asked.ask(asked.endpoints[0], "GET", "/readyz").status == 200)
+        until_blocking(lambda: asked.ask(asked.endpoints[0], "GET", "/readyz").status == 200)
         (message,) = asked.queue()
         assert message["sender"] == "a@example.org"
         assert b"hello" in asked.request("GET", f"/v1/queue/{message['id']}/body").body
@@ -217,7 +231,7 @@ def test_lowest_id_announces_at_every_start_that_it_is_unsafe(tmp_path: Path) ->
 
 def test_pure_python_is_said_once_and_json_logs_are_json(tmp_path: Path) -> None:
     with served(tmp_path, PURE="1", LOG__FORMAT="json", NODE__LOOP="asyncio") as node:
-        wait_for(lambda: " serving " in node.log.replace('"serving', " serving"), 20)
+        until_blocking(lambda: " serving " in node.log.replace('"serving', " serving"))
         records = [json.loads(line) for line in node.log.splitlines()]
         warnings = [str(record) for record in records if record["level"] == "WARNING"]
         (told,) = [warning for warning in warnings if "compiled half" in warning]
@@ -229,7 +243,7 @@ def test_pure_python_is_said_once_and_json_logs_are_json(tmp_path: Path) -> None
 def test_a_client_in_the_middle_of_its_message_is_answered_before_the_end(tmp_path: Path) -> None:
     with served(tmp_path) as node:
         smtp_port, admin_port = node.serving()
-        wait_for(lambda: ApiClient([]).ask(f"127.0.0.1:{admin_port}", "GET", "/readyz").status == 200)
+        until_blocking(lambda: ApiClient([]).ask(f"127.0.0.1:{admin_port}", "GET", "/readyz").status == 200)
         client = smtplib.SMTP("127.0.0.1", smtp_port, timeout=20)
         client.ehlo()
         client.docmd("MAIL", "FROM:<a@example.org>")
@@ -237,9 +251,8 @@ def test_a_client_in_the_middle_of_its_message_is_answered_before_the_end(tmp_pa
         assert client.docmd("DATA")[0] == 354
         client.send(b"Subject: x\r\n")
         node.process.terminate()
-        wait_for(lambda: "stopping" in node.log)
-        with pytest.raises(OSError):
-            socket.create_connection(("127.0.0.1", smtp_port), 1)
+        until_blocking(lambda: "stopping" in node.log)
+        until_blocking(lambda: refuses(smtp_port))
         client.send(b"\r\nhello\r\n.\r\n")
         code, text = client.getreply()
         assert (code, text[:18]) == (250, b"2.0.0 Ok: queued a")
@@ -249,7 +262,7 @@ def test_a_client_in_the_middle_of_its_message_is_answered_before_the_end(tmp_pa
 def test_a_node_that_finds_nobody_to_join_stops_when_it_is_told(tmp_path: Path) -> None:
     """Ctrl-C: it has nothing to finish."""
     with served(tmp_path, CLUSTER__JOIN="127.0.0.1:1") as node:
-        wait_for(lambda: "waiting for a member to join" in node.log, 20)
+        until_blocking(lambda: "waiting for a member to join" in node.log)
         node.process.send_signal(signal.SIGINT)
         assert node.ended() == 0
         assert "not stopped in time" not in node.log

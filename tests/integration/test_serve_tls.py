@@ -19,9 +19,10 @@ from smtpraft.config import CertificateSettings, ConfigError, TlsSettings
 from smtpraft.node import certificates
 from smtpraft.node.certificates import ShownCertificates
 from smtpraft.tls.certificates import doubts, read_certificates
+from tests.waiting import until, until_blocking
 
 from .certificates import Shop
-from .test_serve import metrics_of, served, wait_for
+from .test_serve import metrics_of, served
 
 TEXT = b"Subject: x\r\n\r\nhello\r\n"
 
@@ -42,11 +43,12 @@ def replace(files: CertificateSettings, by: CertificateSettings) -> None:
 
 
 @pytest.mark.parametrize("workers", ["0", "2"])
+@pytest.mark.nodes
 def test_mail_comes_by_both_ways_and_a_renewal_is_seen_by_all(tmp_path: Path, shop: Shop, workers: str) -> None:
     files = shop.files("localhost")
     listen = "127.0.0.1:0,submissions=127.0.0.1:0"
     with served(tmp_path, SMTP__LISTEN=listen, SMTP__WORKERS=workers, **settings_of(files)) as node:
-        wait_for(lambda: " serving " in node.log, 20)
+        until_blocking(lambda: " serving " in node.log)
         ports = [int(place.rpartition(":")[2]) for place in node.log.partition(" smtp=")[2].split()[0].split(",")]
         admin_port = int(node.log.partition(" admin=127.0.0.1:")[2].split()[0])
         for _ in range(4):  # some to each worker
@@ -55,26 +57,26 @@ def test_mail_comes_by_both_ways_and_a_renewal_is_seen_by_all(tmp_path: Path, sh
                 client.sendmail("a@example.org", ["b@example.org"], TEXT)
             with smtplib.SMTP_SSL("localhost", ports[1], timeout=20, context=shop.client()) as client:
                 client.ehlo("client.example")
-        wait_for(lambda: metrics_of(admin_port).get('smtpraft_smtp_tls_sessions_total{version="TLSv1.3"}') == 8)
+        until_blocking(lambda: metrics_of(admin_port).get('smtpraft_smtp_tls_sessions_total{version="TLSv1.3"}') == 8)
         assert metrics_of(admin_port)['smtpraft_certificate_expiry_seconds{name="localhost"}'] > 0
 
         other = Shop(tmp_path / "other")
         (tmp_path / "other").mkdir()
         replace(files, other.files("localhost"))
         node.process.send_signal(signal.SIGHUP)
-        wait_for(lambda: "certificates changed" in node.log)
-        wait_for(lambda: all(shows(ports[1], other) for _ in range(8)), 20)
+        until_blocking(lambda: "certificates changed" in node.log)
+        until_blocking(lambda: all(shows(ports[1], other) for _ in range(8)))
 
         Path(files.key_file).write_text("nothing")
         node.process.send_signal(signal.SIGHUP)
-        wait_for(lambda: f"not reloaded: tls.cert_file: {files.key_file} holds no private key" in node.log)
+        until_blocking(lambda: f"not reloaded: tls.cert_file: {files.key_file} holds no private key" in node.log)
         assert shows(ports[1], other)
         assert metrics_of(admin_port)["smtpraft_certificate_failed"] == 1
         status, said = check_cert(tmp_path)
         assert (status, "node-1 cannot load its files: tls.cert_file:" in said) == (2, True), said
         replace(files, other.files("localhost"))
         node.process.send_signal(signal.SIGHUP)
-        wait_for(lambda: metrics_of(admin_port)["smtpraft_certificate_failed"] == 0)
+        until_blocking(lambda: metrics_of(admin_port)["smtpraft_certificate_failed"] == 0)
         status, said = check_cert(tmp_path)
         assert (status, "node-1_localhost_days=" in said) == (0, True), said
 
@@ -97,10 +99,11 @@ def shows(port: int, shop: Shop) -> bool:
         return False
 
 
+@pytest.mark.nodes
 def test_openssl_sends_mail(tmp_path: Path, shop: Shop) -> None:
     with served(tmp_path, **settings_of(shop.files("localhost"))) as node:
         port, _ = node.serving()
-        wait_for(lambda: " leader" in node.log or "elected" in node.log)
+        until_blocking(lambda: " leader" in node.log or "elected" in node.log)
         said = b"EHLO a.example\r\nMAIL FROM:<a@b.example>\r\nRCPT TO:<c@d.example>\r\nDATA\r\n"
         with subprocess.Popen(
             ["openssl", "s_client", "-quiet", "-starttls", "smtp", "-connect", f"localhost:{port}"],
@@ -133,8 +136,7 @@ async def test_a_renewed_file_is_found_without_a_signal(
     keeping = asyncio.create_task(shown.keep(changed.set))
     async with asyncio.timeout(20):
         os.replace(new.cert_file, files.cert_file)
-        while not shown.problem:  # noqa: ASYNC110 -- there is no event to wait for
-            await asyncio.sleep(0.01)
+        await until(lambda: shown.problem)
         assert shown.now == before
         assert not changed.is_set()
         os.replace(new.key_file, files.key_file)

@@ -13,6 +13,8 @@ import pytest
 import smtpraft
 from release.parts import compiled_modules
 
+pytestmark = pytest.mark.nodes
+
 ONE_MESSAGE = """
 import smtpraft, sys
 from pathlib import Path

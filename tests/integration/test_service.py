@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import contextlib
 import os
+import select
 import shutil
 import signal
 import smtplib
 import socket
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+
+from tests.fault.ports import PortBlock
+from tests.waiting import LIMIT_S, until_blocking
 
 UNITS = Path(__file__).parents[2] / "deploy" / "systemd"
 
@@ -54,15 +57,19 @@ class Manager:
                 pass_fds=fds,
             )
 
-    def wait(self, line: str, seconds: float = 20.0) -> None:
+    def wait(self, line: str) -> None:
         """Return once it has said a line that begins so."""
-        deadline = time.monotonic() + seconds
-        while not any(said.startswith(line) for said in self.lines):
-            self._listener.settimeout(max(deadline - time.monotonic(), 0.01))
-            try:
-                self.lines += self._listener.recv(4096).decode().split("\n")
-            except TimeoutError:
-                raise AssertionError(f"no {line!r} in {self.lines}: {self.log_path.read_text()}") from None
+        until_blocking(
+            lambda: any(said.startswith(line) for said in self.hear()),
+            lambda: f"{line!r}, in {self.lines}: {self.log_path.read_text()}",
+        )
+
+    def hear(self) -> list[str]:
+        """Add to `lines` what it has said by now; return them."""
+        with contextlib.suppress(BlockingIOError):
+            while True:
+                self.lines += self._listener.recv(4096, socket.MSG_DONTWAIT).decode().split("\n")
+        return self.lines
 
     def close(self) -> None:
         self._listener.close()
@@ -85,6 +92,7 @@ def running(process: subprocess.Popen[bytes]) -> Iterator[subprocess.Popen[bytes
         process.wait()
 
 
+@pytest.mark.nodes
 def test_the_life_of_a_service(manager: Manager, tmp_path: Path) -> None:
     """READY with open listeners, a watchdog that is fed, RELOADING and READY again, STOPPING, and exit 0."""
     with running(manager.start()) as node:
@@ -94,7 +102,7 @@ def test_the_life_of_a_service(manager: Manager, tmp_path: Path) -> None:
         manager.wait("STATUS=leads, term 1, 0 messages queued")
         for _ in range(3):
             manager.lines.clear()
-            manager.wait("WATCHDOG=1", 2.0)
+            manager.wait("WATCHDOG=1")
         (tmp_path / "smtpraft.toml").write_text(
             '[log]\nlevel = "warning"\n[smtp]\nmax_recipients = 100\n[cluster]\nname = "b"\n'
         )
@@ -112,43 +120,41 @@ def test_the_life_of_a_service(manager: Manager, tmp_path: Path) -> None:
         wait_for_log(manager, "not reloaded: ")
         node.terminate()
         manager.wait("STOPPING=1")
-        assert node.wait(20) == 0
+        assert node.wait(LIMIT_S) == 0
 
 
 def wait_for_log(manager: Manager, text: str) -> None:
-    deadline = time.monotonic() + 10
-    while text not in manager.log_path.read_text():
-        assert time.monotonic() < deadline, manager.log_path.read_text()
-        time.sleep(0.02)
+    until_blocking(lambda: text in manager.log_path.read_text(), manager.log_path.read_text)
 
 
+@pytest.mark.nodes
 def test_a_node_that_waits_for_others_is_ready(manager: Manager) -> None:
     """Else three nodes that are started one after the other would never come up."""
-    with socket.create_server(("127.0.0.1", 0)) as nobody:
-        port = nobody.getsockname()[1]
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        own = free.getsockname()[1]
+    block = PortBlock()
+    port, own = block.ports[:2]
     environ = {"SMTPRAFT_CLUSTER__PEERS": f"node-2=127.0.0.1:{port}", "SMTPRAFT_CLUSTER__LISTEN": f"127.0.0.1:{own}"}
-    with running(manager.start(environ=environ)) as node:
+    with contextlib.closing(block), running(manager.start(environ=environ)) as node:
         manager.wait("READY=1")
         manager.wait("STATUS=follows nobody yet, term 0")
         node.terminate()
-        assert node.wait(20) == 0
+        assert node.wait(LIMIT_S) == 0
 
 
+@pytest.mark.nodes
 def test_a_stuck_loop_falls_silent(manager: Manager) -> None:
     """So that the manager restarts it: SIGSTOP stands for whatever holds a loop up."""
     with running(manager.start()) as node:
         manager.wait("READY=1")
+        manager.wait("WATCHDOG=1")
         node.send_signal(signal.SIGSTOP)
-        time.sleep(0.3)
-        with contextlib.suppress(AssertionError):
-            manager.wait("nothing", 0.01)
-        manager.lines.clear()
-        with pytest.raises(AssertionError, match="no 'WATCHDOG"):
-            manager.wait("WATCHDOG=1", 1.0)
+        os.waitid(os.P_PID, node.pid, os.WSTOPPED)
+        manager.hear().clear()
+        assert select.select([manager._listener], [], [], 0.4)[0] == [], "within the watchdog's period"
+        node.send_signal(signal.SIGCONT)
+        manager.wait("WATCHDOG=1")
 
 
+@pytest.mark.nodes
 def test_a_socket_of_the_manager_takes_mail_and_outlives_the_node(manager: Manager) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port = listener.getsockname()[1]
@@ -164,14 +170,15 @@ def test_a_socket_of_the_manager_takes_mail_and_outlives_the_node(manager: Manag
                     with smtplib.SMTP("127.0.0.1", port, timeout=20) as client:
                         client.sendmail("a@example.org", ["b@localhost"], b"Subject: x\r\n\r\nhello\r\n")
                     node.terminate()
-                    assert node.wait(20) == 0
+                    assert node.wait(LIMIT_S) == 0
 
 
+@pytest.mark.nodes
 def test_a_socket_that_is_no_listener_is_a_matter_of_configuration(manager: Manager) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         environ = {"LISTEN_FDS": "1", "LISTEN_FDNAMES": "admin"}
         with running(manager.start(environ=environ, fds=(listener.fileno(),))) as node:
-            assert node.wait(20) == 78
+            assert node.wait(LIMIT_S) == 78
     assert "FileDescriptorName=smtp" in manager.log_path.read_text()
 
 

@@ -11,8 +11,11 @@ import pytest
 
 from smtpraft.cluster.commands import lane
 from tests.integration.sinks import Sink
-from tests.integration.test_serve import metrics_of, served, wait_for
+from tests.integration.test_serve import metrics_of, served
 from tests.unit.dkim.judges import key_pair, verdicts
+from tests.waiting import until, until_blocking
+
+pytestmark = pytest.mark.nodes
 
 MAIL = b"From: Joe <joe@mail.example.org>\r\nSubject: Dots\r\n\r\n.one\r\n..two  \r\n.\r\nlast\r\n\r\n"
 FOREIGN = MAIL.replace(b"example.org", b"example.net")
@@ -47,15 +50,18 @@ async def test_mail_of_a_domain_with_a_key_arrives_signed(tmp_path: Path, engine
             first = list(await sink.wait_received(3))
             key_file.write_bytes(new_pem)
             node.process.send_signal(signal.SIGHUP)
-            await asyncio.to_thread(wait_for, lambda: "reloaded changed=dkim.keys" in node.log)
-            for count in range(4, 54):  # an SMTP worker hears of it a moment later
+            await until(lambda: "reloaded changed=dkim.keys" in node.log)
+
+            async def signs_with_the_new_key() -> bool:
+                count = len(sink.received) + 1
                 await asyncio.to_thread(send, port, MAIL)
-                last = (await sink.wait_received(count))[-1].content
-                if b"a=ed25519-sha256" in last:
-                    break
+                return b"a=ed25519-sha256" in (await sink.wait_received(count))[-1].content
+
+            await until(signs_with_the_new_key)  # an SMTP worker hears of it a moment later
+            last = sink.received[-1].content
             key_file.write_bytes(b"no key")
             node.process.send_signal(signal.SIGHUP)
-            await asyncio.to_thread(wait_for, lambda: "not reloaded: dkim.keys" in node.log)
+            await until(lambda: "not reloaded: dkim.keys" in node.log)
             assert "holds no private key" in node.log
             assert "PRIVATE" not in node.log
     [foreign] = [received.content for received in first if b"example.net" in received.content]
@@ -79,5 +85,5 @@ def test_signed_mail_and_that_of_workers_takes_the_lane(tmp_path: Path, is_signe
     with served(tmp_path, SMTP__WORKERS=str(workers), DELIVERY__ROUTES="*=discard:", **keys) as node:
         port, admin_port = node.serving()
         send(port, MAIL, MAIL, LONG)
-        wait_for(lambda: metrics_of(admin_port)["smtpraft_recipients_received_total"] == 3)
+        until_blocking(lambda: metrics_of(admin_port)["smtpraft_recipients_received_total"] == 3)
         assert metrics_of(admin_port)["smtpraft_messages_in_lane_total"] == 2

@@ -6,6 +6,7 @@ import contextlib
 import json
 import os
 import re
+import select
 import shutil
 import signal
 import smtplib
@@ -14,7 +15,6 @@ import struct
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -23,13 +23,16 @@ import pytest
 
 import smtpraft
 from smtpraft.client.api import ApiClient
-from smtpraft.cluster.network.ports import free_ports
 from smtpraft.config import SmtpSettings
 from smtpraft.smtp.workers.connection_counts import ConnectionCounts
 from smtpraft.smtp.workers.frames import HEAD, MESSAGE, RELEASE, Begin, FrameKind, Given, NodeState, encode, frame
 from smtpraft.spool import commands
+from tests.fault.ports import PortBlock
+from tests.waiting import LIMIT_S, until_blocking
 
-from .test_serve import Served, metrics_of, refused, served, wait_for
+from .test_serve import Served, metrics_of, refused, refuses, served
+
+pytestmark = pytest.mark.nodes
 
 MESSAGE_TEXT = b"Subject: x\r\n\r\nhello\r\n"
 
@@ -39,8 +42,14 @@ def node_with_workers(directory: Path, **settings: str) -> Iterator[tuple[Served
     """A node alone that takes mail: the process, its SMTP port and its admin port."""
     with served(directory, SMTP__WORKERS="2", **settings) as node:
         smtp_port, admin_port = node.serving()
-        wait_for(lambda: ApiClient([]).ask(f"127.0.0.1:{admin_port}", "GET", "/readyz").status == 200)
+        until_blocking(lambda: ApiClient([]).ask(f"127.0.0.1:{admin_port}", "GET", "/readyz").status == 200)
         yield node, smtp_port, admin_port
+
+
+@pytest.fixture
+def ports() -> Iterator[range]:
+    with contextlib.closing(PortBlock()) as block:
+        yield block.ports
 
 
 def workers_of(admin_port: int) -> list[dict[str, Any]]:
@@ -66,7 +75,7 @@ def one_per_worker(smtp_port: int, admin_port: int) -> list[smtplib.SMTP]:
     for _ in range(100):
         clients.append(smtplib.SMTP("127.0.0.1", smtp_port, timeout=20))
         if len(clients) % 4 == 0:
-            wait_for(lambda: sum(row["connections"] for row in workers_of(admin_port)) == len(clients))
+            until_blocking(lambda: sum(row["connections"] for row in workers_of(admin_port)) == len(clients))
             if all(row["connections"] for row in workers_of(admin_port)):
                 return clients
     raise AssertionError(workers_of(admin_port))
@@ -81,13 +90,13 @@ def one_per_worker(smtp_port: int, admin_port: int) -> list[smtplib.SMTP]:
 )
 def test_a_package_that_is_replaced_under_a_running_node_stops_no_mail(tmp_path: Path, file: str, text: str) -> None:
     package = Path(smtpraft.__file__).parent
-    shutil.copytree(package, tmp_path / "smtpraft", ignore=shutil.ignore_patterns("__pycache__"))
+    shutil.copytree(package, tmp_path / "smtpraft", ignore=shutil.ignore_patterns("*.c"))
     with node_with_workers(tmp_path) as (node, smtp_port, admin_port):
         (tmp_path / "smtpraft" / file).write_text(text)
         for pid in pids_of(admin_port):
             os.kill(pid, signal.SIGKILL)
-        wait_for(lambda: ApiClient([]).ask(f"127.0.0.1:{admin_port}", "GET", "/readyz").status == 503)
-        wait_for(lambda: node.log.count("the node takes its mail itself") == 2, 60)
+        until_blocking(lambda: ApiClient([]).ask(f"127.0.0.1:{admin_port}", "GET", "/readyz").status == 503)
+        until_blocking(lambda: node.log.count("the node takes its mail itself") == 2, limit_s=60)
         assert {row["pid"] for row in workers_of(admin_port)} == {node.process.pid}
         for _ in range(4):
             with smtplib.SMTP("127.0.0.1", smtp_port, timeout=20) as client:
@@ -129,16 +138,16 @@ class Shared:
 
     def reload(self, **smtp: object) -> None:
         """Have these settings, and no others, and no client of an earlier test."""
-        wait_for(lambda: metrics_of(self.admin_port)["smtpraft_smtp_connections"] == 0)
+        until_blocking(lambda: metrics_of(self.admin_port)["smtpraft_smtp_connections"] == 0)
         before = self.node.log.count(" reloaded changed=")
         self._reloads += 1
         smtp = {"hostname": f"reload-{self._reloads}.example", **smtp}
         lines = [f"{name} = {json.dumps(value)}" for name, value in smtp.items()]
         self.settings.write_text("\n".join(["[smtp]", *lines]) + "\n")
         self.node.process.send_signal(signal.SIGHUP)
-        wait_for(lambda: self.node.log.count(" reloaded changed=") > before)
+        until_blocking(lambda: self.node.log.count(" reloaded changed=") > before)
         preface = b"PROXY UNKNOWN\r\n" if "proxy_protocol" in smtp else b""
-        wait_for(lambda: self.greetings(preface) == {str(smtp["hostname"])})
+        until_blocking(lambda: self.greetings(preface) == {str(smtp["hostname"])})
 
     def greetings(self, preface: bytes = b"") -> set[str]:
         """Return the names that workers call the node by; one in 32,768 times one worker is not asked."""
@@ -171,17 +180,17 @@ def test_mail_goes_through_two_workers_and_is_counted_and_logged_once(shared: Sh
     clients[0].sendmail("a@example.org", ["long@first.example"], body)
     count = len(clients) + 1
     box = shared.mail / "first.example"
-    wait_for(lambda: len(list(box.glob("*/new/*"))) == count)
+    until_blocking(lambda: len(list(box.glob("*/new/*"))) == count)
     (long,) = (box / "long" / "new").iterdir()
     assert long.read_bytes().replace(b"\r\n", b"\n").endswith(body.replace(b"\r\n", b"\n"))
     assert long.read_bytes().count(b"Received: ") == 1
-    wait_for(lambda: metrics_of(admin_port)['smtpraft_messages_received_total{listener="127.0.0.1:0"}'] == count)
+    until_blocking(lambda: metrics_of(admin_port)['smtpraft_messages_received_total{listener="127.0.0.1:0"}'] == count)
     metrics = metrics_of(admin_port)
     assert metrics["smtpraft_smtp_workers"] == 2
     assert metrics["smtpraft_smtp_ack_duration_seconds_count"] == count
     assert metrics["smtpraft_smtp_connections"] == len(clients)
     assert metrics["smtpraft_messages_received_bytes_total"] > len(body)
-    wait_for(lambda: shared.node.log.count(" Reception id=") == count)
+    until_blocking(lambda: shared.node.log.count(" Reception id=") == count)
     assert len(set(re.findall(r" Reception id=(\w+)", shared.node.log))) == count
     told = subprocess.run(
         [sys.executable, "-m", "smtpraft", "status", "--endpoints", f"127.0.0.1:{admin_port}", "-w", "table"],
@@ -200,7 +209,7 @@ def test_sighup_and_a_new_log_level_reach_the_workers(shared: Shared) -> None:
     assert began.ehlo()[1].startswith(b"one.example")
     shared.settings.write_text('[smtp]\nhostname = "two.example"\nmax_message_bytes = 70000\n')
     shared.node.process.send_signal(signal.SIGHUP)
-    wait_for(lambda: shared.greetings() == {"two.example"})
+    until_blocking(lambda: shared.greetings() == {"two.example"})
     assert began.noop()[0] == 250
     with shared.client() as client:
         client.ehlo()
@@ -210,7 +219,7 @@ def test_sighup_and_a_new_log_level_reach_the_workers(shared: Shared) -> None:
         told = ApiClient([]).ask(f"127.0.0.1:{shared.admin_port}", "POST", "/v1/log/level", {"level": level})
         assert told.status == 200
         if level == "debug":
-            wait_for(lambda: _session_over_is_logged(shared))
+            until_blocking(lambda: _session_over_is_logged(shared))
 
 
 def _session_over_is_logged(shared: Shared) -> bool:
@@ -221,7 +230,7 @@ def _session_over_is_logged(shared: Shared) -> bool:
 
 def test_limits_on_connections_hold_over_all_workers(shared: Shared) -> None:
     shared.reload(max_connections=12, max_connections_per_client=8)
-    wait_for(lambda: metrics_of(shared.admin_port)["smtpraft_smtp_connections"] == 0)
+    until_blocking(lambda: metrics_of(shared.admin_port)["smtpraft_smtp_connections"] == 0)
     clients: list[smtplib.SMTP] = []
     refusals = []
     for _ in range(12):
@@ -239,8 +248,8 @@ def test_limits_on_connections_hold_over_all_workers(shared: Shared) -> None:
     for client in clients:
         client.close()
     denied = 'smtpraft_smtp_connections_denied_total{reason="client"}'
-    wait_for(lambda: metrics_of(shared.admin_port).get(denied, 0) >= 4)
-    wait_for(lambda: metrics_of(shared.admin_port)["smtpraft_smtp_connections"] == 0)
+    until_blocking(lambda: metrics_of(shared.admin_port).get(denied, 0) >= 4)
+    until_blocking(lambda: metrics_of(shared.admin_port)["smtpraft_smtp_connections"] == 0)
     shared.client().quit()
 
 
@@ -255,7 +264,7 @@ def test_a_balancer_tells_a_worker_who_the_client_is(shared: Shared) -> None:
             while (line := stream.readline())[3:4] == b"-":
                 pass
             assert line[:3] == code, line
-    wait_for(lambda: "client=192.0.2.7" in shared.node.log)
+    until_blocking(lambda: "client=192.0.2.7" in shared.node.log)
 
 
 def test_a_worker_that_is_killed_under_load_loses_nothing_and_comes_back(shared: Shared) -> None:
@@ -287,14 +296,14 @@ def test_a_worker_that_is_killed_under_load_loses_nothing_and_comes_back(shared:
     for thread in threads:
         thread.start()
     try:
-        wait_for(lambda: by_worker.get(victim, 0) > 50 and by_worker.get(other, 0) > 50, 30)
+        until_blocking(lambda: by_worker.get(victim, 0) > 50 and by_worker.get(other, 0) > 50)
         os.kill(victim, signal.SIGKILL)
         before = by_worker[other]
-        wait_for(lambda: by_worker[other] > before + 50, 30)
-        wait_for(lambda: len(pids_of(admin_port)) == 2, 30)
+        until_blocking(lambda: by_worker[other] > before + 50)
+        until_blocking(lambda: len(pids_of(admin_port)) == 2)
         (again,) = set(pids_of(admin_port)) - {other}
         assert again != victim
-        wait_for(lambda: by_worker.get(again, 0) > 20, 30)
+        until_blocking(lambda: by_worker.get(again, 0) > 20)
     finally:
         stop.set()
         for thread in threads:
@@ -302,22 +311,22 @@ def test_a_worker_that_is_killed_under_load_loses_nothing_and_comes_back(shared:
     assert re.search(r" ERROR smtp\.workers worker=0 ended status='signal 9' .*another is started", node.log)
     assert [row["restarts"] for row in workers_of(admin_port)] == [1, 0]
     assert metrics_of(admin_port)["smtpraft_smtp_worker_restarts_total"] == 1
-    wait_for(lambda: not list(ApiClient([f"127.0.0.1:{admin_port}"]).queue()), 30)
+    until_blocking(lambda: not list(ApiClient([f"127.0.0.1:{admin_port}"]).queue()))
     assert len(set(acknowledged)) == len(acknowledged)
 
     def missing() -> set[str]:
         pattern = r" Delivery id=(\w+) sender=\S+ recipient='b@second.example'"
         return set(acknowledged) - set(re.findall(pattern, node.log))
 
-    wait_for(lambda: not missing())
+    until_blocking(lambda: not missing())
 
 
-def test_a_node_that_is_killed_leaves_no_worker_and_a_free_port(tmp_path: Path) -> None:
+def test_a_node_that_is_killed_leaves_no_worker_and_a_free_port(tmp_path: Path, ports: range) -> None:
     """While it runs, nobody shares its port: SO_REUSEPORT would let a second node have half of the clients."""
     first, second = tmp_path / "first", tmp_path / "second"
     first.mkdir()
     second.mkdir()
-    with node_with_workers(first) as (node, smtp_port, admin_port):
+    with node_with_workers(first, SMTP__LISTEN=f"127.0.0.1:{ports[0]}") as (node, smtp_port, admin_port):
         address = f"127.0.0.1:{smtp_port}"
         status, line = refused(second, SMTP__WORKERS="2", SMTP__LISTEN=address)
         assert status == 69
@@ -333,9 +342,8 @@ def test_a_node_that_is_killed_leaves_no_worker_and_a_free_port(tmp_path: Path) 
         node.ended()
         code, text = idle.getreply()
         assert (code, text[:5]) == (421, b"4.3.2")
-        wait_for(lambda: not any(map(runs, pids)), 5)
-        with pytest.raises(OSError):
-            socket.create_connection(("127.0.0.1", smtp_port), 1)
+        until_blocking(lambda: not any(map(runs, pids)))
+        assert refuses(smtp_port)
     with socket.socket() as again:
         again.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         again.bind(("127.0.0.1", smtp_port))
@@ -355,8 +363,7 @@ def test_sigterm_drains_the_workers(tmp_path: Path) -> None:
         node.process.terminate()
         for client in (idle, *more):
             assert client.getreply()[0] == 421
-        with pytest.raises(OSError):
-            socket.create_connection(("127.0.0.1", smtp_port), 1)
+        until_blocking(lambda: refuses(smtp_port))
         busy.send(b"\r\nhello\r\n.\r\n")
         code, text = busy.getreply()
         assert (code, text[:18]) == (250, b"2.0.0 Ok: queued a")
@@ -366,24 +373,24 @@ def test_sigterm_drains_the_workers(tmp_path: Path) -> None:
         assert node.log.count(" Reception id=") == 1
 
 
-def test_the_reference_engine_and_the_plain_loop_work_in_a_worker(tmp_path: Path) -> None:
-    (port,) = free_ports(1)
+def test_the_reference_engine_and_the_plain_loop_work_in_a_worker(tmp_path: Path, ports: range) -> None:
+    port = ports[0]
     settings = {"SMTP__ENGINE": "aiosmtpd", "NODE__LOOP": "asyncio", "LOG__FORMAT": "json", "PURE": "1"}
     with served(tmp_path, SMTP__WORKERS="1", SMTP__LISTEN=f"127.0.0.1:{port}", **settings) as node:
-        wait_for(lambda: "serving node=" in node.log, 20)
+        until_blocking(lambda: "serving node=" in node.log)
         with smtplib.SMTP("127.0.0.1", port, timeout=20) as client:
             client.sendmail("a@example.org", ["b@example.org"], MESSAGE_TEXT)
 
         def received() -> list[dict[str, object]]:
             return [record for line in node.log.splitlines() if (record := json.loads(line)).get("type") == "Reception"]
 
-        wait_for(lambda: len(received()) == 1)
+        until_blocking(lambda: len(received()) == 1)
         assert received()[0]["node"] == "node-1"
         node.process.terminate()
         assert node.ended() == 0
 
 
-def test_sockets_of_the_service_manager_are_shared_by_the_workers(tmp_path: Path) -> None:
+def test_sockets_of_the_service_manager_are_shared_by_the_workers(tmp_path: Path, ports: range) -> None:
     """The kernel gives a client to whichever worker takes it first."""
     with socket.create_server(("127.0.0.1", 0)) as listening:
         port = listening.getsockname()[1]
@@ -392,7 +399,7 @@ def test_sockets_of_the_service_manager_are_shared_by_the_workers(tmp_path: Path
             "os.set_inheritable(3, True); os.execv(sys.executable, [sys.executable, '-m', 'smtpraft', 'serve'])"
         )
         environ = os.environ | {"LISTEN_FDS": "1", "SMTPRAFT_SMTP__WORKERS": "2"}
-        (admin_port,) = free_ports(1)
+        admin_port = ports[0]
         environ["SMTPRAFT_ADMIN__LISTEN"] = f"127.0.0.1:{admin_port}"
         fd = listening.fileno()
         with (tmp_path / "log").open("wb") as log:
@@ -400,16 +407,16 @@ def test_sockets_of_the_service_manager_are_shared_by_the_workers(tmp_path: Path
                 [sys.executable, "-c", starter, str(fd)], cwd=tmp_path, env=environ, stderr=log, pass_fds=[fd]
             )
         try:
-            wait_for(lambda: " serving " in (tmp_path / "log").read_text(), 20)
+            until_blocking(lambda: " serving " in (tmp_path / "log").read_text())
             for _ in range(4):
                 with smtplib.SMTP("127.0.0.1", port, timeout=20) as client:
                     client.sendmail("a@example.org", ["b@example.org"], MESSAGE_TEXT)
             key = f'smtpraft_messages_received_total{{listener="127.0.0.1:{port}"}}'
-            wait_for(lambda: metrics_of(admin_port).get(key) == 4)
+            until_blocking(lambda: metrics_of(admin_port).get(key) == 4)
             assert len(pids_of(admin_port)) == 2
         finally:
             process.terminate()
-            assert process.wait(25) == 0
+            assert process.wait(LIMIT_S) == 0
 
 
 # A worker whose node is this test.
@@ -418,7 +425,7 @@ STUCK = """
 import sys, time
 from smtpraft.node import worker
 from smtpraft.smtp.server import SmtpServer
-SmtpServer.drain = lambda self, timeout_s: time.sleep(3600)
+SmtpServer.drain = lambda self, timeout_s: print("stuck", file=sys.stderr, flush=True) or time.sleep(3600)
 sys.exit(worker.main(sys.argv[1:]))
 """
 
@@ -517,7 +524,7 @@ def test_nothing_is_said_of_what_was_handed_over_when_the_line_is_lost(start_wor
         handed_over.getreply()
     in_the_middle.send(MESSAGE_TEXT + b".\r\n")
     assert in_the_middle.getreply()[0] == 421
-    assert node.process.wait(5) == 0
+    assert node.process.wait(LIMIT_S) == 0
     assert "the node is gone" in node.log_path.read_text()
 
 
@@ -525,10 +532,10 @@ def test_a_worker_whose_loop_is_stuck_ends_with_its_node(start_worker: Any) -> N
     node = start_worker(stuck=True)
     node.client().close()
     node.say(FrameKind.DRAIN, 0.0)
-    time.sleep(0.5)
+    until_blocking(lambda: "stuck" in node.log_path.read_text())
     assert node.process.poll() is None
     node.line.close()
-    assert node.process.wait(10) == 70
+    assert node.process.wait(LIMIT_S) == 70
 
 
 def test_answers_go_to_the_messages_that_they_are_for(start_worker: Any) -> None:
@@ -548,7 +555,7 @@ def test_answers_go_to_the_messages_that_they_are_for(start_worker: Any) -> None
             found.append(0)
     assert sorted(found) == [0, 250, 421, 451]
     assert node.log_path.read_text().count("Reception id=000000000R00") <= 1
-    wait_for(lambda: node.log_path.read_text().count("Reception id=000000000R00") == 1)
+    until_blocking(lambda: node.log_path.read_text().count("Reception id=000000000R00") == 1)
 
 
 def test_a_full_disk_and_a_lost_majority_are_told_as_soon_as_the_node_knows(start_worker: Any) -> None:
@@ -562,7 +569,7 @@ def test_a_full_disk_and_a_lost_majority_are_told_as_soon_as_the_node_knows(star
             client.rset()
             return bool(client.mail("a@example.org")[0] == code)
 
-        wait_for(answered)
+        until_blocking(answered)
 
 
 def test_clients_wait_while_the_node_does_not_answer(start_worker: Any) -> None:
@@ -571,17 +578,16 @@ def test_clients_wait_while_the_node_does_not_answer(start_worker: Any) -> None:
     clients = [node.client() for _ in range(17)]  # a message takes 64 KiB of the room, however short
     for client in clients[:16]:
         begin_message(client)
+    for _ in range(16):
+        node.hear(FrameKind.SUBMIT)
     last = clients[16]
     assert last.mail("a@example.org")[0] == 250
     assert last.rcpt("b@example.org")[0] == 250
     last.send(b"DATA\r\n")
     assert last.sock is not None
-    last.sock.settimeout(0.5)
-    with pytest.raises(TimeoutError):
-        last.sock.recv(1)
-    last.sock.settimeout(20)
-    for _ in range(16):
-        node.hear(FrameKind.SUBMIT)
+    with node.client() as later:  # its replies take several turns of the loop that has the DATA
+        assert later.noop()[0] == 250
+    assert select.select([last.sock], [], [], 0)[0] == [], "DATA was answered"
     node.say(FrameKind.ANSWERS, [(1, 0, "000000000R00")])
     assert last.sock.recv(3) == b"354"
 
@@ -589,6 +595,6 @@ def test_clients_wait_while_the_node_does_not_answer(start_worker: Any) -> None:
 def test_a_line_that_speaks_nonsense_is_parted_with(start_worker: Any) -> None:
     node = start_worker()
     node.line.sendall(frame(FrameKind.ANSWERS, encode([(99, 0, "000000000R00")])))
-    assert node.process.wait(10) == 0
+    assert node.process.wait(LIMIT_S) == 0
     assert "the line between node and worker is broken" in node.log_path.read_text()
     assert json.dumps("node is gone")[1:-1] in node.log_path.read_text()

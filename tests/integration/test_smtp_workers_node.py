@@ -8,8 +8,7 @@ import logging
 import os
 import socket
 import sys
-import time
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from typing import Any
 
@@ -37,6 +36,7 @@ from smtpraft.smtp.workers.frames import (
 from smtpraft.smtp.workers.listeners import close_listeners, open_listeners
 from smtpraft.spool.client import Submission, encode_message
 from smtpraft.spool.types import Envelope, MessageId
+from tests.waiting import until
 
 HAND_ON = """
 import socket, sys, time
@@ -48,6 +48,8 @@ with socket.socket(socket.AF_UNIX) as there:
 """
 ENVELOPE = Envelope("a@b", ("c@d",))
 MIB = 1 << 20
+TOO_LONG = (workers.SILENT_S / 3,) * 4
+"""Steps of the clock that outlast a worker's silence, each too short for a node that stood still."""
 
 
 class Played:
@@ -97,7 +99,9 @@ class Stage:
         self.contents: list[bytes] = []
         self.failures: list[BaseException] = []
         self.state = NodeState(ready=True, full=False, term=3, log_level="info", log_format="text")
-        self.stands_still_s = 0.0
+        self.now = 0.0
+        """What the fixture `still_clock` shows the node. It moves in `let_pass` alone."""
+        self._steps_s: list[float] = []
         self.workers = SmtpWorkers(
             SmtpSettings(listen=["127.0.0.1:0"], workers=1, **settings),
             node="node-1",
@@ -111,10 +115,14 @@ class Stage:
         )
 
     def _state(self) -> NodeState:
-        if self.stands_still_s:
-            time.sleep(self.stands_still_s)  # the whole process does
-            self.stands_still_s = 0.0
+        if self._steps_s:
+            self.now += self._steps_s.pop()
         return self.state
+
+    async def let_pass(self, *steps_s: float) -> None:
+        """Let the node look at its workers once after each of these steps of its clock."""
+        self._steps_s = list(reversed(steps_s))
+        await until(lambda: not self._steps_s)
 
     def _submit(self, mail: Submission) -> None:
         self.contents.append(b"".join(mail.content))
@@ -145,22 +153,18 @@ class Stage:
         return worker
 
     async def submissions(self, count: int) -> None:
-        await soon(lambda: len(self.submitted) >= count)
-
-
-async def soon(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(20):
-        while not condition():  # noqa: ASYNC110 -- it waits for processes
-            await asyncio.sleep(0.01)
+        await until(lambda: len(self.submitted) >= count)
 
 
 @pytest.fixture
-async def stage_of(tmp_path: Path) -> AsyncIterator[Callable[..., Stage]]:
+async def stage_of(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Callable[..., Stage]]:
     stages: list[Stage] = []
 
     def make(**settings: Any) -> Stage:
         stages.append(Stage(tmp_path, **settings))
         return stages[-1]
+
+    monkeypatch.setattr(workers, "STATE_S", 0.005)
 
     yield make
     for stage in stages:
@@ -169,18 +173,21 @@ async def stage_of(tmp_path: Path) -> AsyncIterator[Callable[..., Stage]]:
         assert stage.failures == []
 
 
+@pytest.fixture
+def still_clock(monkeypatch: pytest.MonkeyPatch) -> Callable[[Stage], Stage]:
+    """Gives a stage's `now` to the node, as the clock by which it judges its workers."""
+
+    def give(stage: Stage) -> Stage:
+        monkeypatch.setattr(workers, "monotonic", lambda: stage.now)
+        return stage
+
+    return give
+
+
 def submission(number: int, size_bytes: int) -> bytes:
     command = encode_message(ENVELOPE, [bytes(size_bytes)])
     assert command is not None
     return MESSAGE.pack(number, 5000) + command
-
-
-async def blocked(writing: Awaitable[None]) -> asyncio.Task[None]:
-    """Begin to write, and fail if that is possible."""
-    task = asyncio.ensure_future(writing)
-    await asyncio.wait((task,), timeout=0.5)
-    assert not task.done(), "the node reads on"
-    return task
 
 
 async def test_a_worker_that_sends_more_than_its_share_is_not_read_from(stage_of: Callable[..., Stage]) -> None:
@@ -192,7 +199,10 @@ async def test_a_worker_that_sends_more_than_its_share_is_not_read_from(stage_of
         for number in range(1, 65):
             await worker.say(FrameKind.SUBMIT, submission(number, 128 * 1024))
 
-    flooding = await blocked(flood())
+    flooding = asyncio.create_task(flood())
+    await until(lambda: sum(size for size, _ in stage.submitted) > 3 * MIB)
+    await stage.let_pass(*[0.0] * 20)  # turns of the loop, in each of which a node that reads on would
+    assert not flooding.done(), "the node reads on"
     held = sum(size for size, _ in stage.submitted)
     assert 3 * MIB < held <= 3 * MIB + READ_BYTES + 256 * 1024, "its share, and one message"
     answered = 0
@@ -256,12 +266,12 @@ async def test_a_worker_that_speaks_nonsense_is_parted_with_and_another_started(
                 await worker.say(FrameKind.LONG, MESSAGE.pack(1, 5000) + encode(ENVELOPE))
                 for _ in range(40):
                     await worker.say(FrameKind.PART, NUMBER.pack(1) + bytes(PART_BYTES))
-    await soon(lambda: stage.workers.view()[0]["state"] == "starts")
+    await until(lambda: stage.workers.view()[0]["state"] == "starts")
     worker.die()
     again = await stage.meet()
     await again.hear(FrameKind.BEGIN)
     await again.say(FrameKind.READY)
-    await soon(lambda: stage.workers.view()[0]["state"] == "listens")
+    await until(lambda: stage.workers.view()[0]["state"] == "listens")
     assert stage.workers.view()[0]["restarts"] == 1
     assert stage.submitted == []
     again.die()
@@ -281,7 +291,7 @@ async def test_what_an_ended_worker_had_under_way_is_told_to_the_log(
     assert stage.workers.statistics.connections == 4
     with caplog.at_level(logging.WARNING):
         worker.die()
-        await soon(lambda: stage.workers.statistics.connections == 0)
+        await until(lambda: stage.workers.statistics.connections == 0)
         assert stage.workers.statistics.messages_received == 4
         stage.submitted[0][1](MessageId("000000000R00"), None)
     assert "queued, but its worker is gone and nobody was told id=000000000R00" in caplog.text
@@ -290,34 +300,34 @@ async def test_what_an_ended_worker_had_under_way_is_told_to_the_log(
 
 
 async def test_a_worker_that_falls_silent_is_killed(
-    stage_of: Callable[..., Stage], caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+    stage_of: Callable[..., Stage], caplog: pytest.LogCaptureFixture, still_clock: Callable[[Stage], Stage]
 ) -> None:
-    monkeypatch.setattr(workers, "SILENT_S", 0.3)
-    stage = stage_of()
+    stage = still_clock(stage_of())
     worker = await stage.begin()
     with caplog.at_level(logging.ERROR):
-        await soon(lambda: "another is started" in caplog.text)
+        await stage.let_pass(*TOO_LONG)
+        await until(lambda: "another is started" in caplog.text)
     assert "worker=0 is silent" in caplog.text
     assert "status='signal 9'" in caplog.text
     worker.die()
 
 
 async def test_a_worker_that_is_not_read_from_is_not_silent(
-    stage_of: Callable[..., Stage], caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+    stage_of: Callable[..., Stage], caplog: pytest.LogCaptureFixture, still_clock: Callable[[Stage], Stage]
 ) -> None:
     """What it has under way may take longer than its silence may last: `commit_timeout_s` is up to five minutes."""
-    monkeypatch.setattr(workers, "SILENT_S", 0.3)
-    stage = stage_of(max_inflight_bytes=MIB, max_message_bytes=MIB)
+    stage = still_clock(stage_of(max_inflight_bytes=MIB, max_message_bytes=MIB))
     worker = await stage.begin()
     for number, size_kib in enumerate((900, 900, 300), 1):
         await worker.say(FrameKind.SUBMIT, submission(number, size_kib * 1024))
     await stage.submissions(3)
     with caplog.at_level(logging.ERROR):
-        await asyncio.sleep(0.8)
+        await stage.let_pass(*TOO_LONG)
         assert "is silent" not in caplog.text
         for number, (_, done) in enumerate(stage.submitted, 1):
             done(MessageId(f"{number:012}"), None)  # it is read from again, and says nothing more
-        await soon(lambda: "worker=0 is silent" in caplog.text)
+        await stage.let_pass(*TOO_LONG)
+        assert "worker=0 is silent" in caplog.text
     worker.die()
 
 
@@ -343,7 +353,7 @@ async def test_the_node_takes_the_mail_itself_if_no_worker_can_be_started(
     worker.die()
     for _ in range(workers.FAILURES_MAX):
         (await stage.meet()).die()
-    await soon(lambda: stage.workers.is_listening)
+    await until(lambda: stage.workers.is_listening)
     assert "the node takes its mail itself" in caplog.text
     reader, writer = await asyncio.open_connection(host, port)
     writer.write(b"EHLO c\r\nMAIL FROM:<a@b>\r\nRCPT TO:<c@d>\r\nDATA\r\nx\r\n.\r\n")
@@ -354,24 +364,22 @@ async def test_the_node_takes_the_mail_itself_if_no_worker_can_be_started(
     async with asyncio.timeout(20):
         while b"queued as" not in await reader.readline():
             pass
-        draining = asyncio.create_task(stage.workers.drain(5.0))
+        draining = asyncio.create_task(stage.workers.drain(3600.0))
         assert (await reader.readline()).startswith(b"421 ")
         writer.close()
         await draining
 
 
 async def test_a_node_that_stood_still_does_not_kill_its_workers(
-    stage_of: Callable[..., Stage], caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+    stage_of: Callable[..., Stage], caplog: pytest.LogCaptureFixture, still_clock: Callable[[Stage], Stage]
 ) -> None:
     """As one that was stopped, or whose machine was: what they said meanwhile is not read yet."""
-    monkeypatch.setattr(workers, "SILENT_S", 0.6)
-    stage = stage_of()
+    stage = still_clock(stage_of())
     worker = await stage.begin()
     with caplog.at_level(logging.ERROR):
-        stage.stands_still_s = 1.0
-        await soon(lambda: not stage.stands_still_s)
+        await stage.let_pass(2 * workers.SILENT_S)
         await worker.say(FrameKind.READY)
-        await asyncio.sleep(0.2)
+        await stage.let_pass(1.0)
     assert "is silent" not in caplog.text
 
 

@@ -7,7 +7,10 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.integration.test_serve import served, wait_for
+import pytest
+
+from tests.integration.test_serve import served
+from tests.waiting import until_blocking
 
 TEXT = b"To: b@local.example\nBcc: c@local.example\nSubject: x\n\nhello\n.\nthere\n"
 
@@ -17,10 +20,11 @@ def smtpraft(*arguments: str, text: bytes = b"", name: str | None = None) -> sub
     return subprocess.run([*command, *arguments], input=text, capture_output=True, timeout=60, check=False)
 
 
+@pytest.mark.nodes
 def test_a_program_sends_mail_as_it_did_with_sendmail(tmp_path: Path) -> None:
     settings = {"SMTP__LOCAL_DOMAINS": "local.example", "SMTP__RELAY_NETWORKS": "[]", "LOG__FORMAT": "json"}
     with served(tmp_path, **settings) as node:
-        wait_for(lambda: '"message":"serving ' in node.log, 20)
+        until_blocking(lambda: '"message":"serving ' in node.log)
         ports = node.log.partition("smtp=127.0.0.1:")[2]
         server = f"--servers=127.0.0.1:1,127.0.0.1:{ports.partition(' ')[0]}"
         admin = f"--endpoints=127.0.0.1:{ports.partition('admin=127.0.0.1:')[2].partition(chr(34))[0]}"
@@ -31,14 +35,14 @@ def test_a_program_sends_mail_as_it_did_with_sendmail(tmp_path: Path) -> None:
         assert (done.returncode, done.stderr) == (0, b"")
         mail = tmp_path / "smtpraft-data" / "mail" / "local.example"
         for name in "bc":
-            wait_for(lambda name=name: (mail / name / "new").is_dir() and list((mail / name / "new").iterdir()))
+            until_blocking(lambda name=name: (mail / name / "new").is_dir() and list((mail / name / "new").iterdir()))
             (message,) = (mail / name / "new").iterdir()
             content = message.read_bytes().replace(b"\r\n", b"\n")
             assert content.endswith(b"Subject: x\n\nhello\n.\nthere\n")
             assert b"c@local.example" not in content.partition(b"Subject:")[2], "Bcc stays secret"
         refused = smtpraft("sendmail", server, "b@local.example", "d@elsewhere.example", text=TEXT)
         assert (refused.returncode, b"relaying denied" in refused.stderr) == (67, True), refused
-        wait_for(lambda: '"type":"Delivery"' in node.log)
+        until_blocking(lambda: '"type":"Delivery"' in node.log)
         assert '"type":"Reception"' in node.log
         assert "hello" not in node.log.replace("/hello", "")
 

@@ -15,6 +15,7 @@ from typing import Final
 import pytest
 
 from tests.fault.cluster import Stage
+from tests.waiting import until
 
 from .programs import needed
 
@@ -32,6 +33,7 @@ def test_the_description_is_openapi() -> None:
     validate(json.loads(DESCRIPTION.read_text()), cls=OpenAPIV31SpecValidator)
 
 
+@pytest.mark.nodes
 async def test_a_live_node_answers_as_it_is_described(tmp_path: Path) -> None:
     async with Stage(tmp_path, count=1) as stage:
         (node,) = stage.cluster.nodes
@@ -100,6 +102,7 @@ def ask(
         connection.close()
 
 
+@pytest.mark.nodes
 async def test_certificates_tokens_and_the_socket_give_the_roles_that_they_stand_for(tmp_path: Path) -> None:
     for name, issuer in (("ca", ""), ("node", "ca"), ("watcher", "ca"), ("operator", "ca"), ("stranger", "")):
         await asyncio.to_thread(certificate, tmp_path, name, issuer)
@@ -117,10 +120,7 @@ async def test_certificates_tokens_and_the_socket_give_the_roles_that_they_stand
             ADMIN__OPERATORS="operator",
         )
         path = node.directory / "data" / "admin.sock"
-        for _ in range(200):
-            if path.exists():
-                break
-            await asyncio.sleep(0.1)
+        await until(path.exists, "the node listens")
         await asyncio.to_thread(_doors, tmp_path, node.admin_port, path)
 
 

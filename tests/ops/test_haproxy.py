@@ -20,11 +20,11 @@ import pytest
 from smtpraft.client.api import ApiClient
 from smtpraft.cluster.network.ports import free_ports
 from smtpraft.demo.nodes import DemoCluster, DemoNode
-from tests.fault.cluster import wait_for
+from tests.waiting import until
 
 from .programs import needed, screenshots
 
-pytestmark = [pytest.mark.ops, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.ops, pytest.mark.nodes, pytest.mark.timeout(240)]
 
 CONFIGURATION = Path(__file__).parents[2] / "deploy" / "haproxy" / "haproxy.cfg"
 CLIENTS = 6
@@ -64,7 +64,7 @@ class Balanced(DemoCluster):
             with socket.socket() as probe:
                 return probe.connect_ex(("127.0.0.1", self.port)) == 0
 
-        await wait_for(listens, "HAProxy listens")
+        await until(listens, "HAProxy listens")
         await asyncio.sleep(1)
         return process
 
@@ -79,6 +79,11 @@ class Senders:
         self._port = port
         self._over = threading.Event()
         self._threads = [threading.Thread(target=self._run, name=f"client-{number}") for number in range(CLIENTS)]
+
+    async def wait_accepted(self, more: int) -> None:
+        """Return when `more` messages have been accepted."""
+        enough = len(self.accepted) + more
+        await until(lambda: len(self.accepted) >= enough, lambda: self.errors)
 
     def __enter__(self) -> Self:
         for thread in self._threads:
@@ -155,9 +160,8 @@ async def test_no_client_hears_of_a_rolling_restart(
         await cluster.start()
         ended.append(await cluster.balance(haproxy))
         with Senders(cluster.port) as senders:
-            await asyncio.sleep(3)
+            await senders.wait_accepted(21)
             before = len(senders.accepted)
-            assert before > 20, senders.errors
             leader = await cluster.leader()
             for victim in (leader, *(node for node in cluster.nodes if node is not leader)):
                 assert victim.process is not None
@@ -170,6 +174,7 @@ async def test_no_client_hears_of_a_rolling_restart(
                 )
                 await cluster.restart(victim)
                 await asyncio.sleep(1.5)
+            await senders.wait_accepted(51)
             photo = where / "rolling-over.png"
             await asyncio.to_thread(photograph, tmp_path, cluster.nodes[0], "", "up", photo)
         assert senders.errors == Counter()
@@ -194,7 +199,7 @@ async def test_a_leader_that_dies_costs_no_more_than_the_sessions_it_had(
         await cluster.start()
         ended.append(await cluster.balance(haproxy))
         with Senders(cluster.port) as senders:
-            await asyncio.sleep(2)
+            await senders.wait_accepted(21)
             victim = await cluster.leader()
             victim.kill()
             killed = len(senders.accepted)
@@ -203,6 +208,7 @@ async def test_a_leader_that_dies_costs_no_more_than_the_sessions_it_had(
                 answers = [await asyncio.to_thread(ApiClient([]).ask, each, "GET", "/readyz") for each in up]
                 assert [answer.status for answer in answers] == [200, 200]
                 await asyncio.sleep(0.02)
+            await senders.wait_accepted(21)
         assert sum(senders.errors.values()) <= CLIENTS, senders.errors
         assert len(senders.accepted) > killed + 20
         print(f"\naccepted={len(senders.accepted)} errors={senders.errors}")

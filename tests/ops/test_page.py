@@ -19,7 +19,7 @@ from tests.fault.cluster import Stage
 from .browser import Page, browser
 from .programs import screenshots
 
-pytestmark = [pytest.mark.ops, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.ops, pytest.mark.nodes, pytest.mark.timeout(240)]
 
 NOTICED_S: Final = 2.0
 EVIL: Final = "<script>window.hacked=1</script><img src=x onerror=window.hacked=2>"

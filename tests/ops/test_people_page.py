@@ -15,7 +15,7 @@ from tests.integration.test_admin_site import daemon
 from .browser import Page, browser
 from .programs import screenshots
 
-pytestmark = [pytest.mark.ops, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.ops, pytest.mark.nodes, pytest.mark.timeout(240)]
 
 EVIL: Final = "<img src=x onerror=window.hacked=1>"
 

@@ -7,7 +7,6 @@ import contextlib
 import json
 import re
 import subprocess
-import time
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any, Final
@@ -18,6 +17,7 @@ from urllib.request import urlopen
 import pytest
 
 from tests.fault.cluster import Stage
+from tests.waiting import until
 
 from .programs import needed
 
@@ -59,11 +59,12 @@ async def prometheus(directory: Path, port: int, targets: list[str]) -> AsyncIte
             stderr=log,
         )
     try:
-        deadline = time.monotonic() + 30
-        while not await asyncio.to_thread(_answers, f"{address}/-/ready"):
+
+        async def ready() -> bool:
             assert process.returncode is None, (directory / "prometheus.log").read_text()
-            assert time.monotonic() < deadline, "Prometheus was not ready"
-            await asyncio.sleep(0.1)
+            return await asyncio.to_thread(_answers, f"{address}/-/ready")
+
+        await until(ready, "Prometheus is ready")
         yield address
     finally:
         process.kill()
@@ -137,6 +138,7 @@ def test_every_metric_that_is_asked_for_is_in_the_reference() -> None:
 
 
 @pytest.mark.timeout(180)
+@pytest.mark.nodes
 async def test_every_query_of_dashboard_and_alerts_finds_something_in_a_live_cluster(tmp_path: Path) -> None:
     needed("prometheus", "prometheus")
     promtool = needed("promtool", "prometheus")
@@ -169,9 +171,7 @@ async def test_every_query_of_dashboard_and_alerts_finds_something_in_a_live_clu
             victim = await stage.cluster.leader()
             stage.kill(victim)
             (down,) = (rule["expr"] for rule in rules() if rule["alert"] == "SmtpraftNodeDown")
-            deadline = time.monotonic() + 20
-            while not (found := query(address, down)):
-                assert time.monotonic() < deadline, "a dead node goes unnoticed"
-                await asyncio.sleep(0.2)
+            await until(lambda: query(address, down), "a dead node is noticed")
+            found = query(address, down)
             assert [series["metric"]["instance"] for series in found] == [f"127.0.0.1:{victim.admin_port}"]
             await load.finish()

@@ -128,6 +128,7 @@ def test_all_commands_of_the_runbooks_are_run_here() -> None:
 
 
 @pytest.mark.parametrize("name", RUNBOOKS)
+@pytest.mark.nodes
 def test_a_runbook_does_what_it_says_from_its_first_line(machines: Network, name: str) -> None:
     """With a message in the queue, which is still there in the end."""
     blocks = sections("runbooks.md")
@@ -155,6 +156,7 @@ def packages(directory: Path) -> str:
 
 
 @pytest.mark.parametrize("page", FROM_THE_START)
+@pytest.mark.nodes
 def test_a_new_user_types_a_page_from_its_first_line(tmp_path: Path, page: str) -> None:
     """In a clone of the repository."""
     with network(tmp_path, 1) as made:
@@ -165,6 +167,7 @@ def test_a_new_user_types_a_page_from_its_first_line(tmp_path: Path, page: str) 
 
 
 @pytest.mark.parametrize("page", AT_ONE_NODE)
+@pytest.mark.nodes
 def test_the_commands_of_a_page_are_answered(tmp_path: Path, page: str) -> None:
     """By a node without a configuration that serves example.org. A password comes from a file: nobody types here."""
     needed("curl", "curl")
@@ -182,6 +185,7 @@ def test_the_commands_of_a_page_are_answered(tmp_path: Path, page: str) -> None:
         made.run(1, script + text + "\nkill $!; wait")
 
 
+@pytest.mark.nodes
 def test_three_machines_are_set_up_from_the_first_line(tmp_path: Path, package: Path) -> None:
     """docs/three-machines.md, with copies of files in the place of ssh, and settings written as it says."""
     steps = sections("three-machines.md")

@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import shutil
 import tempfile
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
 import pytest
 
+from tests.waiting import until_blocking
+
 from .machine import Machine, machine
 
-pytestmark = [pytest.mark.ops, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.ops, pytest.mark.nodes, pytest.mark.timeout(600)]
 
 ROOT: Final = Path(__file__).parents[2]
 NODE: Final = "smtpraft@node-1.service"
@@ -58,10 +59,9 @@ def test_a_node_starts_serves_and_is_known_to_be_ready(booted: Machine) -> None:
     booted.run("systemctl", "start", NODE)  # returns when the node has said READY=1
     assert (booted.shown(NODE, "ActiveState"), booted.shown(NODE, "SubState")) == ("active", "running")
     send(booted)
-    deadline = time.monotonic() + 10
-    while not booted.shown(NODE, "StatusText").startswith("leads, term 1"):
-        assert time.monotonic() < deadline, booted.shown(NODE, "StatusText")
-        time.sleep(0.1)
+    until_blocking(
+        lambda: booted.shown(NODE, "StatusText").startswith("leads, term 1"), lambda: booted.shown(NODE, "StatusText")
+    )
     pid = booted.shown(NODE, "MainPID")
     assert booted.run("stat", "-c", "%u", f"/proc/{pid}").stdout.strip() != "0"
     assert "CapEff:\t0000000000000400" in booted.run("cat", f"/proc/{pid}/status").stdout  # CAP_NET_BIND_SERVICE
@@ -81,10 +81,7 @@ def test_what_changes_live_is_reloaded(booted: Machine) -> None:
     pid = booted.shown(NODE, "MainPID")
     booted.run("systemctl", "reload", NODE)
     greeting = "exec 3<>/dev/tcp/127.0.0.1/25; head -n1 <&3"
-    deadline = time.monotonic() + 10
-    while "mx9.example.org" not in booted.run("bash", "-c", greeting).stdout:
-        assert time.monotonic() < deadline, booted.journal(NODE)
-        time.sleep(0.1)
+    until_blocking(lambda: "mx9.example.org" in booted.run("bash", "-c", greeting).stdout, lambda: booted.journal(NODE))
     booted.run("tee", "/etc/smtpraft/node-1.toml", given=changed + "nonsense = 1\n")
     booted.run("systemctl", "reload", NODE)
     send(booted)

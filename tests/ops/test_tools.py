@@ -10,11 +10,12 @@ from pathlib import Path
 import pytest
 
 from smtpraft.cli.entry import main
-from tests.fault.cluster import Stage, wait_for
+from tests.fault.cluster import Stage
+from tests.waiting import until
 
 from .test_api import certificate
 
-pytestmark = [pytest.mark.ops, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.ops, pytest.mark.nodes, pytest.mark.timeout(180)]
 
 
 async def typed(capsys: pytest.CaptureFixture[str], *words: str) -> tuple[int, str]:
@@ -42,14 +43,14 @@ async def test_a_message_is_followed_across_three_nodes_and_the_death_of_its_own
             _, output = await typed(capsys, "where", message, *at)
             return len(json.loads(output)["synced_on"]) == 3
 
-        await wait_for(synced_everywhere, "the message is on all three")
+        await until(synced_everywhere, "the message is on all three")
         stage.kill(owner)
 
         async def taken_over() -> bool:
             _, output = await typed(capsys, "trace", message, *at)
             return "taken over" in [step["what"] for step in json.loads(output)["steps"]]
 
-        await wait_for(taken_over, "another node owns the message")
+        await until(taken_over, "another node owns the message")
         status, output = await typed(capsys, "where", message, *at)
         found = json.loads(output)
         assert status == 0
@@ -69,7 +70,7 @@ async def test_a_certificate_that_ends_soon_is_told_of(tmp_path: Path, capsys: p
         (node,) = stage.cluster.nodes
         files = {"CERT": "node.pem", "KEY": "node.key", "CLIENT_CA": "ca.pem"}
         stage.cluster.launch(node, **{f"ADMIN__TLS_{key}_FILE": str(tmp_path / name) for key, name in files.items()})
-        await wait_for((node.directory / "data" / "admin.sock").exists, "the node listens")
+        await until((node.directory / "data" / "admin.sock").exists, "the node listens")
         at = ("--endpoints", f"https://127.0.0.1:{node.admin_port}", "--cacert", str(tmp_path / "ca.pem"))
         status, output = await typed(capsys, "check", "cert", *at)
         assert (status, "CRITICAL" in output) == (2, True)
