@@ -242,4 +242,4 @@ async def test_a_big_message_to_a_slow_reader_arrives() -> None:
 def test_on_uvloop_too(check: Callable[[], Coroutine[None, None, None]]) -> None:
     """It buffers what is written in its own way."""
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        runner.run(check())
+        runner.run(asyncio.wait_for(check(), LIMIT_S))

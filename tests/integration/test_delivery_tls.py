@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import socket
 import ssl
 from collections.abc import Callable, Coroutine
 from pathlib import Path
@@ -25,7 +26,7 @@ from smtpraft.delivery.tls.demand import IF_OFFERED, Check, Tlsa, TlsDemand, Use
 from tests.integration.certificates import Authority, context, tlsa
 from tests.integration.sinks import DISCONNECT, OK, Rule, Sink
 from tests.integration.transactions import TIMEOUTS
-from tests.waiting import until
+from tests.waiting import LIMIT_S, until
 
 pytestmark = pytest.mark.usefixtures("unhurried")
 
@@ -333,11 +334,16 @@ async def test_a_big_message_arrives_inside_tls_and_the_loop_goes_on(authority: 
             turns += 1
             await asyncio.sleep(0)
 
-    async with Sink(tls=context(authority.issue(NAME))) as sink:
+    async with Sink(tls=context(authority.issue(NAME)), receive_bytes=65_536) as sink:
         sink.reads_text.clear()
         connection = await opened(sink, BY_NAME)
+        transport = connection._socket
+        assert transport is not None
+        # Left to itself, the kernel gives the two ends room for megabytes, and the number of turns is its choice.
+        transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 65_536)
         sending = asyncio.create_task(connection.send(mail(*content)))
         await until(lambda: connection._paused, "the kernel is full")
+        assert transport.get_write_buffer_size() < 1_000_000  # it was not encrypted in one go
         sink.reads_text.set()
         turning = asyncio.create_task(turn())
         (answer,) = await sending
@@ -447,4 +453,4 @@ async def test_silence_in_the_handshake_is_given_up(authority: Authority, monkey
 )
 def test_on_uvloop_too(check: Callable[[Authority], Coroutine[None, None, None]], authority: Authority) -> None:
     """The product's loop; its transports are not asyncio's."""
-    uvloop.run(check(authority))
+    uvloop.run(asyncio.wait_for(check(authority), LIMIT_S))

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from tests.integration.clock import HOUR_S
-from tests.waiting import until
+from tests.waiting import LIMIT_S, until
 
 from .room import StartRoom, turns
 
@@ -94,7 +94,7 @@ async def test_a_drain_cuts_connections_that_have_not_begun(start_room: StartRoo
     await client.say(LINE[:10])
     await until(lambda: room.server._gates, "accepted")
     await turns()
-    await room.server.drain(HOUR_S)
+    await asyncio.wait_for(room.server.drain(HOUR_S), LIMIT_S)
     assert await client.hear_all() == b""
 
 

@@ -46,6 +46,7 @@ async def test_smtplib_sends_mail(start_room: StartRoom) -> None:
 
 async def test_sample_messages_arrive_byte_for_byte(start_room: StartRoom) -> None:
     """The messages that CPython tests its own parser with: odd, broken, in many encodings."""
+    pytest.importorskip("test.test_email", reason="this Python comes without its own tests, as Debian's does")
     room = await start_room()
     samples = []
     for path in sorted(resources.files("test.test_email.data").iterdir(), key=lambda path: path.name):
@@ -314,7 +315,7 @@ async def test_drain_answers_what_is_under_way_and_takes_nothing_new(start_room:
         assert output.startswith(b"250 2.0.0 Ok: queued as ID")
         assert output.split(b"\r\n")[1].startswith(b"421 4.3.2 ")
         client.writer.close()
-    await draining
+    await asyncio.wait_for(draining, LIMIT_S)
     assert len(room.accepted) == 2
     assert room.server.statistics.connections == 0
 

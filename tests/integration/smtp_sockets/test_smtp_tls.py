@@ -208,7 +208,7 @@ async def test_a_session_that_is_ended_says_so_inside_tls(room: Room, shop: Shop
     draining = asyncio.create_task(room.server.drain(HOUR_S))
     assert (await client.hear_all()).startswith(b"421 4.3.2 ")
     client.writer.close()
-    await draining
+    await asyncio.wait_for(draining, LIMIT_S)
 
 
 async def test_a_slow_handshake_in_pieces(room: Room, shop: Shop) -> None:

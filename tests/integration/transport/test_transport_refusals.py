@@ -74,7 +74,7 @@ def test_who_does_not_belong_stays_out_and_both_logs_say_why(
         b"GET / HTTP/1.1\r\nHost: x\r\n\r\n",
         b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03",
         b"SMTPRAFT\x01\xff\xff",
-        pytest.param(random.Random(1).randbytes(1 << 20), id="noise"),
+        random.Random(1).randbytes(1 << 20),
     ],
 )
 def test_a_stranger_that_babbles_is_shown_the_door(run: Run, ports: Iterator[list[int]], babble: bytes) -> None:
