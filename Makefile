@@ -1,4 +1,4 @@
-# make demo | test | test-slow | test-aiosmtpd | test-faults | test-ops | test-internet | test-scale | test-distance | wheels | deb | docs | site | simulate | fuzz | bench | bench-peers | lint | clean. Each makes its own virtual environment, .venv, on first use.
+# Each target makes its own virtual environment, .venv, on first use. CONTRIBUTING.md says what each is for.
 #
 # PYTHON=python3.12 make test    another interpreter (make clean first)
 # make test TESTS=tests/unit     a part of the tests; ARGS='-m slow -x' goes to pytest
@@ -15,20 +15,35 @@ SOURCES := pyproject.toml setup.py release/parts.py \
 export PIP_DISABLE_PIP_VERSION_CHECK := 1
 export PIP_NO_WARN_SCRIPT_LOCATION := 1
 export PIP_ROOT_USER_ACTION := ignore
+# Many containers set this. Each process of a test run would then compile all tests again.
+unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo test test-slow test-aiosmtpd test-faults test-ops test-internet test-scale test-distance wheels deb docs site simulate fuzz bench bench-peers lint clean
+CHECKS := lint site demo test test-nodes test-slow test-faults test-internet test-ops test-distance test-scale \
+	simulate fuzz wheels deb
+# On uvloop the signal of pytest-timeout ends no test: faulthandler ends its process, and prints where it hung.
+IN_TWO := --numprocesses 2 --dist loadfile -o faulthandler_timeout=400 -o faulthandler_exit_on_timeout=true
+
+.PHONY: $(CHECKS) test-aiosmtpd test-all docs bench bench-peers clean
 .DELETE_ON_ERROR:
 
 demo: .venv/.run
 	@$(BIN)/smtpraft demo
 
-# The whole run takes two processes (tests/conftest.py says which tests share one); with TESTS or ARGS it takes one.
+# What needs no real node and no server of others, and the main job (tests/suites.py). TESTS or ARGS choose others.
 test: .venv/.test
-	@$(BIN)/python -m pytest $(or $(strip $(TESTS) $(ARGS)),--numprocesses 2 --dist loadgroup)
+	@$(BIN)/python -m pytest $(or $(strip $(TESTS) $(ARGS)),--suite quick $(IN_TWO))
 
-# The fault tests that take too long for `make test`.
+# The rest of what a change has to pass. A test whose program is missing, or that needs root, is skipped and says so.
+test-nodes: test-aiosmtpd
+	@$(BIN)/python -m pytest --suite nodes $(IN_TWO) $(ARGS)
+
+# Every check, one after the other, also after one has failed. As root on Debian; it takes hours.
+test-all:
+	@$(MAKE) --no-print-directory --keep-going --jobs=1 $(CHECKS)
+
+# The long forms of tests with real nodes.
 test-slow: .venv/.test
-	@$(BIN)/python -m pytest -m "slow and not privileged" tests/fault --ignore tests/fault/test_scale.py $(ARGS)
+	@$(BIN)/python -m pytest -m "slow and not privileged" tests/fault tests/integration $(ARGS)
 
 # aiosmtpd's own tests, which are installed with it, against our two engines in its place; what does not apply to them is
 # listed, each with its reason, in tests/integration/aiosmtpd_suite/left_out.toml.
@@ -36,7 +51,7 @@ test-aiosmtpd: .venv/.interface
 	@for engine in fast aiosmtpd; do echo "aiosmtpd's tests: engine $$engine" && $(BIN)/python -m pytest \
 		-c tests/integration/aiosmtpd_suite/suite.ini --rootdir . -p tests.integration.aiosmtpd_suite.plugin \
 		--smtp-engine $$engine --pyargs aiosmtpd.tests.test_smtp aiosmtpd.tests.test_handlers \
-		aiosmtpd.tests.test_smtpsmuggling $(ARGS) || exit 1; done
+		aiosmtpd.tests.test_smtpsmuggling $(if $(filter $@,$(MAKECMDGOALS)),$(ARGS)) || exit 1; done
 
 # Full, frozen and failing disks, as root on Debian: file systems of their own are mounted, and taken away afterwards.
 test-faults: .venv/.test
@@ -46,7 +61,7 @@ test-faults: .venv/.test
 	@$(BIN)/python -m pytest -m "fault and (privileged or not slow)" tests/fault/test_disk_room.py \
 		tests/fault/test_cluster_disks.py $(ARGS)
 
-# Beside real nodes: Prometheus, Chromium, HAProxy, the release before, checkers of others. As root on Debian it installs
+# Beside real nodes: Prometheus, Chromium, HAProxy, the releases before, checkers of others. As root on Debian it installs
 # what is missing; elsewhere a test whose program is missing is left out, and says so. Screenshots: .screenshots
 test-ops: .venv/.ops
 	@command -v prometheus promtool haproxy chromium openssl git >/dev/null \
@@ -57,7 +72,7 @@ test-ops: .venv/.ops
 		$(BIN)/python -m pytest -m ops tests/ops $(ARGS)
 
 # Mail to Postfix, Exim and names of others, in a network of its own that no packet leaves: as root on Debian, where it
-# installs what is missing. What takes seconds is in `make test` too.
+# installs what is missing. What takes seconds is in `make test-nodes` too.
 test-internet: .venv/.test
 	@test "$$(id -u)" = 0 || { echo "make test-internet makes a network of its own: run it as root"; exit 1; }
 	@$(BIN)/python -m tests.internet.programs
@@ -130,7 +145,7 @@ lint: .venv/.lint
 	@$(BIN)/python -m pip install -qq --upgrade 'pip>=25.1'
 	@touch $@
 
-# compileall: under PYTHONDONTWRITEBYTECODE, as in many containers, each node that a test starts would compile all modules.
+# compileall: a node that is started by hand under PYTHONDONTWRITEBYTECODE would compile all modules each time.
 .venv/.run: .venv/.made $(SOURCES)
 	@echo "venv: smtpraft"
 	@$(BIN)/python -m pip install -qq --editable .
