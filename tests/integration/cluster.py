@@ -74,6 +74,12 @@ class Cluster:
         await asyncio.gather(*(node.stop() for node in self.nodes.values()))
         self.nodes.clear()
 
+    async def close(self) -> None:
+        """Stop all at the end of a test, without the second that each would wait for another to take over."""
+        for node in self.nodes.values():
+            node._leave = lambda: asyncio.sleep(0)  # type: ignore[method-assign]
+        await self.stop_all()
+
     async def leader(self) -> Node:
         """Return the node that leads a majority, and that all running nodes follow."""
         await until(self._agreed_leader, "all nodes follow one leader")

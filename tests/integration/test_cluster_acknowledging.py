@@ -26,7 +26,7 @@ async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
     made = SteadyCluster(tmp_path, 3)
     await made.start_all()
     yield made
-    await made.stop_all()
+    await made.close()
 
 
 async def followers(cluster: Cluster) -> tuple[Node, list[Node]]:
@@ -82,4 +82,4 @@ async def test_without_a_free_descriptor_the_loop_acknowledges(tmp_path: Path, m
             await leader.replicate(b"number=%d" % number)
         assert all(node._driver._acknowledging.leader == "" and node._driver.running for node in others)
     finally:
-        await cluster.stop_all()
+        await cluster.close()

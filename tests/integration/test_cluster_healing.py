@@ -121,7 +121,7 @@ async def test_a_node_heals_wherever_its_log_was_damaged(tmp_path: Path, seed: i
     assert abstained
     for node_id in (N1, N2, N3):
         await holds(cluster, node_id, told)
-    await cluster.stop_all()
+    await cluster.close()
 
 
 @pytest.mark.nodes
@@ -153,7 +153,7 @@ async def test_a_majority_that_lost_the_same_stops_loudly(
     assert all(cluster.nodes[victim].status().abstains for victim in victims)
     assert not any(node.is_leader or node.has_quorum() for node in cluster.nodes.values())
     assert sum("If a majority of the members lost theirs" in message for message in caplog.messages) == 2
-    await cluster.stop_all()
+    await cluster.close()
 
 
 @pytest.mark.nodes
@@ -176,7 +176,7 @@ async def test_the_abstention_outlives_a_restart(tmp_path: Path, watched: Counte
     await cluster.stop_all()
     node = await cluster.start(N1)
     assert not node.status().abstains
-    await cluster.stop_all()
+    await cluster.close()
 
 
 @pytest.mark.nodes
@@ -199,7 +199,7 @@ async def test_a_log_that_ends_before_the_state_machine_was_damaged(tmp_path: Pa
     assert node.status().abstains
     await until(lambda: not node.status().abstains)
     await holds(cluster, N1, told)
-    await cluster.stop_all()
+    await cluster.close()
 
 
 @pytest.mark.nodes
@@ -230,7 +230,7 @@ async def test_a_disk_that_went_back_in_time_is_noted_before_the_node_ends(tmp_p
     await cluster.start(leader.id)
     await until(lambda: not node.status().abstains)
     await holds(cluster, victim, told)
-    await cluster.stop_all()
+    await cluster.close()
 
 
 @pytest.mark.nodes
@@ -252,7 +252,7 @@ async def test_a_state_machine_that_was_lost_comes_back_as_a_snapshot(tmp_path: 
     assert node.status().abstains
     await until(lambda: not node.status().abstains)
     await holds(cluster, N1, told)
-    await cluster.stop_all()
+    await cluster.close()
 
 
 async def test_a_node_of_its_own_refuses_a_damaged_log(tmp_path: Path) -> None:
@@ -268,7 +268,7 @@ async def test_a_node_of_its_own_refuses_a_damaged_log(tmp_path: Path) -> None:
     path.write_bytes(data)
     with pytest.raises(WalCorrupt):
         await cluster.start(N1)
-    await cluster.stop_all()
+    await cluster.close()
 
 
 @pytest.mark.nodes
@@ -309,4 +309,4 @@ async def test_a_node_that_began_alone_and_grew_heals_from_the_others(tmp_path: 
     path.write_bytes(data)
     first = await start(one)
     assert first.status().abstains
-    await cluster.stop_all()
+    await cluster.close()

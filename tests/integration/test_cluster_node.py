@@ -38,7 +38,7 @@ async def cluster(request: pytest.FixtureRequest, tmp_path: Path):  # type: igno
     made = SteadyCluster(tmp_path, request.param)
     await made.start_all()
     yield made
-    await made.stop_all()
+    await made.close()
 
 
 async def test_a_command_is_applied_by_every_node(cluster: Cluster) -> None:
@@ -79,7 +79,7 @@ async def test_the_log_is_cut_and_the_cluster_goes_on(tmp_path: Path) -> None:
     await cluster.stop_all()
     await cluster.start_all()
     assert await next(iter(cluster.nodes.values())).replicate(b"k=y") == "x" * 2000
-    await cluster.stop_all()
+    await cluster.close()
 
 
 @pytest.mark.nodes
@@ -95,7 +95,7 @@ async def test_the_others_go_on_when_the_leader_leaves(tmp_path: Path) -> None:
     assert await other.replicate(b"k0=w") == "v"
     await cluster.start(leader.id)
     assert await cluster.nodes[leader.id].replicate(b"k0=x") == "w"
-    await cluster.stop_all()
+    await cluster.close()
 
 
 @pytest.mark.parametrize("closes", [True, False])
@@ -112,7 +112,7 @@ async def test_members_are_listed_by_the_successor_of_a_leader_that_has_just_die
         rows = await asked.change_members("list")
         assert [row["id"] == dead.id for row in rows if row["leader"]] == [False]
     finally:
-        await cluster.stop_all()
+        await cluster.close()
 
 
 async def test_a_member_that_answers_pings_and_no_heartbeats_does_not_move_the_leader(tmp_path: Path) -> None:
@@ -125,7 +125,7 @@ async def test_a_member_that_answers_pings_and_no_heartbeats_does_not_move_the_l
         await until(lambda: len(surveys) == surveys.maxlen or not leader.is_leader)
         assert leader.is_leader
     finally:
-        await cluster.stop_all()
+        await cluster.close()
 
 
 @pytest.mark.nodes
@@ -145,7 +145,7 @@ async def test_every_node_says_why_the_leader_before_was_lost(tmp_path: Path) ->
         reasons = [node.status().leader_lost for node in (first, third)]
         assert all(reason.startswith(f"{second.id} was silent for ") for reason in reasons), reasons
     finally:
-        await cluster.stop_all()
+        await cluster.close()
 
 
 @pytest.mark.nodes
@@ -165,7 +165,7 @@ async def test_a_minority_says_no_and_does_not_hang(tmp_path: Path) -> None:
     await until(lambda: not alone.lease_valid())
     await cluster.start(second)
     assert await alone.replicate(b"k=x") == "v", "what was refused was never applied"
-    await cluster.stop_all()
+    await cluster.close()
 
 
 @pytest.mark.nodes
@@ -180,7 +180,7 @@ async def test_every_node_holds_a_lease_and_only_while_it_is_up(tmp_path: Path) 
     await until(lambda: gone.id not in leader.status().nodes_up)
     await cluster.start(gone.id)
     await until(lambda: cluster.nodes[gone.id].lease_valid())
-    await cluster.stop_all()
+    await cluster.close()
 
 
 async def test_a_stopped_node_refuses(tmp_path: Path) -> None:
@@ -243,7 +243,7 @@ async def test_a_new_leader_that_was_declared_down_holds_no_lease_before_it_know
         assert laggard_driver.proposals.session > session
     finally:
         gate.set()
-        await cluster.stop_all()
+        await cluster.close()
 
 
 async def test_a_late_repeat_of_an_open_takes_nothing_over_from_the_session_before(tmp_path: Path) -> None:
@@ -270,7 +270,7 @@ async def test_a_late_repeat_of_an_open_takes_nothing_over_from_the_session_befo
         assert not withdrawn.done()
         withdrawn.cancel()
     finally:
-        await cluster.stop_all()
+        await cluster.close()
 
 
 async def test_a_write_that_was_overtaken_by_a_truncation_is_not_durable(tmp_path: Path) -> None:
@@ -294,7 +294,7 @@ async def test_a_write_that_was_overtaken_by_a_truncation_is_not_durable(tmp_pat
         done[1]()
         assert driver.durable_index == base + 4
     finally:
-        await cluster.stop_all()
+        await cluster.close()
 
 
 async def test_a_leader_that_cannot_read_its_log_for_a_follower_stops(tmp_path: Path) -> None:
@@ -315,7 +315,7 @@ async def test_a_leader_that_cannot_read_its_log_for_a_follower_stops(tmp_path: 
         async with asyncio.timeout(LIMIT_S):
             assert isinstance(await leader.wait_failed(), WalCorrupt)
     finally:
-        await cluster.stop_all()
+        await cluster.close()
 
 
 async def test_who_waits_for_a_quorum_does_not_wait_for_a_stopped_node(tmp_path: Path) -> None:
@@ -356,7 +356,7 @@ async def test_what_waits_to_be_applied_is_bounded(tmp_path: Path) -> None:
         assert machine.get("k39") == "v" * 100_000  # type: ignore[attr-defined]
     finally:
         gate.set()
-        await cluster.stop_all()
+        await cluster.close()
 
 
 async def test_a_machine_without_room_is_waited_for(tmp_path: Path) -> None:
@@ -395,7 +395,7 @@ async def test_a_machine_without_room_is_waited_for(tmp_path: Path) -> None:
         await node.read_index()
         assert cluster.machines[node.id].get("c") == "1"  # type: ignore[attr-defined]
     finally:
-        await cluster.stop_all()
+        await cluster.close()
 
 
 @pytest.mark.nodes
@@ -435,7 +435,7 @@ async def test_a_cluster_of_a_release_without_incarnations_is_brought_up(
     await until(lambda: len(pair.status().voters) == 3)
     await wiped.read_index()
     assert made.machines[NodeId("n3")].get("colour") == "black"  # type: ignore[attr-defined]
-    await made.stop_all()
+    await made.close()
 
 
 def incarnations(node: Node) -> list[str]:

@@ -27,7 +27,7 @@ async def cluster(lease_reads: bool, tmp_path: Path) -> AsyncIterator[Cluster]:
     made = SteadyCluster(tmp_path, 3, lease_reads=lease_reads)  # an election would begin the counts anew
     await made.start_all()
     yield made
-    await made.stop_all()
+    await made.close()
 
 
 def rounds(node: Node) -> int:
@@ -78,7 +78,7 @@ async def test_a_leader_without_a_majority_answers_no_read(tmp_path: Path, lease
         with pytest.raises(NotReplicated, match="no majority confirmed the read"):
             await leader.read_index(deadline_s=0.5)
     finally:
-        await cluster.stop_all()
+        await cluster.close()
 
 
 async def test_nobody_forgets_a_leader_whose_lease_is_read_from(cluster: Cluster) -> None:

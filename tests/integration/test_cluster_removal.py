@@ -41,7 +41,7 @@ async def sole_candidate(cluster: Cluster) -> tuple[Node, list[Node]]:
 async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
     made = await founded(SteadyCluster(tmp_path, 3))
     yield made
-    await made.stop_all()
+    await made.close()
 
 
 @pytest.mark.nodes
@@ -55,7 +55,7 @@ async def test_who_stays_knows_that_the_leader_was_removed_though_nobody_leads_n
     for node in others:
         node._driver.stand_aside_until = 0.0
     await (await cluster.leader()).replicate(b"colour=blue")
-    await cluster.stop_all()
+    await cluster.close()
 
 
 @pytest.mark.nodes
@@ -66,7 +66,7 @@ async def test_a_leader_that_the_others_need_for_an_election_is_not_removed(tmp_
     with pytest.raises(Declined, match="nobody took leadership over"):
         await leader.change_members("remove", node=leader.id, force=True)
     await other.replicate(b"colour=blue")
-    await cluster.stop_all()
+    await cluster.close()
 
 
 async def test_a_leader_whose_disk_hangs_hands_over_to_a_voter(cluster: Cluster) -> None:

@@ -43,8 +43,7 @@ async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
     cluster = SteadyCluster(tmp_path, 3, max_log_entries=10, snapshot_threshold=10)
     await cluster.start_all()
     yield cluster
-    for node_id in list(cluster.nodes):
-        await cluster.stop(node_id)
+    await cluster.close()
 
 
 async def fill(node: Node, count: int, start: int = 0) -> None:
@@ -128,8 +127,7 @@ async def test_two_members_share_one_copy_and_it_is_removed(
         monkeypatch.setattr(snapshots, "COPY_IDLE_S", 0.0)
         await until(lambda: not list((tmp_path / first.id / "snapshot").iterdir()))
     finally:
-        for node_id in list(cluster.nodes):
-            await cluster.stop(node_id)
+        await cluster.close()
 
 
 async def test_a_copy_from_before_a_member_was_added_is_not_sent_to_it(cluster: Cluster, absent: set[NodeId]) -> None:
