@@ -58,9 +58,7 @@ class Cluster:
         self.snapshots = SnapshotJudge()
         self._opened: dict[NodeId, tuple[bytes, int]] = {}
         """Each node's open session: what it was opened with, and its number."""
-        self.mail_judge = (
-            MailJudge(lambda: self.timeline.now, lambda: self.invariants.commit_index) if plan.has("mail") else None
-        )
+        self.mail_judge = MailJudge(lambda: self.timeline.now) if plan.has("mail") else None
         """Nobody sends mail on the other days."""
         self.calm = False
         """The second phase has begun: nothing new breaks."""

@@ -10,6 +10,7 @@ from smtpraft.cluster.membership.members import encode_context
 from smtpraft.consensus import LEAVE_JOINT, ChangeSingle, ChangeType, ConfChangeV2, Role, Transition
 from smtpraft.simulator.cluster import Cluster
 from smtpraft.simulator.host import Host
+from smtpraft.simulator.muting import Muting
 from smtpraft.simulator.plan import FAULTS, MODIFIERS
 from smtpraft.simulator.timeline import MS, S
 from smtpraft.simulator.wiping import Wipes
@@ -56,6 +57,7 @@ class Faults:
             "lag": self._lag,
             "wipe": Wipes(world).wipe,
             "rot": self._rot,
+            "mute": Muting(world, workload).mute,
         }
         assert set(acts) | AIMED | STANDING | MODIFIERS == set(FAULTS), set(acts) ^ set(FAULTS)
         self._acts = [(name, act) for name, act in acts.items() if world.plan.has(name)]

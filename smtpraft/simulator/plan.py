@@ -57,6 +57,7 @@ LATE: Final = (
     "drills",
     "exile",
     "slow-copy",
+    "mute",
 )
 """Drawn apart: all else on a day without them is as it would be if they did not exist."""
 
@@ -195,6 +196,9 @@ SHARP: Final[tuple[tuple[str, Choices], ...]] = (
 """What opens one window, and what the day is like besides: its values, of which one is drawn. The narrowest stand
 here twice."""
 
+MUTED: Final = frozenset({"pause", "forgetful"})
+"""Every second of these sharp days is about the fault `mute` instead."""
+
 LEASES: Final = frozenset({"stale-leader", "forgetful"})
 """What is worst for leases to read."""
 
@@ -270,6 +274,8 @@ class Plan:
         if only is None and seed % 2:
             kinds, sharp = SHARP[seed // 2 % len(SHARP)]
             drawn = frozenset(kinds.split())
+            if kinds in MUTED and seed // 2 // len(SHARP) % 2:
+                drawn = frozenset({"mute"})
         faults = drawn if only is None else only
         # Some as the product has it by default, most with coarser ticks: that is more days an hour.
         tick_ms, election_ticks, heartbeat_ticks = draw.choice(

@@ -316,7 +316,9 @@ class Process(Driver):
             await self.mail.start()
 
     def _introduce(self) -> Speaker:
-        return Speaker(self.id, self.loop.number, self.proposals.session, self.node.lease_valid())
+        return Speaker(
+            self.id, self.loop.number, self.proposals.session, self.node.lease_valid(), self.core.commit_index
+        )
 
     def hear_removed(self, index: int) -> None:
         """A member says that this node is none any more."""

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Generator
 from dataclasses import dataclass
 from random import Random
-from typing import Final
+from typing import Final, cast
 
 from smtpraft.simulator.internet import Party
-from smtpraft.simulator.mail.judge import Letter, MailJudge
+from smtpraft.simulator.mail.judge import Letter, MailJudge, Speaker
 from smtpraft.simulator.timeline import MS, S, Timeline
 
 PATIENCE_US: Final = 12 * S
@@ -46,6 +46,8 @@ class MailClient(Party):
         self._over = over
         self._talk = self._session()
         self._heard = b""
+        self._commit_index = 0
+        """The node's, when it wrote what was heard last."""
         self._replies: list[str] = []
         self._wanted = next(self._talk).replies
         self._asked = 0
@@ -56,6 +58,7 @@ class MailClient(Party):
     # The connection.
 
     def heard(self, data: bytes, told_by: object) -> None:
+        self._commit_index = cast(Speaker, told_by).commit_index
         *lines, self._heard = (self._heard + data).split(b"\r\n")
         self._replies += [line.decode() for line in lines if line[3:4] != b"-"]
         while self._wanted and len(self._replies) >= self._wanted:
@@ -159,7 +162,7 @@ class MailClient(Party):
         self._letter = letter
         (reply,) = yield Say(content + end, 1, pause_us)
         self._letter = None
-        self._judge.answered(letter, "taken" if reply.startswith("2") else "refused", reply)
+        self._judge.answered(letter, "taken" if reply.startswith("2") else "refused", reply, self._commit_index)
         return not reply.startswith("421")
 
     def _write(self) -> Letter:

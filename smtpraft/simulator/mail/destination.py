@@ -10,6 +10,7 @@ from typing import Final, cast
 from smtpraft.simulator.internet import SILENCE, Party
 from smtpraft.simulator.mail.judge import Arrival, MailJudge, Speaker
 from smtpraft.simulator.timeline import MS
+from smtpraft.simulator.violation import Violation
 
 _ADDRESS: Final = re.compile(rb"<([^>]*)>")
 _FAILED: Final = re.compile(rb"\r\nFinal-Recipient: rfc822; ?([^\r\n]+)\r\nAction: failed")
@@ -61,7 +62,8 @@ class _Session(Party):
         self._in_content = False
         self._silent = False
         self._notifies = False
-        self._sender = ""
+        self._sender: str | None = None
+        """None if the last MAIL was refused."""
         self._recipients: list[str] = []
         self._speaker = Speaker("", 0, 0)
 
@@ -92,13 +94,13 @@ class _Session(Party):
                 self._answer(self._destination.hello, 0.01)
             case b"MAIL":
                 self._recipients.clear()
-                self._sender = _address(line)
-                self._notifies = not self._sender
+                self._sender, sender = None, _address(line)
+                self._notifies = not sender
                 if not self._notifies and self._destination.fails(0.01):
-                    self._judge.refused_all(self._sender)
+                    self._judge.refused_all(sender)
                     self._say(NEVER_AGAIN)
-                else:
-                    self._answer(b"250 2.1.0 Ok\r\n", 0.02)
+                elif self._answer(b"250 2.1.0 Ok\r\n", 0.02):
+                    self._sender = sender
             case b"RCPT":
                 self._name(line)
             case b"DATA":
@@ -113,7 +115,7 @@ class _Session(Party):
                 self._say(b"221 2.0.0 bye\r\n")
                 self._hang_up()
             case _:
-                self._say(b"500 5.5.2 what?\r\n")
+                raise Violation("M6", f"{self._speaker.node} sends {line!r} where a command is expected")
 
     def _name(self, line: bytes) -> None:
         recipient = _address(line)
@@ -152,6 +154,8 @@ class _Session(Party):
         self._recipients.clear()
 
     def _keep(self, content: bytes) -> list[Arrival]:
+        if self._sender is None:
+            raise Violation("M6", f"{self._speaker.node} sends a letter whose MAIL was refused")
         if self._notifies:
             notification = _NOTIFICATION.search(content)
             assert notification is not None, content

@@ -36,6 +36,7 @@ class Speaker(NamedTuple):
     session: int
     """0: none, it has lost the cluster."""
     leased: bool = True
+    commit_index: int = 0
 
 
 @dataclass(slots=True)
@@ -69,11 +70,10 @@ class Arrival:
 
 
 class MailJudge:
-    """Hears of all mail of one cluster. `now` is the timeline's; `commit_index` the highest that any node knows."""
+    """Hears of all mail of one cluster. `now` is the timeline's."""
 
-    def __init__(self, now: Callable[[], int], commit_index: Callable[[], int]) -> None:
+    def __init__(self, now: Callable[[], int]) -> None:
         self._now = now
-        self._commit_index = commit_index
         self.letters: list[Letter] = []
         self.arrivals: dict[str, list[Arrival]] = {}
         """By recipient, of which no two letters have the same."""
@@ -96,14 +96,17 @@ class MailJudge:
         self.letters.append(letter)
         return letter
 
-    def answered(self, letter: Letter, outcome: str, answer: str) -> None:
-        """The client of a letter has an answer to its final dot, or will never have one."""
+    def answered(self, letter: Letter, outcome: str, answer: str, commit_index: int = 0) -> None:
+        """The client of a letter has an answer to its final dot, or will never have one.
+
+        `commit_index` is the node's when it wrote the answer.
+        """
         letter.outcome, letter.answer = outcome, answer
         there = [recipient for recipient in letter.recipients if recipient in self.arrivals]
         if outcome == "refused" and there:
             raise Violation("M5", f"{letter.node} answers {answer!r} to letter {letter.number}, which {there[0]} has")
         if outcome == "taken":
-            if not (_QUEUED.fullmatch(answer) and 0 < index_of(letter.id) <= self._commit_index()):
+            if not (_QUEUED.fullmatch(answer) and 0 < index_of(letter.id) <= commit_index):
                 raise Violation("M8", f"{letter.node} answers {answer!r} to letter {letter.number} before its commit")
             settled = self.arrivals.keys() | self._returned.keys()
             self._owed.update(dict.fromkeys(each for each in letter.recipients if each not in settled))

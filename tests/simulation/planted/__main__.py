@@ -4,7 +4,7 @@ With `--results FILE` what was found is kept there, a line each, and a later run
 of `--slice` seconds a bug, on a machine that others need too. What another simulator found counts for nothing: its
 seeds were other days. `--table` hunts nothing and writes the page from the file.
 
-`--again` takes minutes instead of hours: it tries each bug on the seed that the page names, and hunts from seed 0 on
+`--again` takes minutes instead of an hour: it tries each bug on the seed that the page names, and hunts from seed 0 on
 only if that seed no longer catches it.
 """
 
@@ -40,7 +40,7 @@ def fingerprint() -> str:
 def table(caught: Sequence[tuple[Bug, Catch]]) -> str:
     """Return what the page says about them."""
     seeds = [catch.seed + 1 for _, catch in caught if catch.seed is not None]
-    headline = f"{len(seeds)} of {len(caught)} planted bugs were caught by this simulator, hunted from seed 0 on"
+    headline = f"{len(seeds)} of {len(caught)} planted bugs were caught with the lane on"
     if seeds:
         headline += f": {sum(seed <= 20 for seed in seeds)} within 20 seeds, {sum(seed <= 200 for seed in seeds)}"
         headline += f" within 200; the median is {median(seeds):.0f}, the worst {max(seeds)}"

@@ -99,6 +99,7 @@ LANE: Final = (
         _LANE,
         "                    certain = False\n",
         "                    pass\n",
+        needs="mute",
     ),
     Bug(
         "a command of the lane calls all before it done",
@@ -125,6 +126,7 @@ LANE: Final = (
         "        self.appends.begin(entries.last)\n",
         "        if answers and answers[0].to != self.core.id:\n            self.driver._send(answers.pop(0))\n"
         "        self.appends.begin(entries.last)\n",
+        quick=True,
     ),
     Bug("the round writes without a sync", _ROUND, "state, True, write, ack)", "state, False, write, ack)"),
     Bug(
@@ -154,7 +156,12 @@ LANE: Final = (
         "        if self.rows[self.row_count - 1].state == LIVE:\n            outcome.row = self.row_count - 1\n",
     ),
     Bug("the ledger takes a deferral for a delivery", _LEDGER, " or state != DELIVERED or delay or ", " or "),
-    Bug("the ledger counts a result of any node", _LEDGER, " or row.owner != node or ", " or "),
+    Bug(
+        "the ledger leaves a delivered message in the queue",
+        _LEDGER,
+        "if self.rows[row].state == LIVE:",
+        "if self.rows[row].state != HANDED:",
+    ),
     Bug(
         "the ledger gives every message to its own node",
         _LEDGER,
@@ -174,6 +181,7 @@ LANE: Final = (
         _PIPELINE,
         "stuffer.block(content[0]), ",
         'stuffer.block(content[0]).replace(b"\\r\\n..", b"\\r\\n."), ',
+        quick=True,
         needs="mail",
     ),
     Bug(
