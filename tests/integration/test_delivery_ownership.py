@@ -12,7 +12,7 @@ from smtpraft.delivery.outcomes import UNREPORTED_MAX
 from smtpraft.spool.types import MessageInfo
 from tests.integration.fake_queue import ME, OTHER
 from tests.integration.house import A, House
-from tests.integration.sinks import OK, Sink
+from tests.integration.sinks import HANG, OK, Sink
 from tests.waiting import until
 
 
@@ -106,6 +106,33 @@ async def test_a_message_that_moved_while_its_dot_was_unanswered_does_not_count(
         house.queue.move(back, ME)
         await house.queue.wait_empty()
         assert len(sink.received) == 2
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("how", ["moved", "snapshot", "resync with a lease"])
+async def test_a_lost_lease_is_logged_with_each_message_that_may_arrive_twice(
+    house: House, caplog: pytest.LogCaptureFixture, how: str
+) -> None:
+    """Not with one that is recorded, nor with one that was never begun."""
+    dots = iter([OK, HANG])
+
+    def rule(stage: str, said: str) -> str:
+        return next(dots) if stage == "dot" else OK
+
+    async with Sink(rule) as sink, house.deliver(("*", sink.url), connections_per_route=1):
+        house.queue.accept([A])
+        await house.queue.wait_empty()
+        under_way = house.queue.accept([A])
+        await asyncio.sleep(1)
+        waiting = house.queue.accept([A])
+        house.node.lease = how == "resync with a lease"
+        if how == "moved":
+            house.queue.tell(moved_away=(under_way.id, waiting.id))
+        else:
+            house.queue.tell(resync=True)
+        await asyncio.sleep(1)
+    named = [record.args[0] for record in caplog.records if record.getMessage().startswith("lease lost id=")]
+    assert named == ([] if house.node.lease else [under_way.id])
 
 
 @pytest.mark.virtual_time
