@@ -192,7 +192,7 @@ class Modern:
         ):
             reply = await line.say(command + parameters)
             if "DSN" not in line.offers and reply.startswith("555"):  # else the last old node has gone meanwhile
-                self.used["no DSN"] += 1
+                self.used["no DSN"] += relays  # a stranger is never offered it
                 reply = await line.say(command)
             else:
                 self.used["DSN"] += 1
