@@ -24,7 +24,6 @@ from typing import Final, Self
 import smtpraft
 from smtpraft.client.api import ApiClient, Json
 from smtpraft.demo.nodes import DemoCluster, DemoNode, NodeFailed
-from tests.waiting import until
 
 from .forking import Forked
 from .journal import Fault, Journal, Outage
@@ -338,6 +337,3 @@ def _counts(status: Json) -> dict[str, object]:
 def _summary(status: Json) -> dict[str, object]:
     names = ("role", "term", "commit_index", "applied_index", "digest_index", "digest", "queue", "lease", "nodes_up")
     return {name: status[name] for name in names}
-
-
-wait_for = until
