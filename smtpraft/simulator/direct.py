@@ -7,6 +7,7 @@ writer's thread acknowledges (`cluster.network.acknowledging`), so every acknowl
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from types import SimpleNamespace
 from typing import Final, cast
 
@@ -27,16 +28,27 @@ FRAME_BYTES_MAX: Final = 1 << 24
 
 
 class DirectRound:
-    """The round of one process. `storing` is told of entries before they are written: the first index, and them."""
+    """The round of one process.
+
+    `storing` is given the first index and the entries of a write before it begins, `written` the round's callback when
+    it has ended.
+    """
 
     acknowledged: Final = False
     """As `CompiledWalWriter.acknowledged`."""
 
-    def __init__(self, host: Host, driver: Driver, storing: Callable[[int, Sequence[Span]], None]) -> None:
+    def __init__(
+        self,
+        host: Host,
+        driver: Driver,
+        storing: Callable[[int, Sequence[Span]], None],
+        written: Callable[[Callable[[], None]], None],
+    ) -> None:
         assert isinstance(driver.core, SpecifiedNode)
         self._driver = driver
         self._raftlog = driver.core.raft.raftlog
         self._storing = storing
+        self._written = written
         self._piece_bytes = host.world.plan.piece_bytes
         self._used = host.world.lane_used
         links = {node: SimpleNamespace(outgoing={Channel.BULK: _Wire(host, driver, node)}) for node in host.world.hosts}
@@ -74,7 +86,7 @@ class DirectRound:
         """As `CompiledWalWriter.submit`."""
         assert not ack, "there is no connection for it"
         self._storing(first, spans)
-        self._driver.writer.submit(spans, first, last, hard_state, sync, done)
+        self._driver.writer.submit(spans, first, last, hard_state, sync, partial(self._written, done))
 
 
 class _Wire(Connection):

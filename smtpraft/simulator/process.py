@@ -148,7 +148,7 @@ class Process(Driver):
         self._mixed: tuple[int, ...] = ()
         self.node = node = Node(options, self.machine)
         """Its face."""
-        self._puts_off = False
+        self._puts_off = self._round_has_written = False
         super().__init__(
             options,
             self.machine,
@@ -177,7 +177,9 @@ class Process(Driver):
     # ---- where judges listen, and crashes are aimed -----------------------------------------------------------------
 
     def _do_now(self) -> None:
-        cast(SpecifiedNode, self.core).moved_by_round()
+        if self._round_has_written:
+            self._round_has_written = False
+            cast(SpecifiedNode, self.core).moved_by_round()
         if self._puts_off:
             self.want_turn()
         else:
@@ -218,6 +220,11 @@ class Process(Driver):
             for index in records.changes(spans):
                 judge.change_handed_out(self, index)
         self.look()
+
+    def _written(self, done: Callable[[], None]) -> None:
+        """A write of the round is on the disk. `done` may move the commit index, and ends with `_do_now`."""
+        self._round_has_written = True
+        done()
 
     def _stored(self, message: Message) -> None:
         for response in message.responses:
@@ -311,7 +318,7 @@ class Process(Driver):
     async def _begin(self) -> None:
         await self.start()
         if self._round is not None:
-            self._round = self._inbound.round = DirectRound(self.host, self, self._storing)
+            self._round = DirectRound(self.host, self, self._storing, self._written)
         if self.mail is not None:
             await self.mail.start()
 

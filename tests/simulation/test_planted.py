@@ -35,7 +35,7 @@ def test_the_bank_is_large_and_each_bug_is_another_one() -> None:
 @needs_lane
 @pytest.mark.parametrize("bug", QUICK, ids=names)
 def test_a_planted_bug_is_caught(bug: Bug) -> None:
-    catch = hunt(bug, seeds=20, timeout_s=100)
+    catch = hunt(bug, first=1, seeds=20, timeout_s=100)  # Seed 0 costs as much as the next six together.
     assert catch.seed is not None, f"{bug.name}: not seen in 20 seeds"
 
 

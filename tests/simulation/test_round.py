@@ -50,9 +50,9 @@ def test_a_seed_is_the_same_history_with_and_without_the_round(
     """Whether the round has the driver store and send, or does both by itself."""
     made: list[rounds.Round] = []
 
-    def counted(host, node, storing) -> rounds.Round:
+    def counted(host, node, *hooks) -> rounds.Round:
         """Return the simulator's round, or the one that the driver has made for itself."""
-        chosen = DirectRound(host, node, storing) if is_direct else node._round
+        chosen = DirectRound(host, node, *hooks) if is_direct else node._round
         made.append(chosen._round if is_direct else chosen)
         return chosen
 

@@ -20,7 +20,7 @@ from smtpraft.simulator.run import Day
 from .seeds import PINNED
 
 FIXED: Final = 20
-FURTHER: Final = (314_159_265, 271_828_182)
+FURTHER: Final = (314_159_265, 161_803_398)
 """Five seeds from each, as large as those of `smtpraft simulate --fresh`."""
 SECONDS: Final = 10
 

@@ -175,8 +175,7 @@ class SpecifiedNode(RawNode):
 
     def moved_by_round(self) -> None:
         """Explain what the compiled round has done without a message: it commits when its write is finished."""
-        if self.raft.raftlog.commit_index != self._at.commit_index:
-            self._by_itself()
+        self._by_itself()
 
     def _by_itself(self) -> None:
         """Explain a step for which no message was taken in, or that goes on from where the message has led."""
