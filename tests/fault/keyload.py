@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import json
 import random
 import time
@@ -11,6 +12,7 @@ from typing import Final, Self
 
 from smtpraft.demo.nodes import DemoNode
 from smtpraft.simulator.judges.linearizability import ABSENT, Delete, Get, KeyValueCall, Operation, Put
+from tests.waiting import until
 
 TIMEOUT_S: Final = 3.0  # longer than the pauses: a node that wakes answers what it was asked meanwhile
 NEVER: Final = frozenset(
@@ -56,6 +58,13 @@ class KeyLoad:
         async with asyncio.timeout(60):
             while len(self.history) < target:  # noqa: ASYNC110 - the list tells nobody
                 await asyncio.sleep(0.01)
+
+    async def read_what_it_lacks(self, cut_off: DemoNode, writer: DemoNode) -> None:
+        """Write a new key at `writer`, then read it, asking nobody, at a node that is cut off: a read that is stale."""
+        key, number = f"{self.epoch}/behind", self._count
+        values = map(str, itertools.count())
+        await until(lambda: self._put(writer, key, number, {}, next(values), None), "the others write")
+        await until(lambda: self._get(cut_off, key, number, {}, stale=True), "the node that is cut off answers")
 
     async def _client(self, number: int) -> None:
         rng = random.Random(f"{self._seed}/{number}")

@@ -60,6 +60,7 @@ async def run(directory: Path, faults: Sequence[str], lease_reads: bool, seed: i
                     else:
                         # It learns of its fate within two election timeouts; meanwhile others may lead, and write.
                         links.cut(leader)
+                        await load.read_what_it_lacks(leader, cluster.others(leader)[0])
                         await asyncio.sleep(PAUSE_S)
                         links.heal()
                     await cluster.wait_ready(leader)
@@ -90,7 +91,7 @@ async def test_what_clients_of_all_nodes_see_is_linearizable(
     load = await run(directory, FAULTS, lease_reads, seed=3)
     name = f"kv {'lease reads' if lease_reads else 'ReadIndex'}"
     judge(load, figures, name)
-    # The judge sees what it should: reads that ask nobody are stale now and then, and that is not linearizable.
+    # The judge sees what it should: with the reads that ask nobody, some of them stale, it is not linearizable.
     stale = [*load.history, *load.stale]
     assert check(KeyValueModel(), stale) is not None, f"{len(load.stale)} stale reads, none of them old"
 

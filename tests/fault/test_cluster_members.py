@@ -31,9 +31,9 @@ async def test_a_cluster_grows_loses_its_leader_and_has_a_lost_disk_replaced(dir
         *founders, fourth, fifth = cluster.nodes
         await found(stage, founders)
         async with stage.load(founders) as load:
-            await load.wait_acknowledged(60)
             for node in (fourth, fifth):
                 await join(stage, node, founders[0])
+            await until(lambda: have_cut_their_logs(stage, founders), "the logs are compacted")
             await add(stage, founders[1], fourth, fifth)
             assert {row["role"] for row in (await members(founders[0])).values()} == {"voter"}
             assert all("installed a snapshot" in log_of(node) for node in (fourth, fifth))
@@ -71,6 +71,10 @@ async def test_a_cluster_grows_loses_its_leader_and_has_a_lost_disk_replaced(dir
         waits = sorted((answer.at - answer.sent_at) * 1000 for answer in stage.journal.answers)
         figures.add("members change: p99 of all waits for a 250", [waits[len(waits) * 99 // 100]], "ms")
         figures.add("members change: longest wait for a 250", [waits[-1]], "ms")
+
+
+async def have_cut_their_logs(stage: Stage, nodes: list[DemoNode]) -> bool:
+    return all(status is not None and status["first_index"] > 1 for _, status in await stage.cluster.statuses(nodes))
 
 
 async def exit_status(node: DemoNode) -> int:

@@ -22,6 +22,9 @@ PEOPLE = 50
 ROUNDS_SLOW = 15
 SECONDS = 10
 GUESSER = "192.0.2.66"
+REFUSED = ("unknown recipient", "wrong password", "relaying", "user who was deleted", "no login")
+SEEN = (*(f"{what} 5" for what in REFUSED), "alias that is new 2", "user who is new 2")
+"""What some stranger must have been told, with the first digit of the reply."""
 
 
 async def move(town: Town, node: DemoNode, number: int) -> None:
@@ -45,6 +48,7 @@ async def kill_leaders(town: Town, rounds: int) -> None:
             await move(town, cluster.others(leader)[number % 2], number)
             await stage.restart(outage)
         await crowd.wait_acknowledged(60)
+        await until(lambda: all(town.replies[what] for what in SEEN), lambda: f"all of {SEEN}: {town.replies}")
         await crowd.finish()
     await stage.settle()
 
@@ -56,10 +60,6 @@ def check(town: Town, figures: Figures, name: str) -> None:
     journal.check_sessions()
     figures.add(f"{name}: acknowledged to people who had logged in", [journal.acknowledged], "messages")
     figures.add(f"{name}: strangers refused or taken, as it should be", [sum(town.replies.values())], "times")
-    for what in ("unknown recipient", "wrong password", "relaying", "user who was deleted", "no login"):
-        assert town.replies[f"{what} 5"], f"nobody was refused for good: {what}: {town.replies}"
-    for what in ("alias that is new", "user who is new"):
-        assert town.replies[f"{what} 2"], f"nobody was taken: {what}: {town.replies}"
 
 
 async def test_the_leader_is_killed_while_people_send_and_strangers_knock(directory: Path, figures: Figures) -> None:
