@@ -91,10 +91,10 @@ test-distance: .venv/.test
 	@command -v ip >/dev/null || { apt-get update -qq && apt-get install -qq -y iproute2 >/dev/null; }
 	@$(BIN)/python -m pytest -m distance -s tests/distance $(ARGS)
 
-# Fresh seeds for some minutes, then the planted bugs, with their table in docs/planted-bugs.md: half an hour and more.
+# Fresh seeds for some minutes, then the planted bugs, with their table in docs/planted-bugs.md.
 simulate: .venv/.test
 	@$(BIN)/smtpraft simulate --fresh --seeds 500 --seconds 20 --jobs 2 $(ARGS)
-	@$(BIN)/python -m tests.simulation.planted --jobs 2
+	@$(BIN)/python -m tests.simulation.planted --again --jobs 2
 
 # Into dist/: built in clean trees, checked, installed into fresh environments and tried there (ARGS=--twice: built again, byte for byte).
 wheels: .venv/.release
