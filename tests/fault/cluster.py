@@ -18,12 +18,14 @@ import signal
 import time
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Final, Self
 
 import smtpraft
 from smtpraft.client.api import ApiClient, Json
 from smtpraft.demo.nodes import DemoCluster, DemoNode, NodeFailed
+from tests.waiting import until
 
 from .forking import Forked
 from .journal import Fault, Journal, Outage
@@ -147,6 +149,28 @@ class Cluster(DemoCluster):
         assert lines, f"{node.id} has no metric {name}"
         return sum(float(line.rsplit(" ", 1)[1]) for line in lines)
 
+    async def wait_logged(self, nodes: Iterable[DemoNode]) -> None:
+        """Return when all that these nodes have logged so far is in their files: a thread writes it a little later.
+
+        Each is told to keep its log level, and logs that behind all else.
+        """
+
+        async def wait_for_one(node: DemoNode) -> None:
+            ask = partial(ApiClient([], timeout_s=WAIT_S).ask, f"127.0.0.1:{node.admin_port}")
+            level = json.loads(await self.ask(node, "/v1/log/level"))
+            with (node.directory / "log").open("rb") as log:
+                end = log.seek(0, os.SEEK_END)
+                answer = await asyncio.to_thread(ask, "POST", "/v1/log/level", level)
+                assert answer.status == 200, answer.body
+                await until(lambda: b"log level changed" in os.pread(log.fileno(), 1 << 22, end), f"{node.id} logs")
+
+        await asyncio.gather(*map(wait_for_one, nodes))
+
+    async def elections(self, nodes: Sequence[DemoNode]) -> int:
+        """Return how often these nodes have missed their leader and asked for votes."""
+        await self.wait_logged(nodes)
+        return sum(log_of(node).count("role=pre-candidate") for node in nodes)
+
     def check_logs(self, expected: Iterable[str] = ()) -> None:
         """Fail if a log speaks of a bug, or if two nodes led in one term (Raft §5.2)."""
         leaders: defaultdict[int, set[str]] = defaultdict(set)
@@ -171,11 +195,6 @@ class Cluster(DemoCluster):
 def log_of(node: DemoNode) -> str:
     """Return all that the processes of a node have logged."""
     return "".join(_lines(node))
-
-
-def elections(nodes: Iterable[DemoNode]) -> int:
-    """Return how often these nodes have missed their leader and asked for votes."""
-    return sum(log_of(node).count("role=pre-candidate") for node in nodes)
 
 
 def _lines(node: DemoNode) -> Iterator[str]:
@@ -302,7 +321,7 @@ class Stage:
     async def settle(self, nodes: Sequence[DemoNode] | None = None, timeout_s: float = WAIT_S) -> None:
         """Return when the queue is empty on all of these nodes and they have the same state at the same index.
 
-        Messages that nobody knew the outcome of are delivered by then or never will be.
+        Messages that nobody knew the outcome of are delivered by then or never will be, and the logs are written.
         """
         await self.wait_delivered()
         deadline = time.monotonic() + timeout_s
@@ -316,6 +335,7 @@ class Stage:
                 states = [await asyncio.to_thread(read_state, node) for node in asked]
                 if at_one_index(states):
                     assert not (differs := difference(asked, states)), f"the same log, another state: {differs}"
+                    await self.cluster.wait_logged(asked)
                     return
             if time.monotonic() > deadline:
                 facts = {node.id: status and _summary(status) for node, status in statuses}

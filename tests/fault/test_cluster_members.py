@@ -36,6 +36,7 @@ async def test_a_cluster_grows_loses_its_leader_and_has_a_lost_disk_replaced(dir
             await until(lambda: have_cut_their_logs(stage, founders), "the logs are compacted")
             await add(stage, founders[1], fourth, fifth)
             assert {row["role"] for row in (await members(founders[0])).values()} == {"voter"}
+            await cluster.wait_logged([fourth, fifth])
             assert all("installed a snapshot" in log_of(node) for node in (fourth, fifth))
             await load.wait_acknowledged(60)
             await load.finish()

@@ -13,7 +13,7 @@ from smtpraft.cluster.membership.priority import STEADY_S
 from smtpraft.demo.nodes import DemoNode
 from tests.waiting import until
 
-from .cluster import PATIENT, Stage, elections
+from .cluster import PATIENT, Stage
 from .figures import Figures
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(120)]
@@ -49,7 +49,7 @@ async def test_leadership_returns_to_the_node_of_higher_priority(directory: Path
 
         async with stage.load(clients_per_node=1) as load:
             await load.wait_acknowledged(20)
-            before = elections(stage.cluster.nodes)
+            before = await stage.cluster.elections(stage.cluster.nodes)
             await ask(others[0], "POST", "/v1/leader/transfer", {"to": others[0].id})
             assert await stage.cluster.leader() is others[0]
             term = (await ask(others[0], "GET", "/v1/status"))["term"]
@@ -59,7 +59,7 @@ async def test_leadership_returns_to_the_node_of_higher_priority(directory: Path
 
             took = await until(returned, "the preferred node leads", 3 * STEADY_S)
             assert (await ask(preferred, "GET", "/v1/status"))["term"] == term + 1, "leadership must not wander"
-            assert elections(stage.cluster.nodes) == before
+            assert await stage.cluster.elections(stage.cluster.nodes) == before
             figures.add("leadership returned to the preferred node after", [took], "s")
             await load.wait_acknowledged(20)
             await load.finish()

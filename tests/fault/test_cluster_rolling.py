@@ -10,7 +10,7 @@ import pytest
 
 from smtpraft.demo.book import MessageFate
 
-from .cluster import PATIENT, Stage, elections
+from .cluster import PATIENT, Stage
 from .figures import Figures
 from .members import members
 from .test_cluster_transfers import quiet_waits_ms, small_messages
@@ -32,13 +32,13 @@ async def test_all_nodes_are_restarted_one_by_one(directory: Path, figures: Figu
                 leader = await cluster.leader()
                 victim = leader if leader in left else left[0]
                 left.remove(victim)
-                before = elections(cluster.others(victim))
+                before = await stage.cluster.elections(cluster.others(victim))
                 (outage,) = stage.terminate(victim)
                 assert victim.process is not None
                 assert await asyncio.to_thread(victim.process.wait, 20) == 0
                 await load.wait_acknowledged(20)
                 waits.append(max(journal.pauses(outage, within_s=1.5), default=0.0) * 1000)
-                assert elections(cluster.others(victim)) == before
+                assert await stage.cluster.elections(cluster.others(victim)) == before
                 await stage.restart(outage)
                 await load.wait_acknowledged(40)
             rows = await members(cluster.nodes[0])

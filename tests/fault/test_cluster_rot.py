@@ -197,6 +197,7 @@ async def start_again(stage: Stage, node: DemoNode, what: str) -> str:
         except BaseException as error:
             error.add_note(f"{what}\n{node.last_words(30)}")
             raise
+        await until(lambda before=before: " serving node=" in log_of(node)[before:] or not node.running, what)
         said = log_of(node)[before:]
         if node.running:
             return "healed" if start or "damaged" in said or "torn" in said else "unharmed"

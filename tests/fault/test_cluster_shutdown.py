@@ -13,7 +13,7 @@ from smtpraft.demo.book import MessageFate
 from smtpraft.demo.nodes import DemoNode
 from tests.waiting import until
 
-from .cluster import PATIENT, Stage, elections
+from .cluster import PATIENT, Stage
 from .figures import Figures
 from .witness import DOT
 
@@ -44,13 +44,13 @@ async def test_a_node_that_is_told_to_stop_hands_everything_over(
                 leader = await stage.cluster.leader()
                 victim = leader if victim_leads else stage.cluster.others(leader)[0]
                 others = stage.cluster.others(victim)
-                before = elections(others)
+                before = await stage.cluster.elections(others)
                 (outage,) = stage.terminate(victim)
                 figures.add("SIGTERM of one: ended after", [await wait_exit(victim)], "s")
                 figures.add(
                     "SIGTERM of one: longest wait on another", [max(journal.pauses(outage), default=0) * 1000], "ms"
                 )
-                assert elections(others) == before, "leadership was not handed over"
+                assert await stage.cluster.elections(others) == before, "leadership was not handed over"
                 await load.wait_acknowledged(30)
                 await stage.restart(outage)
             await load.finish()

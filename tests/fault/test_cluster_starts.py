@@ -120,6 +120,7 @@ async def test_a_node_with_another_secret_never_gets_in(directory: Path) -> None
         assert status is not None
         assert (status["leader_id"], status["has_quorum"]) == (None, False)
         assert all(not peer["reachable"] for peer in status["peers"].values())  # type: ignore[union-attr, index, call-overload]
+        await cluster.wait_logged(cluster.nodes)
         for node in cluster.nodes:
             assert re.search(r"WARNING .*secret", log_of(node)), f"{node.id} does not speak of the secret"
         await stage.settle(pair)
@@ -202,6 +203,7 @@ async def test_a_torn_tail_is_cut_and_said(directory: Path) -> None:
             file.seek(end)
             file.write(torn + b"half of an entry")
         await stage.restart(outage)
+        await cluster.wait_logged([victim])
         assert f"cut a torn tail file={path} offset={end} " in log_of(victim)
         async with stage.load() as load:
             await load.wait_acknowledged(50)
@@ -235,7 +237,7 @@ async def test_an_emptied_directory_does_not_cost_what_the_others_have(directory
         with pytest.raises(TimeoutError):  # none may lead until the first is back
             async with asyncio.timeout(5):
                 await cluster.leader([second, third])
-        assert f"knows {second.id} with data directory" in log_of(second)
+        await until(lambda: f"knows {second.id} with data directory" in log_of(second), "it says why")
         await stage.witness.open()
         cluster.launch(first)
         for outage in (first_down, third_down):

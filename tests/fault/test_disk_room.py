@@ -191,7 +191,7 @@ async def test_a_node_whose_file_system_becomes_read_only_promises_nothing_more(
                     stays = victim.running
                 if stays:
                     assert await disk_of(victim) == "read-only"
-                    assert "the file system is read-only" in log_of(victim)
+                    await until(lambda: "the file system is read-only" in log_of(victim), "it says why")
                     stage.terminate(victim)
                 assert victim.process is not None
                 code = await asyncio.to_thread(victim.process.wait, 20)
