@@ -19,12 +19,13 @@ COMMAND_S: Final = 30.0
 
 
 async def found(stage: Stage, founders: Sequence[DemoNode]) -> None:
-    """Begin a cluster of these nodes only, and wait until each can commit."""
+    """Begin a cluster of these nodes only, and wait until each can commit, and its members can change."""
     for node in founders:
         peers = [f"{peer.id}=127.0.0.1:{peer.cluster_port}" for peer in founders if peer is not node]
         stage.cluster.launch(node, CLUSTER__PEERS=json.dumps(peers))
     for node in founders:
         await stage.cluster.wait_ready(node)
+        await until(lambda node=node: " members index=" in log_of(node), "the first members are in the log")
 
 
 async def join(stage: Stage, node: DemoNode, seed: DemoNode) -> None:

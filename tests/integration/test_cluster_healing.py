@@ -295,7 +295,7 @@ async def test_a_node_that_began_alone_and_grew_heals_from_the_others(tmp_path: 
         return node
 
     first = await start(one)
-    await until(lambda: first.has_quorum())
+    await until(lambda: first.has_quorum() and first._driver.membership.roster.founded)  # else no member is added
     told: list[int] = []
     await load(cluster, 10, told)
     second = await start(two, join=((one.host, one.port),))

@@ -421,6 +421,7 @@ async def test_a_cluster_of_a_release_without_incarnations_is_brought_up(
     await made.start(NodeId("n3"))
     await until(lambda: all("0" * 16 not in incarnations(node) for node in made.nodes.values()))
     assert len({frozenset(incarnations(node)) for node in made.nodes.values()}) == 1
+    await until(lambda: all(node._driver.membership.roster.founded for node in made.nodes.values()))
     await made.nodes[NodeId("n3")].replicate(b"colour=red")
     await made.stop(NodeId("n3"))
 
