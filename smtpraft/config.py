@@ -28,6 +28,8 @@ ENGINE_AIOSMTPD: Final = "aiosmtpd"
 ENGINES: Final = (ENGINE_FAST, ENGINE_AIOSMTPD)
 LOG_LEVELS: Final = ("debug", "info", "warning", "error")
 DELIVERY_TLS: Final = ("auto", "off")
+CLUSTER_TLS: Final = ("on", "off")
+FOREIGN_FROM: Final = ("unsigned", "refuse")
 DNSSEC: Final = ("auto", "on", "off")
 RECIPIENTS: Final = ("auto", "known", "any")
 INET: Final = ("any", "ipv4", "ipv6")
@@ -61,6 +63,7 @@ class ClusterSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     peers: list[str] = []
     join: list[str] = []
     secret_file: str = ""
+    tls: str = "on"  # between nodes, wherever there is a secret; "off": for a network that is encrypted already
     election: str = "raft"
     election_timeout_ms: int = 150
     election_priority: int = 100
@@ -100,6 +103,7 @@ class SmtpSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     local_domains: list[str] = []  # domains for which anybody may submit (they are delivered by `delivery.routes`)
     recipients: str = "auto"  # who exists in `local_domains`: "known", "any"; see `recipients/book.py`
     postmaster: str = ""  # where mail to a bare `postmaster` goes; empty: see `recipients/book.py`
+    foreign_from: str = "unsigned"  # or "refuse": a user's mail with a `From:` that the user may not send as
     command_timeout_s: float = 300.0  # RFC 5321 §4.5.3.2.7
     data_timeout_s: float = 180.0  # per block, RFC 5321 §4.5.3.2.5
     drain_delay_s: float = 0.0  # a node that stops takes new sessions for so long after /readyz has turned 503
@@ -369,7 +373,9 @@ RANGES: Final[dict[str, tuple[float, float]]] = {
 CHOICES: Final[dict[str, tuple[str, ...]]] = {
     "node.loop": LOOPS,
     "cluster.election": ELECTIONS,
+    "cluster.tls": CLUSTER_TLS,
     "smtp.engine": ENGINES,
+    "smtp.foreign_from": FOREIGN_FROM,
     "tls.min_version": TLS_VERSIONS,
     "smtp.recipients": RECIPIENTS,
     "delivery.tls": DELIVERY_TLS,

@@ -26,16 +26,17 @@ from typing import Final, NamedTuple
 
 from smtpraft.errors import NewerFormat
 
-LEVEL: Final = 2
+LEVEL: Final = 3
 """What this release knows: one more than the last release, if it brings anything that needs a level.
 
 1   the first release, commit 4d336be
-2   the second release, commit d13857e, and 0.2.0: a delivery counts that is reported late (`spool/queue.py`); what
+2   the second release, commit d13857e: a delivery counts that is reported late (`spool/queue.py`); what
     notifications a sender asks for is kept with a message, and the sender may be told of a delivery or a delay;
     forwarded mail may have a sender of ours (`spool/commands.py`); records (`spool/records.py`); the frame SYNCED
     (`network/wire.py`)
+3   0.2.0
 
-A level that was released is closed, for its nodes would not know an addition. What comes next is level 3.
+A level that was released is closed, for its nodes would not know an addition.
 """
 
 UPGRADE: Final = "upgrade this node"

@@ -26,6 +26,7 @@ LIVE: Final = frozenset(
         "smtp.commit_timeout_s",
         "smtp.data_timeout_s",
         "smtp.drain_delay_s",
+        "smtp.foreign_from",
         "smtp.hostname",
         "smtp.local_domains",
         "smtp.max_connections",
