@@ -8,8 +8,14 @@ from __future__ import annotations
 
 import re
 import unicodedata
+from bisect import bisect
 from functools import lru_cache
 from typing import Final
+
+DOMAIN_CHARS_MAX: Final = 255  # RFC 5321 §4.5.3.1.2
+LABEL_CHARS_MAX: Final = 63  # RFC 1035 §2.3.4
+LOCAL_PART_CHARS_MAX: Final = 256  # four times RFC 5321 §4.5.3.1.1; normalising is quadratic in a run of accents
+CACHED_MAX: Final = 4096  # entries of each cache; text beyond the limits above is never cached
 
 
 def or_beyond_ascii(ascii_class: str) -> str:
@@ -26,8 +32,12 @@ QUOTED_STRING: Final = '"(?:' + or_beyond_ascii(r"[ !#-\[\]-~]") + r'|\\[ -~])*"
 LABEL_CHARACTER: Final = or_beyond_ascii("[A-Za-z0-9_-]")  # no host name has an underscore, but real domains do
 
 _DOTS: Final = re.compile("[.\u3002\uff0e\uff61]")  # RFC 3490 §3.1: all of these separate labels
+_LABELS: Final = re.compile(or_beyond_ascii("[a-z0-9_.-]") + "*")
+_JOINER: Final = re.compile("[\u200c\u200d]")
+_DIGITS: Final = "abcdefghijklmnopqrstuvwxyz0123456789"  # RFC 3492 §5
 _DOT_STRING: Final = re.compile(rf"{ATOM}(?:\.{ATOM})*")
 _QUOTED_STRING: Final = re.compile(QUOTED_STRING)
+_QUOTED_PAIR: Final = re.compile(r"\\(.)")
 _DOMAIN: Final = re.compile(or_beyond_ascii(r"[A-Za-z0-9._:\[\]-]") + "+")
 _QUOTABLE: Final = re.compile(or_beyond_ascii("[A-Za-z0-9!#$%&'*+/=?^_`{|}~. -]") + "+")
 
@@ -41,33 +51,93 @@ _WRAPPED: Final = re.compile(  # with a whole domain: `"a@b"` alone is the name 
 )
 
 
-@lru_cache(maxsize=4096)
 def canonical_domain(domain: str) -> str:
     """Return the form in which domains are compared: lower case, A-labels (RFC 5890), no final dot.
 
-    An address literal (RFC 5321 §4.1.3) has one form, too. A label that IDNA refuses is only lowered: an odd domain
-    must still match a route for all, and be the next server's to refuse.
+    An address literal (RFC 5321 §4.1.3) has one form, too. A name that has no A-labels, or is too long to be a domain,
+    is only lowered: it must still match a route for all, and the next server may refuse it.
     """
+    if len(domain) > DOMAIN_CHARS_MAX or (domain.isascii() and not domain.startswith("[")):
+        return domain.removesuffix(".").lower()
+    return _converted(domain)
+
+
+@lru_cache(maxsize=CACHED_MAX)
+def _converted(domain: str) -> str:
     if domain.startswith("["):
         return _canonical_literal(domain)
-    if domain.isascii():
-        return domain.removesuffix(".").lower()
-    return ".".join(_canonical_label(label) for label in _DOTS.split(domain)).removesuffix(".")
+    return (_a_labels(domain) or _DOTS.sub(".", domain).lower()).removesuffix(".")
 
 
-def _canonical_label(label: str) -> str:
-    if label.isascii():
-        return label.lower()
+def _a_labels(domain: str) -> str:
+    """Return `domain` mapped by UTS #46 and written in A-labels; "" if it has no such form.
+
+    `idna.encode` and the codec of the standard library take milliseconds for a long name, and any client can send
+    one in each command. Their checks of what a registry may hand out (RFC 5891 §4.2.3) are left to the DNS, as
+    RFC 5891 §5.4 mostly allows for a look-up; domains that fail them, such as those with emoji, are in use.
+    """
     import idna
 
     try:
-        return idna.encode(label, uts46=True).decode("ascii")
-    except (idna.IDNAError, UnicodeError):
-        pass
-    try:
-        return label.encode("idna").decode("ascii").lower()  # RFC 3490 allowed more; such domains (emoji) are in use
+        mapped = idna.uts46_remap(domain, std3_rules=False)
     except UnicodeError:
-        return unicodedata.normalize("NFC", label).lower()
+        return ""
+    if len(mapped) > DOMAIN_CHARS_MAX or not _LABELS.fullmatch(mapped):  # the mapping can produce `>` or a space
+        return ""
+    labels: list[str] = []
+    room = DOMAIN_CHARS_MAX
+    for written in mapped.split("."):
+        label = written if written.isascii() else _a_label(written)
+        room -= len(label) + 1
+        if room < 0 or len(label) > LABEL_CHARS_MAX or not label.isascii():
+            return ""
+        labels.append(label)
+    return ".".join(labels)
+
+
+def _a_label(label: str) -> str:
+    """Return the A-label of a mapped label; the label itself if it has none."""
+    if len(label) > LABEL_CHARS_MAX or label.startswith("xn--"):
+        return label
+    if not _has_valid_joiners(label):
+        label = unicodedata.normalize("NFC", _JOINER.sub("", label))  # as RFC 3491 §3 did with every joiner
+    return label if label.isascii() else f"xn--{_punycode(label)}"
+
+
+def _has_valid_joiners(label: str) -> bool:
+    """True if each zero-width joiner and non-joiner stands where a script needs it (RFC 5892 Appendix A.1, A.2)."""
+    from idna.core import valid_contextj
+
+    try:
+        return all(valid_contextj(label, joiner.start()) for joiner in _JOINER.finditer(label))
+    except ValueError:  # beside a character that this Python's Unicode tables lack
+        return False
+
+
+def _punycode(label: str) -> str:
+    """Return `label.encode("punycode")` (RFC 3492 §6.3), without that codec's pass over the label for each letter."""
+    places = [place for place, letter in enumerate(label) if letter < "\x80"]  # of the letters written so far
+    written = "".join([label[place] for place in places]) + ("-" if places else "")
+    last_code, last_index, bias, damping = 0x80, -1, 72, 700
+    for code, place in sorted(zip(map(ord, label), range(len(label)), strict=True))[len(places) :]:
+        index = bisect(places, place)
+        places.insert(index, place)
+        rest = delta = (code - last_code) * len(places) + index - last_index - 1
+        step = 36 - bias
+        while rest >= (threshold := 1 if step < 1 else min(step, 26)):
+            rest, digit = divmod(rest - threshold, 36 - threshold)
+            written += _DIGITS[threshold + digit]
+            step += 36
+        written += _DIGITS[rest]
+        delta //= damping  # the bias follows the size of the deltas (§6.1)
+        delta += delta // len(places)
+        bias = 0
+        while delta > 455:
+            delta //= 35
+            bias += 36
+        bias += 36 * delta // (delta + 38)
+        last_code, last_index, damping = code, index, 2
+    return written
 
 
 def _canonical_literal(domain: str) -> str:
@@ -93,20 +163,31 @@ def split(address: str) -> tuple[str, str]:
 def unquoted(local_part: str) -> str:
     """Return the name that a local part stands for: `"a\\"b"` is `a"b`."""
     if len(local_part) > 1 and local_part[0] == '"' and local_part[-1] == '"':
-        return re.sub(r"\\(.)", r"\1", local_part[1:-1])
+        return "".join(_QUOTED_PAIR.split(local_part[1:-1]))
     return local_part
 
 
-@lru_cache(maxsize=4096)
 def canonical_address(address: str) -> str:
     """Return the form in which addresses of the domains served here are compared: there, `Anna@` and `anna@` are one.
 
     Of another domain's addresses only that domain knows (RFC 5321 §2.4).
     """
+    return _cached_address(address) if len(address) <= LOCAL_PART_CHARS_MAX else _canonical_address(address)
+
+
+def _canonical_address(address: str) -> str:
     local_part, domain = split(address)
-    if '"' in local_part or not local_part.isascii():
-        local_part = unicodedata.normalize("NFC", unquoted(local_part))
-    return f"{local_part.lower()}@{canonical_domain(domain)}" if domain else local_part.lower()
+    name = canonical_local_part(local_part)
+    return f"{name}@{canonical_domain(domain)}" if domain else name
+
+
+_cached_address: Final = lru_cache(maxsize=CACHED_MAX)(_canonical_address)
+
+
+def canonical_local_part(local_part: str) -> str:
+    """Return the name of a mailbox served here: unquoted, in NFC and lower case. One that is too long skips NFC."""
+    name = unquoted(local_part)
+    return (unicodedata.normalize("NFC", name) if len(name) <= LOCAL_PART_CHARS_MAX else name).lower()
 
 
 def repaired(address: str) -> str:

@@ -7,10 +7,9 @@ it is written anywhere: a line end or a `>` in an address would be a command of 
 from __future__ import annotations
 
 import re
-import unicodedata
 from typing import Final
 
-from smtpraft.mailbox import canonical_domain, split, unquoted
+from smtpraft.mailbox import canonical_domain, canonical_local_part, split
 
 __all__ = [
     "BadAddress",
@@ -90,5 +89,6 @@ def mailbox_pieces(address: str, local_domain: str) -> tuple[str, str]:
         BadAddress: it cannot be made a path.
     """
     local, domain = split(address)
-    local = unicodedata.normalize("NFC", unquoted(local)).lower()
-    return path_piece(canonical_domain(domain) or canonical_domain(local_domain)), path_piece(local)
+    return path_piece(canonical_domain(domain) or canonical_domain(local_domain)), path_piece(
+        canonical_local_part(local)
+    )

@@ -6,10 +6,12 @@ import re
 import subprocess
 import sys
 
+import idna
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from smtpraft import mailbox
 from smtpraft.mailbox import canonical_address, canonical_domain, complete, or_beyond_ascii, repaired, split, unquoted
 from smtpraft.smtp.command import parse_path
 
@@ -19,6 +21,8 @@ SAME_DOMAIN = [
     ("例え.テスト", "例え。テスト", "例え\uff0eテスト\uff0e", "xn--r8jz45g.xn--zckzah"),
     ("\uff45xample.org", "example.org", "EXAMPLE.org."),
     ("i❤.example", "xn--i-7iq.example"),
+    ("\u0646\u0627\u0645\u0647\u200c\u0627\u06cc.example", "xn--mgba3gch31f060k.example"),
+    ("wo\u200drd.example", "wo\u00adrd.example", "word.example"),
     ("[IPv6:2001:DB8:0:0::1]", "[ipv6:2001:db8::1]", "[IPv6:2001:0db8::0001]"),
     ("[192.0.2.1]", "[192.0.2.1]"),
 ]
@@ -56,6 +60,43 @@ def test_the_form_of_a_domain_is_its_own(domain: str) -> None:
     form = canonical_domain(domain)
     if form.isascii() and not form.endswith("."):
         assert canonical_domain(form) == form
+
+
+@given(st.text(min_size=1, max_size=63))
+def test_punycode_equals_that_of_the_standard_library(label: str) -> None:
+    assert mailbox._punycode(label) == label.encode("punycode").decode()
+
+
+@given(st.text(alphabet="aZ9-.üÜßςя例え한ก\u0301\u0915\u094d\u200c\u200d\u3002\uff45", min_size=1, max_size=20))
+def test_a_domain_that_idna_takes_gets_the_same_a_labels(domain: str) -> None:
+    try:
+        expected = idna.encode(domain, uts46=True).decode()
+    except idna.IDNAError:
+        return
+    assert canonical_domain(domain) == expected.removesuffix(".")
+
+
+def test_the_longest_domain_gets_its_a_labels() -> None:
+    domain = ".".join(["ü" * 57] * 3 + ["ü" * 55])
+    assert canonical_domain(domain) == idna.encode(domain).decode()
+    assert len(canonical_domain(domain)) == 253
+
+
+@pytest.mark.parametrize(
+    "domain", ["Ü" * 60 + ".example", "Ü." * 40 + "example", "A\uff1eB.example", "A\u00a0B.example"]
+)
+def test_a_name_without_a_labels_is_only_lowered(domain: str) -> None:
+    """A label or a name that would be too long; a character that maps to one that would end a path in a command."""
+    assert canonical_domain(domain) == domain.lower()
+
+
+def test_megabytes_in_an_address_are_neither_converted_nor_cached() -> None:
+    """Punycode is quadratic in different letters and NFC in accents out of order: either would take an hour."""
+    domain = "".join(map(chr, range(0x4E00, 0x9E00))) * 50
+    local_part = "a" + "\u0301" * 500_000 + "\u0316" * 500_000
+    before = mailbox._converted.cache_info(), mailbox._cached_address.cache_info()
+    assert canonical_address(f"{local_part}@{domain}") == f"{local_part}@{domain}"
+    assert (mailbox._converted.cache_info(), mailbox._cached_address.cache_info()) == before
 
 
 @pytest.mark.parametrize(
