@@ -114,8 +114,8 @@ class Users:
         return [_person(name, known[name]) for name in sorted(known, key=lambda name: name.rpartition("@")[::-1])]
 
     def names(self) -> Sequence[str]:
-        """Return the names of all of them, in no order: quick, also for 100,000."""
-        return tuple(self._records.of(Space.USERS))
+        """Return the names of all of them, unordered; see `Records.keys`."""
+        return self._records.keys(Space.USERS)
 
     def get(self, name: str) -> Person | None:
         """Return the user of a name that `names` has, or None. Any thread may ask."""

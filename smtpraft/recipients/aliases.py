@@ -65,8 +65,8 @@ class Aliases:
         return [_read(self._known[key]) for key in sorted(self._known, key=lambda key: key.rpartition("@")[::-1])]
 
     def names(self) -> Sequence[str]:
-        """Return the canonical names of all of them, in no order: quick, also for 100,000."""
-        return tuple(self._known)
+        """Return the canonical names of all of them, unordered; see `Records.keys`."""
+        return self._records.keys(Space.ALIASES)
 
     def __len__(self) -> int:
         return len(self._known)

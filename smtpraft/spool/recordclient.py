@@ -1,13 +1,14 @@
 """The records of the cluster, for code on the event loop: read from memory, written by way of the log.
 
-What a node reads may be some milliseconds old, unless it asks to `catch_up` first.
+What a node reads may be some milliseconds old, unless it asks to `catch_up` first. Memory holds
+every record, so the limits in `records.py` bound it.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from types import MappingProxyType
 from typing import Final
 
@@ -17,7 +18,7 @@ from smtpraft.spool.commands import Refusal, encode_record
 from smtpraft.spool.keyclient import KeyReplicator
 from smtpraft.spool.keyvalues import ABSENT, KeyConflict, KeyResult, check_revision
 from smtpraft.spool.machine import SpoolMachine
-from smtpraft.spool.records import LEVEL, Space, SpaceFull, check_record
+from smtpraft.spool.records import GRANTS_LEVEL, LEVEL, Space, SpaceFull, check_record
 from smtpraft.spool.types import Changes, Record
 
 log = logging.getLogger(__name__)
@@ -45,6 +46,7 @@ class Records:
         self._level = level
         self._known: dict[Space, dict[str, bytes]] = {space: {} for space in Space}
         self._revisions: dict[Space, dict[str, int]] = {space: {} for space in Space}
+        self._keys: dict[Space, tuple[str, ...]] = {}
         self._subscribers: list[Callable[[Space], None]] = []
         self._reading: asyncio.Task[None] | None = None
         self._read_again = False
@@ -64,6 +66,12 @@ class Records:
     def of(self, space: Space) -> Mapping[str, bytes]:
         """Return the records of a space; it changes with them."""
         return MappingProxyType(self._known[space])
+
+    def keys(self, space: Space) -> Sequence[str]:
+        """Return the keys of a space, unordered: the same immutable object until a key is added or deleted."""
+        if space not in self._keys:
+            self._keys[space] = tuple(self._known[space])
+        return self._keys[space]
 
     def revision(self, space: Space, key: str) -> int:
         """Return which version of a record `of` has; `ABSENT`, which is 0: it has none."""
@@ -111,14 +119,15 @@ class Records:
             NotReplicated: nothing was changed, and will not be.
             OutcomeUnknown: it may be written or not.
             Stopped: nothing was handed to the cluster.
-            ValueError: key, value or revision is none.
+            ValueError: invalid key, value or revision.
         """
         check_record(key, value or b"")
         check_revision(expected)
+        level = GRANTS_LEVEL if space is Space.GRANTS else LEVEL
         until = asyncio.get_running_loop().time() + RISE_S
-        while self._level() < LEVEL and asyncio.get_running_loop().time() < until:  # noqa: ASYNC110 - rare, and short
+        while self._level() < level and asyncio.get_running_loop().time() < until:  # noqa: ASYNC110 - rare, and short
             await asyncio.sleep(0.05)
-        if self._level() < LEVEL:
+        if self._level() < level:
             raise NotYet("a node of an older release takes part in the cluster: upgrade it first")
         answer = await self._node.replicate(encode_record(space, key, value, expected), deadline_s=deadline_s)
         if answer is Refusal.SPACE_FULL:
@@ -147,6 +156,8 @@ class Records:
             self._tell(space)
 
     def _keep(self, space: Space, record: Record) -> None:
+        if record.value is None or record.key not in self._known[space]:
+            self._keys.pop(space, None)
         if record.value is None:
             self._known[space].pop(record.key, None)
             self._revisions[space].pop(record.key, None)
@@ -169,7 +180,7 @@ class Records:
             while self._read_again:
                 self._read_again = False
                 try:
-                    records = await asyncio.get_running_loop().run_in_executor(reader.executor, reader.records)
+                    values, revisions = await asyncio.get_running_loop().run_in_executor(reader.executor, self._load)
                 except (SmtpRaftError, OSError, RuntimeError) as error:
                     if reader.closed:
                         return
@@ -179,13 +190,23 @@ class Records:
                     continue
                 if self._read_again:
                     continue
-                for space in Space:
-                    self._known[space].clear()
-                    self._revisions[space].clear()
-                for record in records:
-                    if record.space in _SPACES:
-                        self._keep(Space(record.space), record)
+                self._keys.clear()
+                self._revisions = revisions
+                for space, known in self._known.items():  # in place: `of` has handed out views of them
+                    known.clear()
+                    known.update(values[space])
                 for space in Space:
                     self._tell(space)
         finally:
             self._reading = None
+
+    def _load(self) -> tuple[dict[Space, dict[str, bytes]], dict[Space, dict[str, int]]]:
+        """Return the values and the revisions of all records. Runs on the reader's thread."""
+        values: dict[Space, dict[str, bytes]] = {space: {} for space in Space}
+        revisions: dict[Space, dict[str, int]] = {space: {} for space in Space}
+        for record in self._machine.reader.records():
+            if record.space in _SPACES and record.value is not None:
+                space = Space(record.space)
+                values[space][record.key] = record.value
+                revisions[space][record.key] = record.revision
+        return values, revisions

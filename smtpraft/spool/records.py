@@ -6,10 +6,12 @@
     ALIASES     address or @domain -> addresses
     BANS        address or network -> until when     it guessed passwords
     SECRETS     name -> key                          what all nodes sign or encrypt with
+    GRANTS      user -> addresses and @domains       what a user may also send as; deleted with the user
 
-What operators have entered never goes by itself: a full space refuses. Of the others the oldest record goes. A database
-that an older release made gets the table with its first record. That release leaves the table alone, and is gone before
-there is a row in it (`LEVEL`).
+A full space of records that operators entered refuses new ones. Any other full space evicts its oldest record.
+Strangers choose the size of POLICIES, so that space is also bounded in bytes. A database that an older release made
+gets the table with its first record. That release leaves the table alone, and is gone before there is a row in it
+(`LEVEL`).
 """
 
 from __future__ import annotations
@@ -29,6 +31,9 @@ from smtpraft.spool.keyvalues import ABSENT, KeyResult
 from smtpraft.spool.types import Record
 
 LEVEL: Final = 2
+GRANTS_LEVEL: Final = 3
+POLICIES_BOUND_LEVEL: Final = 3
+POLICIES_BYTES_MAX: Final = 8 * 1024 * 1024  # 10,000 real policies take 2 MB
 RECORDS_MAX: Final = 10_000
 KEPT_RECORDS_MAX: Final = 100_000
 """In a space that refuses when it is full."""
@@ -39,7 +44,7 @@ _TABLE: Final = (
     "CREATE TABLE IF NOT EXISTS records (space INTEGER NOT NULL, key TEXT NOT NULL, value BLOB NOT NULL,"
     " revision INTEGER NOT NULL, sum INTEGER, PRIMARY KEY (space, key)) STRICT"
 )
-_EFFECT: Final = struct.Struct(">BQI")  # done | revision | records that are others now
+_EFFECT: Final = struct.Struct(">BQI")  # done | revision | number of changed records
 
 
 class Space(enum.IntEnum):
@@ -51,9 +56,10 @@ class Space(enum.IntEnum):
     ALIASES = 4
     BANS = 5
     SECRETS = 6
+    GRANTS = 7
 
 
-_KEPT: Final = frozenset({Space.USERS, Space.ALIASES, Space.SECRETS})
+_KEPT: Final = frozenset({Space.USERS, Space.ALIASES, Space.SECRETS, Space.GRANTS})
 
 
 class SpaceFull(SmtpRaftError):
@@ -80,7 +86,7 @@ def change_record(
 ) -> tuple[KeyResult | Refusal, list[Record], bytes]:
     """Write or delete one record, if it is at the expected revision, within the machine's transaction.
 
-    Return (result, records that are others now, effect for the digest).
+    Return (result, changed records, effect for the digest).
     """
     space, key, expected = header.space, header.key, header.expected
     value = item.data[body_offset:]
@@ -95,7 +101,10 @@ def change_record(
         return KeyResult(False, revision), [], _EFFECT.pack(0, revision, 0)
     if not header.present:
         cursor.execute("DELETE FROM records WHERE space = ? AND key = ?", (space, key))
-        return KeyResult(True, revision), [Record(space, key, None, ABSENT)], _EFFECT.pack(1, revision, 1)
+        changed = [Record(space, key, None, ABSENT)]
+        if space == Space.USERS and item.level >= GRANTS_LEVEL:
+            changed += _delete(cursor, Space.GRANTS, key)
+        return KeyResult(True, revision), changed, _EFFECT.pack(1, revision, len(changed))
     full = not found and _count(cursor, space) >= (KEPT_RECORDS_MAX if space in _KEPT else RECORDS_MAX)
     if full and space in _KEPT:
         return _refused(Refusal.SPACE_FULL)
@@ -109,7 +118,36 @@ def change_record(
         changed.append(Record(space, cast(str, oldest), None, ABSENT))
     columns = (space, key, value, item.index)
     cursor.execute("INSERT OR REPLACE INTO records VALUES (?, ?, ?, ?, ?)", (*columns, row_sum(columns)))
+    if space == Space.POLICIES and item.level >= POLICIES_BOUND_LEVEL:
+        changed += _evict_policies(cursor, key)
     return KeyResult(True, item.index), changed, _EFFECT.pack(1, item.index, len(changed))
+
+
+def _delete(cursor: apsw.Cursor, space: Space, key: str) -> list[Record]:
+    """Delete a record if it exists, and return the change."""
+    deleted = cursor.execute("DELETE FROM records WHERE space = ? AND key = ? RETURNING 1", (space, key)).fetchall()
+    return [Record(space, key, None, ABSENT)] if deleted else []
+
+
+def _evict_policies(cursor: apsw.Cursor, written: str) -> list[Record]:
+    """Delete policies other than `written` until the rest fit in `POLICIES_BYTES_MAX`, and return the changes.
+
+    The largest go first, so that a few huge policies cannot evict the small ones of real domains.
+    """
+    space = Space.POLICIES
+    ((total,),) = cursor.execute("SELECT sum(length(value)) FROM records WHERE space = ?", (space,)).fetchall()
+    excess_bytes = cast(int, total) - POLICIES_BYTES_MAX
+    evicted: list[Record] = []
+    if excess_bytes > 0:
+        for key, size_bytes in cursor.execute(
+            "SELECT key, length(value) FROM records WHERE space = ? AND key != ? ORDER BY 2 DESC, revision",
+            (space, written),
+        ).fetchall():
+            evicted += _delete(cursor, space, cast(str, key))
+            excess_bytes -= cast(int, size_bytes)
+            if excess_bytes <= 0:
+                break
+    return evicted
 
 
 def _refused(refusal: Refusal) -> tuple[Refusal, list[Record], bytes]:

@@ -28,6 +28,6 @@ async def records(tmp_path: Path) -> AsyncIterator[Records]:
     bench = Bench(str(tmp_path / "spool.db"))
     client = SpoolClient(Node(bench), bench.machine)
     client.attach(asyncio.get_running_loop())
-    yield Records(Node(bench), bench.machine, client, level=lambda: table.LEVEL)
+    yield Records(Node(bench), bench.machine, client, level=lambda: table.GRANTS_LEVEL)
     await client.close()
     bench.machine.close()

@@ -139,3 +139,30 @@ def test_a_record_that_the_disk_changed_is_found(bench: Bench) -> None:
         bench.machine.reader.records()
     with pytest.raises(SpoolDamaged, match="record 'k'"):
         bench.machine.reader.scrub(("records", 0))
+
+
+async def test_deleting_a_user_deletes_the_grants_in_the_same_entry(client: SpoolClient, bench: Bench) -> None:
+    bench.raise_level()
+    records = Records(Single(bench), bench.machine, client, level=lambda: table.GRANTS_LEVEL)
+    for space in (Space.USERS, Space.GRANTS):
+        for name in ("ann@example.org", "bob@example.org"):
+            await records.write(space, name, b"x")
+    await records.write(Space.USERS, "ann@example.org", None)
+    await asyncio.sleep(0)
+    assert records.keys(Space.GRANTS) == ("bob@example.org",)
+    assert [record.key for record in bench.machine.reader.records()] == ["bob@example.org"] * 2
+
+
+@pytest.mark.parametrize(("is_raised", "left"), [(True, {"small", "large", "new"}), (False, None)])
+async def test_the_largest_policies_are_evicted_from_level_3_on(
+    client: SpoolClient, bench: Bench, monkeypatch: pytest.MonkeyPatch, is_raised: bool, left: set[str] | None
+) -> None:
+    monkeypatch.setattr(table, "POLICIES_BYTES_MAX", 1000)
+    if is_raised:
+        bench.raise_level()
+    records = Records(Single(bench), bench.machine, client, level=lambda: table.LEVEL)
+    sizes = {"small": 10, "large": 300, "largest": 400, "new": 500}
+    for key, size_bytes in sizes.items():
+        await records.write(Space.POLICIES, key, bytes(size_bytes))
+    await asyncio.sleep(0)
+    assert set(records.of(Space.POLICIES)) == (left or set(sizes))
