@@ -9,7 +9,9 @@ from __future__ import annotations
 import re
 from typing import Final
 
-_STRAY: Final = re.compile(rb"\r++(?!\n)")
+_PIECE_BYTES: Final = 64 * 1024  # a substitution takes some 200 bytes of memory for each match
+_NOT_CR: Final = re.compile(rb"[^\r]")
+_STRAY: Final = re.compile(rb"\r(?<!\r\r)\r*+(?!\n)")  # tried once for each run of CRs, not from each CR of it
 _REVERSED: Final = re.compile(rb"(?<=\n)\r++(?!\n)")
 _LINE_END: Final = re.compile(rb"\r*+\n")
 # A dot that begins a line was added by the client, if it ended the line before with CRLF (RFC 5321 §4.5.2). After LF
@@ -22,7 +24,16 @@ def crlf(text: bytes) -> bytes:
 
     LF and CR in the wrong order end a line too: a blank in the place of that CR would join a field to the last one.
     """
-    return _LINE_END.sub(b"\r\n", _STRAY.sub(b" ", _REVERSED.sub(b"", text)))
+    pieces: list[bytes] = []
+    start = 0
+    while start < len(text):
+        last = _NOT_CR.search(text, start + _PIECE_BYTES)
+        end = last.end() if last else len(text)
+        before = b"\n" if text.endswith(b"\n", 0, start) else b""
+        piece = _REVERSED.sub(b"", before + text[start:end])[len(before) :]
+        pieces.append(_LINE_END.sub(b"\r\n", _STRAY.sub(b" ", piece)))
+        start = end
+    return b"".join(pieces)
 
 
 def crlf_unstuffed(text: bytes) -> bytes:

@@ -17,7 +17,8 @@ from smtpraft.spool.commands import AcceptHeader, ChunkHeader, NewerCommand, Ref
 from smtpraft.spool.types import MessageId, MessageNotFound, id_of_entry, index_of
 
 SEARCH_S: Final = 8.0
-STEPS: Final = 50  # entries or messages between two looks at what else there is to do
+STEPS: Final = 50  # small entries between two yields to the loop
+SMALL_BYTES: Final = 32 * 1024  # a larger entry gets a turn of the loop to itself
 PAGE_MESSAGES: Final = 500
 LINE_BYTES: Final = 2048
 _ID: Final = re.compile(r"[0-9a-f]{4,16}-[0-9a-f]{1,16}")
@@ -69,12 +70,13 @@ async def _in_log(log: ReadableLog, wanted: re.Pattern[bytes], word: bytes, firs
 
 async def _command(log: ReadableLog, index: int) -> bytes:
     """Return the command at `index`, nothing if there is none."""
-    if index % STEPS == 0:
-        await asyncio.sleep(0)
     try:
-        return await log.read_entry(index)
+        command = await log.read_entry(index)
     except LookupError:
-        return b""  # an entry of the cluster's own, or forgotten meanwhile
+        command = b""  # an entry of the cluster's own, or compacted meanwhile
+    if index % STEPS == 0 or len(command) > SMALL_BYTES:
+        await asyncio.sleep(0)
+    return command
 
 
 def _decoded(command: bytes) -> tuple[commands.Header, int] | None:

@@ -9,22 +9,32 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from itertools import islice
 from typing import Final
 
 from smtpraft.mailbox import canonical_domain
 
-HEADER_BYTES_MAX: Final = 1024 * 1024  # delivery takes a longer one for text
+HEADER_BYTES_MAX: Final = 1024 * 1024  # delivery takes a longer header for text
+HEADER_LINES_MAX: Final = 10_000  # likewise
+FIELD_BYTES_MAX: Final = 4096  # of `From:`; it is read on the event loop
 
-_FROM: Final = re.compile(rb"^from[ \t]*:((?:[^\n]*\n[ \t])*[^\n]*)", re.IGNORECASE | re.MULTILINE)
+_FROM: Final = re.compile(rb"\nfrom[ \t]*+:([^\n]*+(?:\n[ \t][^\n]*+)*)", re.IGNORECASE)
 _TOKEN: Final = re.compile(r'"(?:[^"\\]|\\.)*+"?|\\.?|[(<>,]|[^"\\(<>,]+', re.DOTALL)
 _IN_COMMENT: Final = re.compile(r"\\.?|[()]|[^\\()]+", re.DOTALL)
 _DOMAIN: Final = re.compile(r"\s*([^\s<>,;:]+)")
 
 
 def author_domain(header: bytes) -> str:
-    """Return the author's domain in canonical form; "" if the header has no `From:` field, or more than one."""
-    fields = _FROM.findall(header)
-    return domain_of(fields[0].decode("utf-8", "replace")) if len(fields) == 1 else ""
+    """Return the author's domain in canonical form.
+
+    "" if the header has no `From:` field or several, or if header or field is beyond its limit.
+    """
+    if header.count(b"\n") > HEADER_LINES_MAX:
+        return ""
+    fields = list(islice(_FROM.finditer(b"\n" + header), 2))
+    if len(fields) != 1 or len(fields[0][1]) > FIELD_BYTES_MAX:
+        return ""
+    return domain_of(fields[0][1].decode("utf-8", "replace"))
 
 
 def domain_of(value: str) -> str:
@@ -56,7 +66,7 @@ def header_of(blocks: Sequence[bytes]) -> tuple[bytes, int, int]:
     for number, block in enumerate(blocks):
         before = len(joined)
         joined = joined + block if joined else block
-        end = 0 if joined.startswith(b"\r\n") else joined.find(b"\r\n\r\n", max(0, before - 3)) + 2
+        end = 0 if joined.startswith(b"\r\n") else joined.find(b"\r\n\r\n", max(0, before - 3), HEADER_BYTES_MAX) + 2
         if end != 1:
             return joined[:end], number, end + 2 - before
         if len(joined) > HEADER_BYTES_MAX:

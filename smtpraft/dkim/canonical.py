@@ -9,14 +9,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-_PIECE_BYTES: Final = 256 * 1024  # a search keeps all other threads waiting: here for less than a millisecond
+_PIECE_BYTES: Final = 64 * 1024  # a C call holds the interpreter lock: on this much, for less than a millisecond
 
 
 def relaxed_field(field: bytes) -> bytes:
     """Return a header field, without a line end: name in lower case, unfolded, one blank for any white space."""
     name, _, value = field.partition(b":")
-    words = value.replace(b"\r\n", b"").replace(b"\t", b" ").split(b" ")
-    return name.rstrip(b" \t").lower() + b":" + b" ".join([word for word in words if word])
+    return name.rstrip(b" \t").lower() + b":" + _single_blanks(value.replace(b"\r\n", b"")).strip(b" ")
 
 
 def relaxed_text(blocks: Iterable[bytes]) -> Iterator[bytes]:
@@ -27,22 +26,30 @@ def relaxed_text(blocks: Iterable[bytes]) -> Iterator[bytes]:
     line_ends = 0  # written once there is text behind them
     is_empty = True
     for piece in _pieces(blocks):
-        text = (held + piece).replace(b"\t", b" ")
-        while b"  " in text:
-            text = text.replace(b"  ", b" ")
-        text = text.replace(b" \r\n", b"\r\n")
+        text = _single_blanks(held + piece).replace(b" \r\n", b"\r\n")
         end = len(text)
         end -= text.endswith(b"\r")
         end -= text.endswith(b" ", 0, end)
         held, text = text[end:], text[:end]
         lines = text.rstrip(b"\r\n")
         if lines:
+            while line_ends > _PIECE_BYTES:
+                yield b"\r\n" * _PIECE_BYTES
+                line_ends -= _PIECE_BYTES
             yield b"\r\n" * line_ends + lines
             line_ends = 0
             is_empty = False
         line_ends += (len(text) - len(lines)) // 2
     if not is_empty:
         yield b"\r\n"
+
+
+def _single_blanks(text: bytes) -> bytes:
+    text = text.replace(b"\t", b" ")
+    for run in (b" " * 1024, b" " * 32, b"  "):  # long runs first, or one of them costs a pass over all for each half
+        while run in text:
+            text = text.replace(run, b" ")
+    return text
 
 
 def _pieces(blocks: Iterable[bytes]) -> Iterator[bytes]:

@@ -29,6 +29,7 @@ _TOKEN: Final = re.compile(
 _LABEL: Final = r"[A-Za-z0-9_](?:[A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?"  # RFC 1035 §2.3.4
 _DOMAIN: Final = re.compile(rf"(?=.{{1,255}}\Z){_LABEL}(?:\.{_LABEL})*|\[[0-9A-Za-z:.]+\]")
 _LOCAL_PART_BYTES_MAX: Final = 255  # as a node has it
+_WORD_CHARS_MAX: Final = 1024  # twice the longest address
 _ROUTE: Final = re.compile(r"(?:@[^:]*|mailto):", re.IGNORECASE)  # RFC 5321 §4.1.2: a source route is ignored
 _UNCLOSED_MAX: Final = 3  # then a parenthesis is a character: each unclosed one costs a look at all that follows
 _NOBODY: Final = re.compile(r"undisclosed[- ]recipients?|\"undisclosed[- ]recipients?:?;?\"(?:@.*)?", re.IGNORECASE)
@@ -107,7 +108,8 @@ def _add(words: list[_Word], word: _Word) -> None:
     """Append `word`, or make it part of the last one: nothing is between them, or blanks beside an @."""
     last = words[-1] if words else None
     if last is not None and (last.end == word.start or last.text.endswith("@") or word.text.startswith("@")):
-        words[-1] = _Word(last.start, word.end, last.text + word.text, True)
+        text = last.text + word.text if len(last.text) <= _WORD_CHARS_MAX else last.text  # too long to be an address
+        words[-1] = _Word(last.start, word.end, text, True)
     else:
         words.append(word)
 
@@ -124,6 +126,8 @@ def _comment_end(text: str, start: int) -> int:
 
 def _read_word(word: _Word, offset: int) -> ParsedAddresses | None:
     text, start, end = word.text, word.start, word.end
+    if len(text) > _WORD_CHARS_MAX:
+        return None
     if len(text) > 2 and text[0] == text[-1] and text[0] in "'\"" and "@" in text:  # an address in quotes
         text, start, end = text[1:-1], start + 1, end - 1
     elif not word.plain:

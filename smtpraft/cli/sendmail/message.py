@@ -25,7 +25,7 @@ from smtpraft.mailbox import complete
 _BLOCK_BYTES: Final = 1024 * 1024
 _LONE_DOT: Final = re.compile(rb"(?:\A|\n)\.\r?\n")
 _FIELD: Final = re.compile(rb"([!-9;-~]+)[ \t]*:")
-_MBOX_LINE: Final = re.compile(rb">?From .*\b\d\d?:\d\d(?::\d\d)?\b.*\b\d{4}\b.*\n")
+_MBOX_LINE: Final = re.compile(rb">?From (?>.*?\b\d\d?:\d\d\b)(?>.*?\b\d{4}\b).*\n")  # a time, then a year
 _NEARLY_MBOX: Final = re.compile(rb">?From .*\n(?=[!-9;-~]+:)")
 _BOM: Final = re.compile(codecs.BOM_UTF8)
 _DROPPED: Final = frozenset((b"bcc", b"resent-bcc", b"return-path", b"content-length"))
@@ -131,21 +131,24 @@ def _split(text: bytes) -> tuple[list[_Field], bytes]:
     if match := _NEARLY_MBOX.match(text, start):  # no date: it may be somebody's words
         fields.append(_Field(b"x-mailbox-line", b"X-Mailbox-Line: " + match[0]))
         start = match.end()
+    folded: dict[int, list[bytes]] = {}  # the continuation lines of the field at each place
     while start < len(text):
         end = text.index(b"\n", start) + 1
         if end - start == 2:
-            return fields, text[end:]
+            start = end
+            break
         if text[start] in b" \t" and fields:
-            if text[start:end].isspace():  # some readers would take it for the end of the header (RFC 5322 §3.2.2)
-                start = end
-                continue
-            fields[-1] = _Field(fields[-1].name, fields[-1].raw + text[start:end])
+            # Some readers would take a line of blanks for the end of the header (RFC 5322 §3.2.2).
+            if not text[start:end].isspace():
+                folded.setdefault(len(fields) - 1, []).append(text[start:end])
         elif match := _FIELD.match(text, start):
             fields.append(_Field(match[1].lower(), text[start:end]))
         else:
-            return fields, text[start:]
+            break
         start = end
-    return fields, b""
+    for place, lines in folded.items():
+        fields[place] = _Field(fields[place].name, fields[place].raw + b"".join(lines))
+    return fields, text[start:]
 
 
 def _latest_resent(fields: Sequence[_Field]) -> range:
@@ -211,12 +214,16 @@ def _completed(field: _Field, domain: str) -> _Field:
         return field
     start = field.raw.index(b":") + 1
     value = field.value
-    for each in reversed(read_list(value)[0]):
+    pieces: list[str] = []
+    copied = 0
+    for each in read_list(value)[0]:
         written = value[each.start : each.end]
         whole = complete(each.address, domain)
         if "@" not in written or (not written.isascii() and whole.isascii()):
-            value = value[: each.start] + whole + value[each.end :]
-    return _Field(field.name, field.raw[:start] + value.encode("utf-8", "surrogateescape"))
+            pieces += value[copied : each.start], whole
+            copied = each.end
+    pieces.append(value[copied:])
+    return _Field(field.name, field.raw[:start] + "".join(pieces).encode("utf-8", "surrogateescape"))
 
 
 def _with_missing(fields: list[_Field], resent: range, author: Author, sender: str) -> list[_Field]:

@@ -19,13 +19,18 @@ from typing import Final
 
 from smtpraft.delivery import addresses
 from smtpraft.delivery.content import header
+from smtpraft.delivery.content.lines import masked
 
+FIELD_BYTES_MAX: Final = 128 * 1024  # Postfix cuts a field at 100 KiB (`header_size_limit`)
 WORD_CHARS_MAX: Final = 75  # RFC 2047 §2
 LINE_CHARS_MAX: Final = 76
 PARAMETER_CHARS_MAX: Final = 50
 
 _SAFE: Final = frozenset(b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789!*+-/")  # in a phrase too
 _UNRESERVED: Final = _SAFE - frozenset(b"*/") | frozenset(b"._~")
+_Q: Final = tuple(chr(octet) if octet in _SAFE else "_" if octet == 0x20 else f"={octet:02X}" for octet in range(256))
+_SURROGATE: Final = re.compile("[\ud800-\udfff]")
+_QUOTED_PAIR: Final = re.compile(r"\\(.)")
 _ENCODED_WORD: Final = re.compile(r"=\?[^?\s]+\?[^?\s]+\?[^?\s]*\?=")
 
 _ADDRESSES: Final = frozenset(
@@ -39,27 +44,31 @@ _KEPT: Final = re.compile(
 )
 """Neither text nor addresses: a word in other letters would be another value."""
 
+# An escaped quote or parenthesis opens nothing, also outside quotes. So the search for a closing one never passes an
+# opening one, and no text is searched twice.
+_IN_QUOTES: Final = r'[^"\\]*+(?:\\.[^"\\]*+)*'
 _TOKEN: Final = re.compile(
-    r"""(?P<comment>\((?:[^()\\]|\\.){0,998}\))|(?P<angle><[^<>]{0,998}>)|(?P<mark>[,;:])|"(?:[^"\\]|\\.){0,998}\""""
-    r"""|[^\s"(<,;:]+|[ \t]+|.""",
+    r"(?P<comment>\([^()\\]*+(?:\\.[^()\\]*+)*\))|(?P<angle><[^<>]*+>)|(?P<mark>[,;:])"
+    rf"""|"{_IN_QUOTES}"|\\["(\\]|[^"(<,;:\\]+|.""",
     re.DOTALL,
 )
-_QUOTED: Final = re.compile(r'"((?:[^"\\]|\\.){0,998})"', re.DOTALL)
+_QUOTED: Final = re.compile(rf'\\["\\]|"({_IN_QUOTES})"', re.DOTALL)
 _PARAMETER: Final = re.compile(
     r""";[ \t]*([^\s=;*"]{1,99})[ \t]*=[ \t]*("(?:[^"\\]|\\.){0,998}"|[^\s;"](?:[^;"]{0,998}[^\s;"])?)"""
 )
 _DOMAIN: Final = re.compile(r'(?<=@)[^\s<>@,;()"]{1,255}')
-_FOR: Final = re.compile(r"(?<![ \t])[ \t]+for[ \t]+[^\s;]{0,998}(?=[ \t]*;)")
-# The bounds keep a search from beginning anew at every character of a long value.
+_FOR: Final = re.compile(r"(?<![ \t])[ \t]++for[ \t]++[^\s;]*+(?=[ \t]*+;)")
 
 
 def in_ascii(field: bytes, *, certainly: bool = False) -> bytes:
-    """Return the field in ASCII; unchanged if it has no such form, or is not UTF-8.
+    """Return the field in ASCII; unchanged if it has no such form, is not UTF-8, or is over `FIELD_BYTES_MAX`.
 
     `certainly`: for a copy that must be ASCII. What has no form loses its octets above 127, each to a `?`.
     """
     if field.isascii():
         return field
+    if len(field) > FIELD_BYTES_MAX:
+        return masked(field) if certainly else field
     name = header.name(field)
     text = field.decode("utf-8", "surrogateescape")
     if name and (certainly or not _is_foreign(text)) and not _KEPT.fullmatch(name):
@@ -67,7 +76,7 @@ def in_ascii(field: bytes, *, certainly: bool = False) -> bytes:
         written = _writer(name)(value.replace("\r\n", "").rstrip(" \t"))
         if written.isascii():
             return _filled(f"{label}:{written}").encode("ascii") + (b"\r\n" if field.endswith(b"\n") else b"")
-    return re.sub(rb"[\x80-\xff]", b"?", field) if certainly else field
+    return masked(field) if certainly else field
 
 
 def encoded_words(text: str) -> str:
@@ -75,7 +84,10 @@ def encoded_words(text: str) -> str:
     octets = text.encode("utf-8", "surrogateescape")
     charset = "unknown-8bit" if _is_foreign(text) else "utf-8"  # RFC 1428 §3
     room = WORD_CHARS_MAX - len(f"=?{charset}?q??=")
-    base64 = len(_q(octets)) > max(room, len(octets) * 4 // 3)  # one word that people can read, or the shorter text
+    quoted = _q(octets)
+    if len(quoted) <= room:  # one word, which people can read
+        return f"=?{charset}?q?{quoted}?="
+    base64 = len(quoted) > len(octets) * 4 // 3
     words: list[str] = []
     waiting: list[bytes] = []
     used = 0
@@ -98,12 +110,17 @@ def _word(charset: str, octets: bytes, base64: bool) -> str:
 
 
 def _q(octets: bytes) -> str:
-    return "".join([chr(octet) if octet in _SAFE else "_" if octet == 0x20 else f"={octet:02X}" for octet in octets])
+    return octets.decode("latin-1").translate(_Q)
 
 
 def _is_foreign(text: str) -> bool:
     """Return whether `text` was not UTF-8 (it holds half surrogate pairs)."""
-    return any("\ud800" <= character <= "\udfff" for character in text)
+    return _SURROGATE.search(text) is not None
+
+
+def _unescaped(text: str) -> str:
+    """Return the inside of a quoted string without its backslashes."""
+    return "".join(_QUOTED_PAIR.split(text))
 
 
 def _writer(name: bytes) -> Callable[[str], str]:
@@ -138,14 +155,13 @@ def _text(value: str) -> str:
 
 def _addresses(value: str) -> str:
     out: list[str] = []
-    waiting = ""  # a name, or an address without angle brackets
+    start = 0  # of a name, or of an address without angle brackets
     for token in _TOKEN.finditer(value):
         kind, text = token.lastgroup, token[0]
         if kind is None:
-            waiting += text
             continue
-        out.append(_name_or_address(waiting))
-        waiting = ""
+        out.append(_name_or_address(value[start : token.start()]))
+        start = token.end()
         if text.isascii():
             out.append(text)
         elif kind == "comment":
@@ -153,7 +169,7 @@ def _addresses(value: str) -> str:
         else:
             plain = addresses.downgraded(text[1:-1].strip())
             out.append(f"<{plain}>" if plain else f"{encoded_words(text[1:-1])} :;")
-    out.append(_name_or_address(waiting))
+    out.append(_name_or_address(value[start:]))
     return "".join(out)
 
 
@@ -165,7 +181,7 @@ def _name_or_address(text: str) -> str:
     if "@" in core and not re.search(r'[\s"]', core):
         plain = addresses.downgraded(core)
         return f"{before}{plain or encoded_words(core) + ' :;'}{after}"
-    unquoted = _QUOTED.sub(lambda quoted: re.sub(r"\\(.)", r"\1", quoted[1]), core)
+    unquoted = _QUOTED.sub(lambda quoted: quoted[0] if quoted[1] is None else _unescaped(quoted[1]), core)
     return before + encoded_words(unquoted) + after
 
 
@@ -189,7 +205,7 @@ def _parameters(value: str) -> str:
         if text.isascii() or name.lower() == "boundary":
             return parameter[0]
         if text.startswith('"'):
-            text = re.sub(r"\\(.)", r"\1", text[1:-1])
+            text = _unescaped(text[1:-1])
         octets = text.encode("utf-8", "surrogateescape")
         characters = [chr(octet) if octet in _UNRESERVED else f"%{octet:02X}" for octet in octets]
         sections = [""]
@@ -206,10 +222,11 @@ def _parameters(value: str) -> str:
 
 
 def _filled(field: str) -> str:
-    """Return the field in lines of 76 characters, broken before blanks only."""
+    """Return the field in lines of 76 characters, broken before blanks only, and not right behind its name."""
     lines = [""]
-    for piece in re.findall(r"[ \t]*[^ \t]+", field):
-        if len(lines[-1]) + len(piece) > LINE_CHARS_MAX and not lines[-1].endswith(":") and lines[-1]:
+    for piece in re.findall(r"[ \t]*+[^ \t]+", field.rstrip(" \t")):
+        is_name = len(lines) == 1 and lines[0].find(":") == len(lines[0]) - 1
+        if len(lines[-1]) + len(piece) > LINE_CHARS_MAX and not is_name:
             lines.append("")
         lines[-1] += piece
     return "\r\n".join(lines)

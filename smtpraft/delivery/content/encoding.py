@@ -3,31 +3,25 @@
 from __future__ import annotations
 
 import binascii
-import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Final
 
-from smtpraft.delivery.content.lines import LINE_BYTES_MAX
+from smtpraft.delivery.content import lines
 
 LINE_CHARS_MAX: Final = 76
 
 _PIECE_BYTES: Final = 57 * 4096  # base64 has 57 octets in a line
-_EIGHT_BIT: Final = re.compile(rb"[\x80-\xff]")
+_ESCAPED: Final = tuple(chr(octet) if octet < 128 else f"={octet:02X}" for octet in range(256))
 
 
-def quoted_printable(text: bytes) -> Iterator[bytes]:
-    """Encode whole lines of text; the last may lack its end."""
-    start, size = 0, len(text)
-    while start < size:
-        end = min(start + _PIECE_BYTES, size)
-        if end < size:
-            line_end = text.rfind(b"\n", start, end) + 1
-            end = line_end or (end - 1 if text[end - 1] == 0x0D else end)
-        piece = text[start:end]
-        start = end
+def quoted_printable(text: bytes, start: int = 0, end: int | None = None) -> Iterator[bytes]:
+    """Encode `text[start:end]`; the last line may lack its end."""
+    end = len(text) if end is None else end
+    for piece in lines.chunks(text, start, end):
+        start += len(piece)
         if piece.endswith(b"\n"):
             yield binascii.b2a_qp(piece)
-        elif end == size:
+        elif start == end:
             yield binascii.b2a_qp(piece + b"\r\n")[:-2]  # without a line end in sight it breaks lines with a bare LF
         else:  # in the middle of a line
             encoded = binascii.b2a_qp(piece + b"A\r\n")[:-3]
@@ -42,19 +36,24 @@ def seven_bit(text: bytes) -> tuple[str, bytes]:
     return ("quoted-printable", quoted) if len(quoted) * 3 <= len(text) * 4 else ("base64", b"".join(base64(text)))
 
 
-def requoted(text: bytes) -> bytes:
-    """Return quoted-printable text with what its writer left as it was: octets above 127, lines that are too long."""
-    text = _EIGHT_BIT.sub(lambda octet: b"=%02X" % octet[0][0], text)
-    pieces: list[bytes] = []
-    for line in text.split(b"\r\n"):
-        start = 0
-        while len(line) > LINE_BYTES_MAX and len(line) - start > LINE_CHARS_MAX:
-            cut = start + LINE_CHARS_MAX - 1
-            cut -= 1 if line[cut - 1] == 0x3D else 2 if line[cut - 2] == 0x3D else 0  # no =XX is cut
-            pieces.append(line[start:cut] + b"=")
-            start = cut
-        pieces.append(line[start:])
-    return b"\r\n".join(pieces)
+def requoted(blocks: Iterable[bytes]) -> Iterator[bytes]:
+    """Yield quoted-printable text with its octets above 127 escaped and its long lines broken.
+
+    `blocks` come from `lines.chunks`.
+    """
+    return lines.broken((block.decode("latin-1").translate(_ESCAPED).encode("ascii") for block in blocks), _soft_rows)
+
+
+def _soft_rows(line: bytes) -> list[bytes]:
+    """Return the line as rows that end in soft line breaks."""
+    rows: list[bytes] = []
+    start = 0
+    while len(line) - start > LINE_CHARS_MAX:
+        cut = start + LINE_CHARS_MAX - 1
+        cut -= 1 if line[cut - 1] == 0x3D else 2 if line[cut - 2] == 0x3D else 0  # no =XX is cut
+        rows.append(line[start:cut] + b"=")
+        start = cut
+    return [*rows, line[start:]]
 
 
 def base64(data: bytes, start: int = 0, end: int | None = None) -> Iterator[bytes]:
@@ -62,14 +61,13 @@ def base64(data: bytes, start: int = 0, end: int | None = None) -> Iterator[byte
     end = len(data) if end is None else end
     for at in range(start, end, _PIECE_BYTES):
         encoded = binascii.b2a_base64(data[at : min(at + _PIECE_BYTES, end)], newline=False)
-        yield _rows(encoded) + (b"\r\n" if at + _PIECE_BYTES < end else b"")
+        yield b"\r\n".join(_rows(encoded)) + (b"\r\n" if at + _PIECE_BYTES < end else b"")
 
 
-def rewrapped(encoded: bytes) -> bytes:
-    """Return base64 with its long lines broken."""
-    rows = [row if len(row) <= LINE_BYTES_MAX else _rows(row) for row in encoded.split(b"\r\n")]
-    return b"\r\n".join(rows)
+def rewrapped(blocks: Iterable[bytes]) -> Iterator[bytes]:
+    """Yield base64 with its long lines broken. `blocks` come from `lines.chunks`."""
+    return lines.broken(blocks, _rows)
 
 
-def _rows(encoded: bytes) -> bytes:
-    return b"\r\n".join([encoded[i : i + LINE_CHARS_MAX] for i in range(0, len(encoded), LINE_CHARS_MAX)])
+def _rows(encoded: bytes) -> list[bytes]:
+    return [encoded[i : i + LINE_CHARS_MAX] for i in range(0, len(encoded), LINE_CHARS_MAX)]

@@ -1,6 +1,9 @@
 """The header section of a message: its fields found, dropped and folded. What need not change keeps every byte.
 
 A section is the bytes up to the empty line, the last field's line end included. A field is its lines, with their ends.
+
+`mended` runs on the event loop. Its patterns begin with a line end, which `re` finds far faster than it tests `^` at
+each octet, and a section is limited in lines as well as in bytes.
 """
 
 from __future__ import annotations
@@ -12,23 +15,25 @@ from typing import Final
 
 from smtpraft.delivery.content.lines import LINE_BYTES_MAX, whole
 
-_FIELDS: Final = re.compile(rb"[^\n]*\n(?:[ \t][^\n]*\n)*|[^\n]+\Z")
-_NAME: Final = re.compile(rb"([!-9;-~]+)[ \t]*:")
-_FIELD_END: Final = rb"[ \t]*:[^\n]*(?:\n|\Z)(?:[ \t][^\n]*(?:\n|\Z))*"
+_FIELDS: Final = re.compile(rb"[^\n]*+\n(?:[ \t][^\n]*+\n)*|[^\n]+\Z")
+_NAME: Final = re.compile(rb"([!-9;-~]++)[ \t]*+:")
+_FIELD_END: Final = rb"[ \t]*+:[^\n]*+(?:\n|\Z)(?:[ \t][^\n]*+(?:\n|\Z))*"
 _DROPPED: Final = re.compile(
-    rb"^(?:bcc|resent-bcc|content-length|return-path)" + _FIELD_END, re.IGNORECASE | re.MULTILINE
+    rb"\n(?:(?:bcc|resent-bcc|content-length|return-path)" + _FIELD_END + rb")+", re.IGNORECASE
 )
-"""Who got a blind copy is nobody's business. A length that a mailbox format left behind misleads readers; the return
+"""Blind copies are secret. A length that a mailbox format left behind misleads readers; the return
 path is the last server's to write (RFC 5321 §4.4). Postfix: `message_drop_headers`."""
 
 SECTION_BYTES_MAX: Final = 1024 * 1024
+SECTION_LINES_MAX: Final = 10_000  # a line for each of 3000 recipients fits three times
+QUICK_SEARCH_BYTES: Final = 16 * 1024
+"""How far `END_OR_MENDED` is searched for; a longer header takes the path that counts its lines first."""
 
-_USUAL: Final = re.compile(rb"^(?:from|to|subject|date|mime-version|content-type)[ \t]*:", re.IGNORECASE | re.MULTILINE)
-"""Where one of them follows, a line that is no field is a misspelt one (`X Mailer: 1`), and not the text."""
-_NO_FIELD: Final = re.compile(rb"^(?![!-9;-~]++[ \t]*+:|[ \t]|\Z)", re.MULTILINE)
+_USUAL: Final = re.compile(rb"\n(?:from|to|subject|date|mime-version|content-type)[ \t]*+:", re.IGNORECASE)
+"""If one of these follows, a line that is not a field is a misspelt one (`X Mailer: 1`), and not the body."""
+_NO_FIELD: Final = re.compile(rb"\n(?![!-9;-~]++[ \t]*+:|[ \t]|\Z)")
 _TRACE: Final = re.compile(rb"(?:received" + _FIELD_END + rb")+", re.IGNORECASE)
-_MBOX_LINES: Final = re.compile(rb"(?:>?From [^\n]*\n)+")
-_LINE_START: Final = re.compile(rb"^(?!\Z)", re.MULTILINE)
+_MBOX_LINES: Final = re.compile(rb"(?:>?From [^\n]*+\n)+")
 END_OR_MENDED: Final = re.compile(
     rb"\n(?:(\r\n)|(?![!-9;-~]++[ \t]*+:|[ \t])|(?:[bB][cC][cC]|[cC][oO][nN][tT][eE][nN][tT]-[lL][eE][nN][gG][tT][hH]"
     rb"|[rR][eE](?:[sS][eE][nN][tT]-[bB][cC][cC]|[tT][uU][rR][nN]-[pP][aA][tT][hH]))[ \t]*:)"
@@ -39,15 +44,16 @@ END_OR_MENDED: Final = re.compile(
 def end_of(data: bytes, start: int = 0, end: int | None = None) -> tuple[int, int]:
     """Return where the header section that begins at `start` ends, and where the body begins.
 
-    A section of more than 1 MiB is none: all of it is body.
+    A section of more than 1 MiB or 10,000 lines is not parsed: all of it counts as body.
     """
     end = len(data) if end is None else end
     if data.startswith(b"\r\n", start, end):
         return start, start + 2
     found = data.find(b"\r\n\r\n", start, min(end, start + SECTION_BYTES_MAX))
-    if found >= 0:
-        return found + 2, found + 4
-    return (end, end) if end - start <= SECTION_BYTES_MAX else (start, start)
+    section_end, body_start = (found + 2, found + 4) if found >= 0 else (end, end)
+    if section_end - start > SECTION_BYTES_MAX or data.count(b"\n", start, section_end) > SECTION_LINES_MAX:
+        return start, start
+    return section_end, body_start
 
 
 def is_ascii(content: Sequence[bytes]) -> bool:
@@ -57,7 +63,7 @@ def is_ascii(content: Sequence[bytes]) -> bool:
 
 
 def fields(section: bytes) -> list[bytes]:
-    """Return the fields in order; what is none is returned like one."""
+    """Return the fields in order; a line that is not a field is returned like one."""
     return _FIELDS.findall(section)
 
 
@@ -81,7 +87,7 @@ def mended(content: Sequence[bytes]) -> Sequence[bytes]:
     always one search in the first block tells, and it ends with the header section.
     """
     first = content[0] if content else b""
-    found = END_OR_MENDED.search(first)
+    found = END_OR_MENDED.search(first, 0, QUICK_SEARCH_BYTES)
     if found is not None and found[1] is not None and (first[0] not in b"bBcCrR\r" or first.startswith(b"Received:")):
         return content
     count = _blocks_of_header(content)
@@ -93,32 +99,35 @@ def mended(content: Sequence[bytes]) -> Sequence[bytes]:
 
 
 def _mended(section: bytes) -> bytes:
-    """Searches alone, no loop over fields: a stranger's section may have 100,000 lines."""
+    """Searches alone, no loop over fields: a section may have 10,000 lines."""
     trace = _TRACE.match(section)
     start = trace.end() if trace else 0
     mbox_lines = _MBOX_LINES.match(section, start)
     if mbox_lines:
         start = mbox_lines.end()
     before = section[: trace.end() if trace else 0]
-    before += _LINE_START.sub(b"X-Mailbox-Line: ", mbox_lines[0]) if mbox_lines else b""
-    rest = section[start:].removeprefix(codecs.BOM_UTF8)
+    if mbox_lines:
+        before += (b"\n" + mbox_lines[0][:-1]).replace(b"\n", b"\nX-Mailbox-Line: ")[1:] + b"\n"
+    rest = b"\n" + section[start:].removeprefix(codecs.BOM_UTF8)
     text = _NO_FIELD.search(rest)
     if text is not None and text.start() == 0:  # text alone
         return before + b"\r\n" + section[start:]
     if text is not None and not _USUAL.search(rest, text.start()):
-        header, rest = rest[: text.start()], rest[text.start() :]
-        before += _DROPPED.sub(b"", header) + b"\r\n"
-    return before + _DROPPED.sub(b"", rest)  # also behind a line that is no field: it may be a misspelt one
+        header, rest = rest[: text.end()], rest[text.start() :]
+        before += _DROPPED.sub(b"\n", header)[1:] + b"\r\n"
+    return before + _DROPPED.sub(b"\n", rest)[1:]  # also behind a line that is not a field: it may be a misspelt one
 
 
 def _blocks_of_header(content: Sequence[bytes]) -> int:
     """Return how many blocks hold the header section and the line end after it: an upload is cut anywhere."""
     size, before = 0, b""
     for count, block in enumerate(content, 1):
-        if b"\r\n\r\n" in before + block[:3] or b"\r\n\r\n" in block or size > SECTION_BYTES_MAX:
+        if b"\r\n\r\n" in before + block[:3] or block.find(b"\r\n\r\n", 0, SECTION_BYTES_MAX - size) >= 0:
             return count
         size += len(block)
-        before = (before + block)[-3:]
+        if size > SECTION_BYTES_MAX:
+            return count
+        before = (before + block[-3:])[-3:]
     return len(content)
 
 

@@ -9,7 +9,7 @@ field or the boundary of a part.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
 LINE_BYTES_MAX: Final = 998
@@ -17,7 +17,8 @@ LINE_BYTES_MAX: Final = 998
 
 _WITH_END: Final = LINE_BYTES_MAX + 2
 _WORD_BYTES_MAX: Final = 200  # no break is moved further than this for the sake of a word
-_CHUNK_BYTES: Final = 256 * 1024  # one call on so much keeps other threads waiting for less than a millisecond
+_CHUNK_BYTES: Final = 64 * 1024  # a C call holds the interpreter lock: on this much, for a few milliseconds at most
+_MASK: Final = bytes(range(128)) + b"?" * 128
 
 
 def any_long(blocks: Iterable[bytes]) -> bool:
@@ -49,15 +50,28 @@ def _may_end(size_bytes: int, block: bytes) -> bool:
 
 
 def chunks(data: bytes, start: int, end: int) -> Iterator[bytes]:
-    """Yield `data[start:end]` in pieces that end where a line does; longer than 256 KiB only if a line is."""
+    """Yield `data[start:end]` in pieces of 64 KiB at most. Only a longer line is cut, and never inside its CRLF."""
     while end - start > _CHUNK_BYTES:
-        cut = data.find(b"\n", start + _CHUNK_BYTES, end) + 1
-        if not cut:
-            break
+        cut = data.rfind(b"\n", start, start + _CHUNK_BYTES) + 1
+        cut = cut or start + _CHUNK_BYTES - data.endswith(b"\r", start, start + _CHUNK_BYTES)
         yield data[start:cut]
         start = cut
     if start < end:
         yield data[start:end]
+
+
+def find(data: bytes, wanted: bytes, start: int, end: int) -> int:
+    """Return `data.find(wanted, start, end)`, searched piece by piece so that other threads can run."""
+    for at in range(start, end, _CHUNK_BYTES):
+        found = data.find(wanted, at, min(at + _CHUNK_BYTES + len(wanted) - 1, end))
+        if found >= 0:
+            return found
+    return -1
+
+
+def masked(data: bytes) -> bytes:
+    """Return `data` with a `?` for each octet above 127."""
+    return data.translate(_MASK)
 
 
 def is_ascii(data: bytes, start: int, end: int) -> bool:
@@ -73,19 +87,37 @@ def whole(data: bytes, cut: int) -> int:
     return cut  # not UTF-8
 
 
-def folded(text: bytes) -> bytes:
-    """Return plain text with its long lines broken."""
+def broken(blocks: Iterable[bytes], break_line: Callable[[bytes], list[bytes]]) -> Iterator[bytes]:
+    """Yield the text of `blocks`, with each line over 998 octets replaced by the lines that `break_line` makes of it.
+
+    No block may end inside a CRLF. A line that spans blocks is broken as it comes: its last piece is carried over.
+    """
+    unfinished = b""
+    for block in blocks:
+        text = unfinished + block
+        if any_long([text]):
+            rows = text.split(b"\r\n")
+            text = b"\r\n".join([row if len(row) <= LINE_BYTES_MAX else b"\r\n".join(break_line(row)) for row in rows])
+        cut = text.rfind(b"\n") + 1
+        unfinished = text[cut:]
+        if cut:
+            yield text[:cut]
+    if unfinished:
+        yield unfinished
+
+
+def folded(blocks: Iterable[bytes]) -> Iterator[bytes]:
+    """Yield plain text with its long lines broken. `blocks` come from `chunks`."""
+    return broken(blocks, _between_words)
+
+
+def _between_words(line: bytes) -> list[bytes]:
     pieces: list[bytes] = []
-    for line in text.split(b"\r\n"):
-        if len(line) <= LINE_BYTES_MAX:
-            pieces.append(line)
-            continue
-        start, room, lead = 0, LINE_BYTES_MAX, b""
-        while len(line) - start > room:
-            cut = start + room
-            space = line.rfind(b" ", cut - _WORD_BYTES_MAX, cut)
-            cut = space + 1 if space >= 0 else whole(line, cut)
-            pieces.append(lead + line[start:cut])
-            start, room, lead = cut, LINE_BYTES_MAX - 1, b" "
-        pieces.append(lead + line[start:])
-    return b"\r\n".join(pieces)
+    start, room, lead = 0, LINE_BYTES_MAX, b""
+    while len(line) - start > room:
+        cut = start + room
+        space = line.rfind(b" ", cut - _WORD_BYTES_MAX, cut)
+        cut = space + 1 if space >= 0 else whole(line, cut)
+        pieces.append(lead + line[start:cut])
+        start, room, lead = cut, LINE_BYTES_MAX - 1, b" "
+    return [*pieces, lead + line[start:]]

@@ -12,10 +12,14 @@ letters are.
 
 A part that needs nothing keeps every byte, and so does every header field that need not change. The result decodes to
 what the message was. Long bodies are worked on in pieces, so that this can run in a thread beside the loop.
+
+Time and memory are linear in the size. A message with more parts or header bytes than the limits below is treated like
+one without MIME: its long lines are broken, and its parts keep their encodings.
 """
 
 from __future__ import annotations
 
+import contextlib
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -24,13 +28,15 @@ from typing import Final, NamedTuple
 from smtpraft.delivery.content import asciiheader, encoding, header, lines
 
 DEPTH_MAX: Final = 50  # parts in parts; what lies deeper is taken for text
+PARTS_MAX: Final = 5000  # a line that only begins like a delimiter counts as a part, too
+HEADERS_BYTES_MAX: Final = 2 * 1024 * 1024  # of the header sections of all parts together
+VALUE_BYTES_MAX: Final = 16 * 1024  # what is read of a Content-Type or Content-Transfer-Encoding
 
 _TYPE: Final = re.compile(rb"([^\s;/]+)[ \t]*/[ \t]*([^\s;]+)")
 _BOUNDARY: Final = re.compile(
     rb';[ \t]*boundary(\*[0-9]{1,2})?[ \t]*=[ \t]*(?:"((?:[^"\\]|\\.){0,998})"|([^\s;"]+))', re.IGNORECASE
 )
-_AFTER_BOUNDARY: Final = re.compile(rb"(--)?[ \t]*(?:\r\n|\Z)")
-_EIGHT_BIT: Final = re.compile(rb"[\x80-\xff]")
+_AFTER_BOUNDARY: Final = re.compile(rb"(--)?[ \t]{0,998}+(?:\r\n|\Z)")
 _IDENTITY: Final = frozenset((b"", b"7bit", b"8bit", b"binary"))
 _ENCODINGS: Final = _IDENTITY | {b"quoted-printable", b"base64"}
 _ENCODING: Final = re.compile(rb"""(?:\([^()]*\)|[ \t"'])*([^\s"'();]*)""")
@@ -56,17 +62,22 @@ class _Part(NamedTuple):
     is_ascii: bool
 
 
+class _TooComplex(Exception):
+    """The message is beyond `PARTS_MAX` or `HEADERS_BYTES_MAX`."""
+
+
 def fitted(message: bytes, limits: ContentLimits) -> list[bytes]:
     """Return the message as blocks that keep to `limits`, with no line over 998 octets."""
     section_end, body_start = header.end_of(message)
     fields = header.fields(message[:section_end])
     if limits.certainly or any(header.name(field) in _MIME_FIELDS for field in fields):
-        return _Converter(message, limits).part(0, len(message)).blocks
-    if limits.utf8_header:
-        fields = [asciiheader.in_ascii(field) for field in fields]
-    text = lines.chunks(message, body_start, len(message))
+        with contextlib.suppress(_TooComplex):
+            return _Converter(message, limits).part(0, len(message)).blocks
+    if limits.utf8_header or limits.certainly:
+        fields = [asciiheader.in_ascii(field, certainly=limits.certainly) for field in fields]
+    text = lines.folded(lines.chunks(message, body_start, len(message)))
     section = b"".join(map(header.folded, fields)) + message[section_end:body_start]
-    return [section, *map(lines.folded, text)]
+    return [section, *(map(lines.masked, text) if limits.certainly else text)]
 
 
 class _Converter:
@@ -77,11 +88,20 @@ class _Converter:
         self._certainly = limits.certainly
         self._seven_bit = limits.eight_bit or limits.certainly
         self._ascii_fields = self._seven_bit or limits.utf8_header
+        self._parts_left = PARTS_MAX
+        self._header_bytes_left = HEADERS_BYTES_MAX
 
     def part(self, start: int, end: int, depth: int = 0, usual_type: bytes = b"text/plain") -> _Part:
-        """Return the message, or a part, with its header section. It is of the usual type if it names none."""
+        """Return the message, or a part, with its header section. `usual_type` is its type if it names none.
+
+        Raises:
+            _TooComplex: a limit is reached.
+        """
         message = self._message
         section_end, body_start = header.end_of(message, start, end)
+        self._header_bytes_left -= section_end - start
+        if self._header_bytes_left < 0:
+            raise _TooComplex
         fields = header.fields(message[start:section_end])
         if depth and fields and not header.name(fields[0]):  # no header, and the empty line is missing: all is text
             section_end, body_start, fields = start, start, []
@@ -108,7 +128,7 @@ class _Converter:
         match = _TYPE.match(content_type)
         kind = b"%b/%b" % (match[1].lower(), match[2].lower()) if match else b"text/plain"
         boundary = _boundary(content_type) if kind.startswith(b"multipart/") else b""
-        if boundary and self._message.find(b"--" + boundary, start, end) < 0:
+        if boundary and lines.find(self._message, b"--" + boundary, start, end) < 0:
             boundary = b""  # readers show it as text
         # A multipart has no encoding (RFC 2045 §6.4): if one is named all the same, readers find the parts as they are.
         is_composite = depth < DEPTH_MAX and bool(boundary or (kind == b"message/rfc822" and before in _IDENTITY))
@@ -129,33 +149,53 @@ class _Converter:
         """Return a body that has no parts of its own, encoded."""
         text = lines.chunks(self._message, start, end)
         if before == b"quoted-printable":
-            return _Part([encoding.requoted(block) for block in text], is_ascii=True), before
+            return _Part(list(encoding.requoted(text)), is_ascii=True), before
         if before in _IDENTITY and kind.startswith((b"text/", b"multipart/", b"message/global")):
-            blocks = [piece for block in text for piece in encoding.quoted_printable(block)]
+            blocks = list(encoding.quoted_printable(self._message, start, end))
             return _Part(blocks, is_ascii=True), b"quoted-printable"
         if before in _IDENTITY and not kind.startswith(b"message/"):  # RFC 2046 §5.2: these are never encoded
             return _Part(list(encoding.base64(self._message, start, end)), is_ascii=True), b"base64"
-        broken = [encoding.rewrapped(block) if before == b"base64" else lines.folded(block) for block in text]
+        broken = encoding.rewrapped(text) if before == b"base64" else lines.folded(text)
         if self._certainly:
-            return _Part([_EIGHT_BIT.sub(b"?", block) for block in broken], is_ascii=True), before
-        return _Part(broken, is_ascii), before
+            return _Part(list(map(lines.masked, broken)), is_ascii=True), before
+        return _Part(list(broken), is_ascii), before
 
     def _parts(self, start: int, end: int, boundary: bytes, depth: int, usual_type: bytes) -> _Part:
         """Return the body of a multipart: delimiters, parts between them, and text around them that nobody reads."""
         blocks: list[bytes] = []
         is_ascii = boundary.isascii()
         at, is_part = start, False
-        for line_start, line_end, opens in _delimiters(self._message, start, end, boundary):
+        for line_start, line_end, opens in self._delimiters(start, end, boundary):
             if is_part:
                 part = self.part(at, line_start, depth + 1, usual_type) if line_start > at else _Part([], is_ascii=True)
                 blocks += part.blocks
                 is_ascii = is_ascii and part.is_ascii
             else:
-                around = map(lines.folded, lines.chunks(self._message, at, line_start))
-                blocks += [_EIGHT_BIT.sub(b"?", block) for block in around] if self._seven_bit else around
+                around = lines.folded(lines.chunks(self._message, at, line_start))
+                blocks += map(lines.masked, around) if self._seven_bit else around
             blocks.append(self._message[max(at, line_start) : line_end])
             at, is_part = line_end, opens
         return _Part(blocks, is_ascii)
+
+    def _delimiters(self, start: int, end: int, boundary: bytes) -> Iterator[tuple[int, int, bool]]:
+        """Yield (start, end, whether a part follows) of each delimiter line, and of the end of the body.
+
+        A delimiter begins with the line end before it (RFC 2046 §5.1.1).
+        """
+        message, delimiter = self._message, b"\r\n--" + boundary
+        at = start - 2 if message.startswith(delimiter[2:], start) else lines.find(message, delimiter, start, end)
+        while at >= 0:
+            match = _AFTER_BOUNDARY.match(message, at + len(delimiter), end)
+            if match is not None and match[1] is not None:
+                yield at, match.end(), False
+                break
+            self._parts_left -= 1
+            if self._parts_left < 0:
+                raise _TooComplex
+            if match is not None:  # otherwise it is the beginning of another part's boundary
+                yield at, match.end(), True
+            at = lines.find(message, delimiter, at + 2, end)
+        yield end, end, False
 
     def _charset(self, start: int, end: int) -> bytes:
         try:
@@ -166,8 +206,8 @@ class _Converter:
 
 
 def _value(fields: list[bytes], name: bytes) -> bytes:
-    """Return the value of the first field of that name."""
-    return next((header.value(field) for field in fields if header.name(field) == name), b"")
+    """Return the value of the first field of that name, cut at `VALUE_BYTES_MAX`."""
+    return next((header.value(field) for field in fields if header.name(field) == name), b"")[:VALUE_BYTES_MAX]
 
 
 def _encoding(fields: list[bytes]) -> bytes:
@@ -186,9 +226,10 @@ def _relabelled(fields: list[bytes], encoding: bytes) -> list[bytes]:
     """Return the fields with another Content-Transfer-Encoding: in the place of the old one, or behind the type."""
     names = [header.name(field) for field in fields]
     label = b"Content-Transfer-Encoding: %b\r\n" % encoding
-    old = [i for i, name in enumerate(names) if name == b"content-transfer-encoding"]
-    if old:
-        return [label if i == old[0] else field for i, field in enumerate(fields) if i not in old[1:]]
+    if b"content-transfer-encoding" in names:
+        first = names.index(b"content-transfer-encoding")
+        kept = [field for name, field in zip(names, fields, strict=True) if name != b"content-transfer-encoding"]
+        return [*kept[:first], label, *kept[first:]]
     place = names.index(b"content-type") + 1 if b"content-type" in names else 1
     return [*fields[:place], label, *fields[place:]]
 
@@ -199,22 +240,3 @@ def _boundary(content_type: bytes) -> bytes:
     for section, quoted, token in _BOUNDARY.findall(content_type):
         pieces.setdefault(section, token or re.sub(rb"\\(.)", rb"\1", quoted))
     return pieces[b""].rstrip() if b"" in pieces else b"".join(pieces[key] for key in sorted(pieces)).rstrip()
-
-
-def _delimiters(message: bytes, start: int, end: int, boundary: bytes) -> Iterator[tuple[int, int, bool]]:
-    """Yield (start, end, whether a part follows) of each delimiter line, and of the end of the body.
-
-    A delimiter begins with the line end before it (RFC 2046 §5.1.1).
-    """
-    delimiter = b"\r\n--" + boundary
-    at = start - 2 if message.startswith(delimiter[2:], start) else message.find(delimiter, start, end)
-    while at >= 0:
-        match = _AFTER_BOUNDARY.match(message, at + len(delimiter), end)
-        if match is None:  # the beginning of another part's boundary
-            at = message.find(delimiter, at + 2, end)
-            continue
-        yield at, match.end(), match[1] is None
-        if match[1] is not None:
-            break
-        at = message.find(delimiter, match.end() - 2, end)
-    yield end, end, False
