@@ -327,7 +327,7 @@ cdef class Round:
                 whole = PyBytes_GET_SIZE(frame) + size
                 connection.sent_bytes += whole
                 connection.sent_frames += 1
-                written = writev(connection._fd, parts, count + 1)
+                written = writev(connection._fd, parts, count + 1) if connection._fd >= 0 else 0  # TLS has none
                 if written != whole:
                     connection.write_rest([frame, *spans], max(written, 0))
         finally:

@@ -14,6 +14,7 @@ def node_status(driver: Driver, lease_expires_in_s: float, has_quorum: bool) -> 
     progress = core.status().progress
     leading = core.role is Role.LEADER
     beats, usual_s = driver.heartbeats, driver.membership.distances.usual_s
+    traffic = driver.transport.traffic()
     peers = []
     for peer in (member.peer for member in driver.membership.roster.members.values() if member.id != driver.id):
         row = progress.get(peer.id) if leading else None
@@ -31,6 +32,7 @@ def node_status(driver: Driver, lease_expires_in_s: float, has_quorum: bool) -> 
                 disk_lag_ms=beats.disk_lag_ms.get(peer.id) if leading else None,
                 disk_full=peer.id in beats.short_of_room if leading else None,
                 snapshot=driver.snapshots.sender.progress(peer.id),
+                encrypted=traffic[peer.id].encrypted if peer.id in traffic else None,
             )
         )
     first, last = entries.first_index, entries.last_index

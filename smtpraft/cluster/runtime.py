@@ -61,6 +61,7 @@ class Runtime:
             node_id=options.node_id,
             cluster_id=options.cluster_id,
             secret=options.secret,
+            requires_tls=options.requires_tls,
             listen=options.listen,
             advertise=options.advertise,
             receiver=receiver,

@@ -83,6 +83,8 @@ class NodeOptions:
     """Of all snapshots that this node sends, together; 0: as fast as it goes."""
     advertise: tuple[str, int] | None = None
     """Where the other nodes reach this one, if that is not `listen`; None: that, or what they dialled."""
+    tls: str = "on"
+    """With a `secret`, connections between nodes are encrypted, except between two nodes that both have "off"."""
 
     def __post_init__(self) -> None:
         """Refuse what no node can be started with.
@@ -99,6 +101,8 @@ class NodeOptions:
                 raise TypeError(f"{name} is bytes, not {type(value).__name__}")
         if len(self.cluster_id) != CLUSTER_ID_BYTES:
             raise ValueError(f"cluster_id has {len(self.cluster_id)} bytes: take that of derive_cluster_id()")
+        if self.tls not in ("on", "off"):
+            raise ValueError(f'tls = {self.tls!r}: "on" or "off" is needed')
         for field in fields(self):
             value = getattr(self, field.name)
             if isinstance(field.default, int) and (not isinstance(value, int) or value < 0):
@@ -122,6 +126,11 @@ class NodeOptions:
     def has_company(self) -> bool:
         """True if the settings name other members."""
         return bool(self.peers or self.join)
+
+    @property
+    def requires_tls(self) -> bool:
+        """True if this node refuses clear text from every node that can encrypt."""
+        return self.secret is not None and self.tls == "on"
 
     @property
     def election_ticks(self) -> int:

@@ -24,6 +24,8 @@ class PeerStatus:
     disk_full: bool | None = None
     snapshot: tuple[int, int] | None = None
     """Bytes that it has, and bytes there are, of the snapshot that this node is sending to it."""
+    encrypted: bool | None = None
+    """True if all connections between the two nodes are encrypted; None if there are none."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -61,6 +61,8 @@ def _parent(read_at_import: tuple[tuple[str, str], ...], network: str) -> subpro
 
 
 def _fork_on_request() -> None:
+    import cryptography.x509  # noqa: F401 - each node makes a certificate
+
     import smtpraft.node.serve  # noqa: F401
     from smtpraft.cli.entry import main
 

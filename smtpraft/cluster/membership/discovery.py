@@ -53,7 +53,9 @@ async def with_cluster(options: NodeOptions) -> NodeOptions:
 
 async def _first_answer(options: NodeOptions) -> NodeAnswer:
     """Ask the given addresses in turn until one answers that belongs to a cluster."""
-    me = Introduction(options.node_id, bytes(16), secrets.randbits(63), options.secret)
+    me = Introduction(
+        options.node_id, bytes(16), secrets.randbits(63), options.secret, requires_tls=options.requires_tls
+    )
     started = passed_s()
     say_at = started
     while True:

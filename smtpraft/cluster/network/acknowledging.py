@@ -4,7 +4,8 @@
     writer's thread                           write, sync ──▶ the frame leaves, on a connection of its own
 
 The loop dials that connection to whoever leads, and lends it to the writer. Without it (there is none yet, it is full
-or lost, the leader's release knows of none) acknowledgements take the usual way, through the loop.
+or lost, the leader's release has no such channel) acknowledgements go through the loop. So they do with TLS, which the
+writer's thread cannot speak.
 """
 
 from __future__ import annotations
@@ -108,7 +109,7 @@ class Acknowledging:
     async def _keep(self, leader: NodeId) -> None:
         while True:
             who = self._transport.who(leader)
-            if who is not None and who.version >= VERSION_MIN:
+            if who is not None and who.version >= VERSION_MIN and not who.encrypted:
                 connection = await self._transport.open_channel(leader, Channel.ACKNOWLEDGEMENT)
                 if connection is not None:
                     try:
@@ -119,7 +120,7 @@ class Acknowledging:
 
     async def _lend(self, leader: NodeId, connection: Connection) -> None:
         if connection.fd < 0 or self._writer is None:
-            await connection.closed.wait()  # TLS: only its transport can write
+            await connection.closed.wait()  # only the loop can write to it
             return
         try:
             # One of its own: the transport may close the other at any time, and its number be another file's by then.

@@ -22,11 +22,16 @@ cdef class Connection:
     cdef public Py_ssize_t _buffered_bytes_max
     cdef public object _transport
     cdef public int _fd
+    cdef public object _tls
+    cdef public int _tls_fd
     cdef public object _decoder
     cdef public double _alive_at
 
     @cython.locals(size=Py_ssize_t, tail_bytes=Py_ssize_t)
     cpdef bint send(self, object type, object head, object spans) except -1
     cpdef bint is_free(self) except -1
+    cdef bint _has_room(self, object transport, Py_ssize_t size) except -1
+    cdef _write_encrypted(self, bytes frames)
+    cdef _receive(self, bytes data)
     cdef _take(self, list frames)
     cdef _pass_on(self, list frames)

@@ -9,6 +9,8 @@ belong to the connection itself (the head is all there is, big endian):
     243 ANSWER  see `identify.py` to a dialler that wants to know who is here, and then the connection is closed
     244 REMOVED index u64       to a dialler that is a member no more since that entry, likewise
 
+With TLS (`tls.py`) the handshake and all frames are inside it, and `fd` is -1: nothing can be written past it.
+
 A kernel that answers is no proof of a process that works, and a silent path tells nobody anything. So a connection
 counts as dead when, for `silence_limit_s`, neither a byte came back nor, while bulk still waits in front of our ping,
 the other kernel acknowledged any. TCP_USER_TIMEOUT says the same to our own kernel. A bulk connection whose bytes are
@@ -22,6 +24,7 @@ import contextlib
 import fcntl
 import logging
 import socket
+import ssl
 import struct
 import sys
 import time
@@ -40,6 +43,7 @@ from smtpraft.cluster.network.handshake import (
     HandshakeRefused,
     Reason,
 )
+from smtpraft.cluster.network.tls import KEY_BYTES_MAX, TlsKey, TlsStream, describe_error, encrypted_size, is_tls
 from smtpraft.cluster.network.wire import FRAME_TRANSPORT_FIRST
 from smtpraft.fastlog import FRAME_HEADER_BYTES, CorruptEntry, CorruptFrame, FrameDecoder, encode_frame
 from smtpraft.types import NodeId
@@ -58,6 +62,9 @@ CONTROL_BUFFER_BYTES_MAX: Final = 64 * 1024
 HELD_LIMIT_S: Final = 60.0
 """So long something on the way may hold bulk back: megabytes in its buffers, before a slow link."""
 
+UNPROVEN_BYTES_MAX: Final = 8 * 1024
+"""What a dialler may send over TLS before it has proven the secret. A node sends less than 1 KiB."""
+
 LAST_WORDS_TIMEOUT_S: Final = 1.0
 ROUND_TRIPS_KEPT: Final = 8  # four seconds' worth: a machine is rarely busy for so long without a break
 
@@ -74,7 +81,10 @@ _SIOCOUTQ: Final = 0x5411  # linux/sockios.h: bytes in the send queue that the o
 
 
 class Owner(Protocol):
-    """Whom a connection tells. Nothing is said before `established`, and nothing after `lost`."""
+    """The callbacks of a connection. No frames come before `established`, and nothing after `lost`."""
+
+    def queue_handshake(self, connection: Connection) -> None:
+        """TLS data of an unproven dialler has arrived: call `continue_handshake` when the loop has time for it."""
 
     def established(self, connection: Connection, who: Established) -> bool:
         """The handshake is done. False: not wanted after all; the connection is gone already."""
@@ -105,9 +115,13 @@ class Connection:
         buffered_bytes_max: int,
         silence_limit_s: float,
         handshake_timeout_s: float = HANDSHAKE_TIMEOUT_S,
+        tls: TlsStream | None = None,
+        tls_key: TlsKey | None = None,
     ) -> None:
+        """A dialler with `tls` begins with TLS. An acceptor with `tls_key` speaks TLS if the dialler does."""
         self.who: Established | None = None
         self.address = "?"
+        self.host = "?"
         self.failure = ""
         """Why it went down, for the log; empty while it is up."""
         self.by_peer = False
@@ -136,6 +150,13 @@ class Connection:
         self._transport: asyncio.Transport | None = None
         self._socket: socket.socket | None = None
         self._fd = -1
+        """For frames in clear text; -1 with TLS."""
+        self._tls = tls
+        self._tls_key = tls_key
+        self._tls_fd = -1
+        """For TLS records."""
+        self._queued = b""
+        """TLS data that waits for `continue_handshake`."""
         self._deadline: asyncio.TimerHandle | None = None
         self._decoder: FrameDecoder | None = None
         self._alive_at = 0.0
@@ -162,11 +183,13 @@ class Connection:
         size = len(header) + tail_bytes
         if size - FRAME_HEADER_BYTES > self._frame_bytes_max:
             raise ValueError(f"a frame of {size} bytes; at most {self._frame_bytes_max} may travel")
-        if transport.get_write_buffer_size() + size > self._buffered_bytes_max:
+        if not self._has_room(transport, size):
             return False
         self.sent_bytes += size
         self.sent_frames += 1
-        if tail_bytes:
+        if self._tls is not None:
+            self._write_encrypted(b"".join([header, *spans]))
+        elif tail_bytes:
             sockets.write_parts(transport, self._fd, [header, *spans], size)
         else:
             sockets.write(transport, self._fd, header)
@@ -177,38 +200,71 @@ class Connection:
         transport = self._transport
         if transport is None or self.failure:
             return False
-        if transport.get_write_buffer_size() + len(frame) > self._buffered_bytes_max:
+        if not self._has_room(transport, len(frame)):
             return False
         self.sent_bytes += len(frame)
         self.sent_frames += 1
-        sockets.write(transport, self._fd, frame)
+        if self._tls is not None:
+            self._write_encrypted(frame)
+        else:
+            sockets.write(transport, self._fd, frame)
         return True
 
+    def _has_room(self, transport: asyncio.Transport, size: int) -> bool:
+        if self._tls is not None:
+            size = encrypted_size(size)
+        return transport.get_write_buffer_size() + size <= self._buffered_bytes_max
+
+    def _write_encrypted(self, frames: bytes) -> None:
+        """Write frames whose own size is in `sent_bytes` already."""
+        assert self._tls is not None
+        assert self._transport is not None
+        records = self._tls.encrypt(frames)
+        self.sent_bytes += len(records) - len(frames)  # `watch` compares it with the kernel's counts
+        sockets.write(self._transport, self._tls_fd, records)
+
+    def _for_wire(self, frame: bytes) -> bytes:
+        return frame if self._tls is None else self._tls.encrypt(frame)
+
     def is_free(self) -> bool:
-        """Return whether a frame may be written to `fd` at once, by whoever counts it: nothing waits, and it is up."""
+        """True if the connection is up and nothing is buffered.
+
+        The caller may then count a frame, write it to `fd` if there is one, and pass what is left to `write_rest`.
+        """
         transport = self._transport
-        if transport is None or self.failure or self._fd < 0 or transport.is_closing():
+        if transport is None or self.failure or transport.is_closing():
             return False
         return not transport.get_write_buffer_size()
 
     def write_rest(self, parts: Sequence[bytes | memoryview], written: int) -> None:
-        """Have the transport write what the kernel did not take of a frame: all but the first `written` bytes."""
-        if self._transport is not None:
+        """Write all of a frame but the first `written` bytes, which the kernel has taken from the caller."""
+        if self._transport is None:
+            return
+        if self._tls is not None:
+            assert not written
+            self._write_encrypted(b"".join(parts))
+        else:
             self._transport.write(b"".join(parts)[written:])
 
     def lend(self, write: Callable[[bytes], object]) -> None:
         """Leave writing to `write`, which takes whole frames: from now on nothing is written here but through it."""
+        assert self._tls is None
         self._lent = write
 
     @property
     def fd(self) -> int:
-        """The descriptor of the socket; -1: it is closed, or only its transport may write."""
+        """The descriptor of the socket; -1 if it is closed or encrypted, or only its transport may write."""
         return self._fd
 
     @property
     def buffered_bytes(self) -> int:
         """Bytes that the kernel has not taken yet."""
         return self._transport.get_write_buffer_size() if self._transport is not None else 0
+
+    @property
+    def tls_declined(self) -> bool:
+        """True if the acceptor answered TLS in clear text: the dialler may try again without TLS."""
+        return self._tls is not None and self.refusal is not None and self.refusal.reason is Reason.TLS_DECLINED
 
     @property
     def direction(self) -> str:
@@ -226,7 +282,7 @@ class Connection:
             return  # `connection_made` sees to it, if it is still to come
         if tell and self.who is not None and self._lent is None and not self._transport.get_write_buffer_size():
             text = failure.encode("utf-8", "backslashreplace")[:_CLOSE_TEXT_BYTES_MAX]
-            self._close_after(encode_frame(FRAME_CLOSE, text))
+            self._close_after(self._for_wire(encode_frame(FRAME_CLOSE, text)))
         else:
             self._transport.abort()
 
@@ -234,7 +290,7 @@ class Connection:
         """Send one last frame to whoever dialled, and close."""
         if not self.failure:
             self.failure = failure
-            self._close_after(last_words)
+            self._close_after(self._for_wire(last_words))
 
     def finish(self) -> None:
         """Send what is buffered, then close. The caller waits for `closed`, not for ever, and aborts."""
@@ -269,6 +325,7 @@ class Connection:
         self._fd = sockets.descriptor(transport)
         peer_name = transport.get_extra_info("peername")
         if isinstance(peer_name, tuple):
+            self.host = peer_name[0]
             self.address = format_address(peer_name[0], peer_name[1])
         if peer_name is not None and peer_name == transport.get_extra_info("sockname"):
             # Dialling a port of the ephemeral range that nobody listens on can hit the very port we dial from.
@@ -281,7 +338,9 @@ class Connection:
             return
         self._deadline = self._loop.call_later(self._handshake_timeout_s, self._handshake_timed_out)
         assert self._handshake is not None
-        greeting = self._handshake.start()
+        if self._tls is not None:
+            self._use_tls(self._tls)
+        greeting = (self._tls or self._handshake).start()
         if greeting:
             transport.write(greeting)
 
@@ -291,11 +350,17 @@ class Connection:
         self.received_bytes += len(data)
         if len(data) >= BULK_READ_BYTES:
             self._read_bulk(len(data))
+        if self._handshake is None or not self._queue_for_tls(data):
+            self._receive(data)
+
+    def _receive(self, data: bytes) -> None:
         try:
             if self._handshake is not None:
                 data = self._shake_hands(data)
-                if not data:
-                    return
+            elif self._tls is not None:
+                data = self._decrypt(data)
+            if not data:
+                return
             self._alive_at = self._loop.time()
             assert self._decoder is not None
             frames = self._decoder.feed(data)
@@ -307,6 +372,16 @@ class Connection:
         except Exception as error:
             self.abort(f"internal error: {error!r}")
             self._owner.failed(error)
+
+    def _decrypt(self, records: bytes) -> bytes:
+        assert self._tls is not None
+        try:
+            return self._tls.decrypt(records)
+        except ssl.SSLError as error:
+            reason = describe_error(error)
+            log.warning("closing a connection that carries garbage %s reason=%s", self._facts(), reason)
+            self.abort(f"garbage: {reason}", tell=False)  # nothing can be encrypted any more
+            return b""
 
     def _read_bulk(self, count: int) -> None:
         """Leave the rest for the next round of the loop when much has come in this one: timers run once a round."""
@@ -343,7 +418,7 @@ class Connection:
             self.by_peer = isinstance(exc, ConnectionError)
         self._transport = None
         self._socket = None
-        self._fd = -1
+        self._fd = self._tls_fd = -1
         self._decoder = None
         self.settled.set()
         self._owner.lost(self)
@@ -351,17 +426,46 @@ class Connection:
 
     # --- handshake -----------------------------------------------------------------------------------------------
 
+    def _use_tls(self, tls: TlsStream) -> None:
+        self._tls = tls
+        self._tls_fd, self._fd = self._fd, -1
+
+    def _queue_for_tls(self, data: bytes) -> bool:
+        """Keep `data` for `continue_handshake` if this is an acceptor and the dialler speaks TLS. False otherwise."""
+        if self._tls_key is None:
+            return False
+        if self._tls is None:
+            if not is_tls(data):
+                self._tls_key = None  # the first byte decides
+                return False
+            self._use_tls(self._tls_key.accept())
+        if self.received_bytes > UNPROVEN_BYTES_MAX:
+            self._refuse(HandshakeRefused(Reason.GARBAGE, f"a handshake of more than {UNPROVEN_BYTES_MAX} bytes"))
+        else:
+            self._queued += data
+            self._owner.queue_handshake(self)
+        return True
+
+    def continue_handshake(self) -> None:
+        """Process the TLS data that has arrived since `Owner.queue_handshake` was called."""
+        data, self._queued = self._queued, b""
+        if not self.failure:
+            self._receive(data)
+
+    def _refuse(self, refused: HandshakeRefused) -> None:
+        self.refusal = refused
+        self.failure = f"refused{' by peer' if refused.by_peer else ''}: {refused.text}"
+        self._close_after(refused.answer)
+
     def _shake_hands(self, data: bytes) -> bytes:
         """Feed the handshake; return the bytes of frames that follow it."""
         handshake = self._handshake
         assert handshake is not None
         assert self._transport is not None
         try:
-            answer = handshake.receive(data)
+            answer = handshake.receive(data) if self._tls is None else self._tls.shake_hands(handshake, data)
         except HandshakeRefused as refused:
-            self.refusal = refused
-            self.failure = f"refused{' by peer' if refused.by_peer else ''}: {refused.text}"
-            self._close_after(refused.answer)
+            self._refuse(refused)
             return b""
         if answer:
             self._transport.write(answer)
@@ -414,7 +518,7 @@ class Connection:
         if type == FRAME_PING and not head and not self.dialled:
             # Pings come one at a time, each after the answer to the last; a peer that floods us does not get a buffer.
             if self._transport.get_write_buffer_size() < CONTROL_BUFFER_BYTES_MAX:
-                self._transport.write(_PONG)
+                self._transport.write(self._for_wire(_PONG))
         elif type == FRAME_PONG and not head and self._ping_end:
             self._ping_end = 0
             self.round_trips_s.append(time.monotonic() - self._pinged_at)
@@ -440,6 +544,9 @@ class Connection:
         """
         if self.who is None or self.failure or self._transport is None:
             return
+        if self._tls is not None and self.sent_bytes >= KEY_BYTES_MAX:
+            self.abort("its TLS key has encrypted enough; a new connection gets a new one")
+            return
         if was_asleep:
             self._alive_at = now
         if self.dialled:
@@ -454,8 +561,9 @@ class Connection:
                 # Not the loop's clock: uvloop's counts whole milliseconds, and stands still within a turn.
                 self._pinged_at = time.monotonic()
                 self._ping_at = now
-                (self._lent or self._transport.write)(_PING)
-                self.sent_bytes += len(_PING)
+                ping = self._for_wire(_PING)
+                (self._lent or self._transport.write)(ping)
+                self.sent_bytes += len(ping)
                 self._ping_end = self.sent_bytes
         silence_s = now - self._alive_at
         # The receiving side only tidies up, and leaves the decision to the sender for as long as it can.

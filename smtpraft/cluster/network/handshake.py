@@ -7,8 +7,8 @@ Bytes, big endian. Each message: `magic 8 = "SMTPRAFT" | kind u8 | size u16 | bo
                                                 | incarnation u64 | nonce 32 | own id | id of the node it wants
                                                 | directory | wanted directory u64 | own address | dialled address
       ◀──────────────────────────── 2 CHALLENGE  version u16 | auth u8 | incarnation u64 | nonce 32 | own id | directory
-    3 PROOF      ────────────────────────────▶  HMAC-SHA256(secret, "…dialler…" | HELLO | CHALLENGE)
-      ◀──────────────────────────── 4 ACCEPT     HMAC-SHA256(secret, "…acceptor…" | HELLO | CHALLENGE | PROOF)
+    3 PROOF      ────────────────────────────▶  HMAC-SHA256(secret, "…dialler…" | binding | HELLO | CHALLENGE)
+      ◀──────────────────────────── 4 ACCEPT     HMAC-SHA256(secret, "…acceptor…" | binding | HELLO | CHALLENGE | PROOF)
     frames       ════════════════════════════▶
     either side, instead: 5 REFUSE               reason u8 | text (UTF-8), and the connection is closed
 
@@ -27,8 +27,10 @@ Channel 255 asks who is there, and of which cluster: whoever knows the secret is
 - The dialler proves first: who merely reaches our port gets nothing that a guess at the secret could be checked with.
 - `auth` 0 = no secret (all addresses are loopback, see `secret.py`), 1 = HMAC. Both sides must want the same: no way
   down.
-- What this does not do: hide or protect the frames that follow from somebody who controls the network between. That is
-  the work of TLS.
+- Inside TLS (`tls.py`), `binding` is "tls-server-end-point:" and the SHA-256 of the acceptor's certificate. In clear
+  text it is empty. A proof is therefore valid only on a connection to the holder of that certificate.
+- A node that requires TLS refuses clear text from version 3 on, whatever level it knows the cluster to have. The
+  versions are proven, so only a real older release can get a clear-text connection, and only until level 3 is in use.
 
 No I/O and no clock here: `receive(bytes)` returns the bytes to send. The caller keeps the deadline and the connection.
 """
@@ -52,6 +54,9 @@ VERSION_MAX: Final = LEVEL
 """The protocol versions that this release speaks: frames and messages as in `wire.py`. What a cluster uses, each of its
 members must speak: see `level.py`."""
 
+TLS_VERSION_MIN: Final = 3
+"""Every node that speaks this protocol version speaks TLS."""
+
 ASK: Final = 255
 """Instead of a channel: the dialler wants no connection but an answer, from whoever it is."""
 
@@ -71,6 +76,7 @@ _REFUSAL_TEXT_BYTES_MAX: Final = 240
 
 _DIALLER_LABEL: Final = b"smtpraft handshake 1: the dialler knows the secret\0"
 _ACCEPTOR_LABEL: Final = b"smtpraft handshake 1: the acceptor knows the secret\0"
+_BINDING_LABEL: Final = b"tls-server-end-point:"
 
 _REPLACE: Final = "bring that one back, or run smtpraft member replace {}"
 
@@ -116,6 +122,9 @@ class Reason(enum.IntEnum):
     SECRET = 7
     CHANNEL = 8
     DIRECTORY = 9
+    TLS_REQUIRED = 10
+    TLS_DECLINED = 11
+    """Not a fault: the dialler tries again in clear text."""
     UNSPECIFIED = 255
     """A reason of a later version."""
 
@@ -148,7 +157,9 @@ class NodeIdentity:
     address: str = ""
     """Where others reach it, HOST:PORT, as far as it knows."""
     version_needed: int = VERSION_MIN
-    """Who speaks no newer version than one below this is told to upgrade."""
+    """A peer that speaks only older versions is told to upgrade."""
+    requires_tls: bool = False
+    """True if clear text is refused, except with a release that has no TLS."""
 
     def __post_init__(self) -> None:
         if len(self.cluster_id) != 16:
@@ -186,6 +197,8 @@ class Established:
     """Accepted: the peer only wants to know who is here."""
     removed_index: int = 0
     """Accepted: the peer was removed from the cluster by this entry, and need only be told so."""
+    encrypted: bool = False
+    """True if the connection is inside TLS."""
 
 
 class Dialler:
@@ -232,6 +245,11 @@ class Dialler:
         self._proof = b""
         self._incarnation = 0
         self._version = 0
+        self._binding = b""
+
+    def bind(self, certificate_hash: bytes) -> None:
+        """Run inside TLS: both proofs cover this hash of the certificate that the acceptor showed."""
+        self._binding = _BINDING_LABEL + certificate_hash
 
     def start(self) -> bytes:
         """Return the bytes to send first."""
@@ -251,17 +269,18 @@ class Dialler:
                 return b""
             self._check_challenge(challenge)
             self._challenge = challenge
-            self._proof = _message(
-                HandshakeKind.PROOF, _prove(self._identity.secret, _DIALLER_LABEL, self._hello, self._challenge)
-            )
+            proof = _prove(self._identity.secret, _DIALLER_LABEL, self._binding, self._hello, self._challenge)
+            self._proof = _message(HandshakeKind.PROOF, proof)
             answer = self._proof
         else:
             answer = b""
         accept = self._take(HandshakeKind.ACCEPT)
         if accept is not None:
-            expected = _prove(self._identity.secret, _ACCEPTOR_LABEL, self._hello, self._challenge, self._proof)
+            expected = _prove(
+                self._identity.secret, _ACCEPTOR_LABEL, self._binding, self._hello, self._challenge, self._proof
+            )
             if not hmac.compare_digest(accept[_HEADER.size :], expected):
-                raise _refusal(Reason.SECRET, f"node {self._peer} does not know the cluster's secret")
+                raise refusal(Reason.SECRET, f"node {self._peer} does not know the cluster's secret")
             self.established = Established(
                 self._peer,
                 self._incarnation,
@@ -270,6 +289,7 @@ class Dialler:
                 self._buffer,
                 self._directory,
                 self._takes_part,
+                encrypted=bool(self._binding),
             )
             self._buffer = b""
         return answer
@@ -281,25 +301,26 @@ class Dialler:
     def _check_node(self, node: NodeId) -> None:
         own = self._identity
         if node == own.node:
-            raise _refusal(Reason.SELF, f"the address of {self._peer} leads to a node that is {own.node}, as we are")
+            raise refusal(Reason.SELF, f"the address of {self._peer} leads to a node that is {own.node}, as we are")
         if node != self._peer:
-            raise _refusal(Reason.WRONG_NODE, f"dialled {self._peer}, but {node} answered")
+            raise refusal(Reason.WRONG_NODE, f"dialled {self._peer}, but {node} answered")
 
     def _check_challenge(self, message: bytes) -> None:
         own = self._identity
         body = message[_HEADER.size :]
         if len(body) < _CHALLENGE.size:
-            raise _refusal(Reason.GARBAGE, f"a challenge of {len(body)} bytes")
+            raise refusal(Reason.GARBAGE, f"a challenge of {len(body)} bytes")
         version, auth, incarnation, _ = _CHALLENGE.unpack_from(body)
         node, end = _unpack_id(body, _CHALLENGE.size)
         directory, takes_part, _ = _unpack_directory(body, end)
         self._check_node(node)
         if not own.version_min <= version <= own.version_max:
-            raise _refusal(
+            raise refusal(
                 Reason.VERSION, f"{node} chose version {version}, we speak {own.version_min} to {own.version_max}"
             )
         _check_level(own, version, node)
         _check_auth(own, auth, node)
+        _check_encryption(own, version, node, encrypted=bool(self._binding))
         _check_directory(node, directory, self._wanted)
         self._incarnation = incarnation
         self._version = version
@@ -353,6 +374,11 @@ class Acceptor:
         self._addresses = ("", "")
         self._asks = False
         self._removed_index = 0
+        self._binding = b""
+
+    def bind(self, certificate_hash: bytes) -> None:
+        """Run inside TLS: both proofs cover this hash of our own certificate."""
+        self._binding = _BINDING_LABEL + certificate_hash
 
     def start(self) -> bytes:
         """Return the bytes to send first: none, the dialler begins."""
@@ -385,9 +411,11 @@ class Acceptor:
         if proof is None:
             return b""
         assert self.claimed is not None
-        expected = _prove(self._identity.secret, _DIALLER_LABEL, self._hello, self._challenge)
+        transcript = (self._binding, self._hello, self._challenge)
+        expected = _prove(self._identity.secret, _DIALLER_LABEL, *transcript)
         if not hmac.compare_digest(proof[_HEADER.size :], expected):
-            raise _refusal(Reason.SECRET, f"{self.claimed} and {self._identity.node} do not have the same secret")
+            relay = ", or a relay between them ends TLS" if self._binding else ""
+            raise refusal(Reason.SECRET, f"{self.claimed} and {self._identity.node} do not have the same secret{relay}")
         self.established = Established(
             self.claimed,
             self._incarnation,
@@ -400,29 +428,29 @@ class Acceptor:
             *self._addresses,
             asks=self._asks,
             removed_index=self._removed_index,
+            encrypted=bool(self._binding),
         )
         self._buffer = b""
-        return _message(
-            HandshakeKind.ACCEPT, _prove(self._identity.secret, _ACCEPTOR_LABEL, self._hello, self._challenge, proof)
-        )
+        return _message(HandshakeKind.ACCEPT, _prove(self._identity.secret, _ACCEPTOR_LABEL, *transcript, proof))
 
     def _check_hello(self, message: bytes) -> None:
         own = self._identity
         body = message[_HEADER.size :]
         if len(body) < _HELLO.size:
-            raise _refusal(Reason.GARBAGE, f"a hello of {len(body)} bytes")
+            raise refusal(Reason.GARBAGE, f"a hello of {len(body)} bytes")
         version_min, version_max, channel, auth, cluster_id, incarnation, _ = _HELLO.unpack_from(body)
         node, end = _unpack_id(body, _HELLO.size)
         wanted, end = _unpack_id(body, end)
         self.claimed = node
         version = min(version_max, own.version_max)
         if version < max(version_min, own.version_min):
-            raise _refusal(
+            raise refusal(
                 Reason.VERSION,
                 f"no common protocol version: {own.node} speaks {own.version_min} to {own.version_max}, "
                 f"{node} speaks {version_min} to {version_max}",
             )
         _check_auth(own, auth, node)
+        _check_encryption(own, version, node, encrypted=bool(self._binding))
         self._incarnation = incarnation
         self._version = version
         if channel == ASK:
@@ -432,25 +460,25 @@ class Acceptor:
         try:
             self._channel = Channel(channel)
         except ValueError:
-            raise _refusal(Reason.CHANNEL, f"{node} wants channel {channel}, which {own.node} does not have") from None
+            raise refusal(Reason.CHANNEL, f"{node} wants channel {channel}, which {own.node} does not have") from None
         if cluster_id != own.cluster_id:
-            raise _refusal(
+            raise refusal(
                 Reason.CLUSTER,
                 f"{node} belongs to cluster {cluster_id.hex()}, {own.node} to {own.cluster_id.hex()} (cluster.name)",
             )
         if node == own.node:
-            raise _refusal(Reason.SELF, f"{node} dialled itself, or two nodes are called so")
+            raise refusal(Reason.SELF, f"{node} dialled itself, or two nodes are called so")
         if wanted != own.node:
-            raise _refusal(Reason.WRONG_NODE, f"{node} wants {wanted}, but this is {own.node}")
+            raise refusal(Reason.WRONG_NODE, f"{node} wants {wanted}, but this is {own.node}")
         directory, takes_part, end = _unpack_directory(body, end)
         wanted_directory = 0
         if directory:
             if len(body) < end + _U64.size:
-                raise _refusal(Reason.GARBAGE, f"a hello of {len(body)} bytes")
+                raise refusal(Reason.GARBAGE, f"a hello of {len(body)} bytes")
             (wanted_directory,) = _U64.unpack_from(body, end)
             self._addresses = _unpack_addresses(body, end + _U64.size)
         if wanted_directory and wanted_directory != own.directory:
-            raise _refusal(
+            raise refusal(
                 Reason.DIRECTORY,
                 f"{node} knows {own.node} with data directory {wanted_directory:016x}, this one is "
                 f"{own.directory:016x}: {_REPLACE.format(own.node)}",
@@ -460,7 +488,7 @@ class Acceptor:
             return
         _check_level(own, version, node)
         if node not in self._peers and not wanted_directory:
-            raise _refusal(
+            raise refusal(
                 Reason.UNKNOWN_NODE,
                 f"{own.node} does not know {node}: it is not among its peers, nor a member (smtpraft member add)",
             )
@@ -474,7 +502,7 @@ class Acceptor:
 def _check_directory(node: NodeId, directory: int, wanted: int) -> None:
     """Refuse a node whose data directory is not the one that it is known by: its votes and its log are others."""
     if wanted and directory != wanted:
-        raise _refusal(
+        raise refusal(
             Reason.DIRECTORY,
             f"the cluster knows {node} with data directory {wanted:016x}, it has {directory:016x}: "
             f"{_REPLACE.format(node)}",
@@ -484,7 +512,21 @@ def _check_directory(node: NodeId, directory: int, wanted: int) -> None:
 def _check_level(own: NodeIdentity, version: int, node: NodeId) -> None:
     """Refuse a node that does not know what the cluster uses. An old release prints these words as they are."""
     if version < own.version_needed:
-        raise _refusal(Reason.VERSION, too_old(node, version, own.version_needed))
+        raise refusal(Reason.VERSION, too_old(node, version, own.version_needed))
+
+
+def _check_encryption(own: NodeIdentity, version: int, node: NodeId, *, encrypted: bool) -> None:
+    """Refuse clear text if this node requires TLS, unless `node` runs an older release that is still admitted."""
+    if encrypted or not own.requires_tls:
+        return
+    if version >= TLS_VERSION_MIN:
+        raise refusal(
+            Reason.TLS_REQUIRED,
+            f"{own.node} requires TLS, and its connection with {node} is in clear text: something between them "
+            "blocks TLS (cluster.tls)",
+        )
+    if own.version_needed >= TLS_VERSION_MIN:
+        _check_level(own, version, node)  # also for a removed node, which would be sent a frame
 
 
 def too_old(node: NodeId, version: int, needed: int) -> str:
@@ -496,8 +538,8 @@ def _check_auth(own: NodeIdentity, auth: int, node: NodeId) -> None:
     if auth == own.auth:
         return
     if own.secret is None:
-        raise _refusal(Reason.SECRET, f"{node} has a secret, {own.node} has none (cluster.secret_file)")
-    raise _refusal(Reason.SECRET, f"{own.node} has a secret, {node} has none (cluster.secret_file)")
+        raise refusal(Reason.SECRET, f"{node} has a secret, {own.node} has none (cluster.secret_file)")
+    raise refusal(Reason.SECRET, f"{own.node} has a secret, {node} has none (cluster.secret_file)")
 
 
 def _message(kind: HandshakeKind, body: bytes) -> bytes:
@@ -510,14 +552,14 @@ def _split(buffer: bytes, expected: HandshakeKind) -> tuple[bytes | None, bytes]
     Refuses as soon as a byte is wrong, and a size before waiting for that much.
     """
     if buffer[: len(_MAGIC)] != _MAGIC[: len(buffer)]:
-        raise _refusal(Reason.GARBAGE, f"not a smtpraft node: {buffer[:16]!r}")
+        raise refusal(Reason.GARBAGE, f"not a smtpraft node: {buffer[:16]!r}")
     if len(buffer) < _HEADER.size:
         return None, buffer
     _, kind, size = _HEADER.unpack_from(buffer)
     if size > _BODY_BYTES_MAX:
-        raise _refusal(Reason.GARBAGE, f"a handshake message of {size} bytes")
+        raise refusal(Reason.GARBAGE, f"a handshake message of {size} bytes")
     if kind not in (expected, HandshakeKind.REFUSE):
-        raise _refusal(Reason.GARBAGE, f"handshake message {kind} instead of {expected.name}")
+        raise refusal(Reason.GARBAGE, f"handshake message {kind} instead of {expected.name}")
     end = _HEADER.size + size
     if len(buffer) < end:
         return None, buffer
@@ -527,7 +569,8 @@ def _split(buffer: bytes, expected: HandshakeKind) -> tuple[bytes | None, bytes]
     return message, buffer[end:]
 
 
-def _refusal(reason: Reason, text: str) -> HandshakeRefused:
+def refusal(reason: Reason, text: str) -> HandshakeRefused:
+    """Return the error to raise, with the REFUSE message for the peer."""
     body = bytes([reason]) + text.encode("utf-8", "backslashreplace")[:_REFUSAL_TEXT_BYTES_MAX]
     return HandshakeRefused(reason, text, answer=_message(HandshakeKind.REFUSE, body))
 
@@ -541,7 +584,7 @@ def _refusal_from(body: bytes) -> HandshakeRefused:
 
 
 def _prove(secret: bytes | None, label: bytes, *transcript: bytes) -> bytes:
-    # Each message says its own size, so the concatenation can be read in one way only.
+    # The binding has a fixed size and each message says its own, so the concatenation can be read in one way only.
     return hmac.digest(secret or b"", label + b"".join(transcript), "sha256")
 
 
@@ -576,7 +619,7 @@ def _unpack_addresses(body: bytes, offset: int) -> tuple[str, str]:
     for _ in range(2):
         end = offset + 1 + body[offset] if offset < len(body) else 0
         if not offset < end <= len(body):
-            raise _refusal(Reason.GARBAGE, "an address that ends outside its message")
+            raise refusal(Reason.GARBAGE, "an address that ends outside its message")
         found.append(body[offset + 1 : end].decode("ascii", "replace"))
         offset = end
     return found[0], found[1]
@@ -585,8 +628,8 @@ def _unpack_addresses(body: bytes, offset: int) -> tuple[str, str]:
 def _unpack_id(body: bytes, offset: int) -> tuple[NodeId, int]:
     end = offset + 1 + body[offset] if offset < len(body) else 0
     if not offset < end <= len(body):
-        raise _refusal(Reason.GARBAGE, "a node id that ends outside its message")
+        raise refusal(Reason.GARBAGE, "a node id that ends outside its message")
     try:
         return parse_node_id(body[offset + 1 : end].decode("ascii")), end
     except ValueError:
-        raise _refusal(Reason.GARBAGE, f"a bad node id: {body[offset + 1 : end]!r}") from None
+        raise refusal(Reason.GARBAGE, f"a bad node id: {body[offset + 1 : end]!r}") from None

@@ -8,14 +8,16 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import ssl
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 
 from smtpraft._version import __version__
 from smtpraft.cluster.membership.members import Row, rows_of
+from smtpraft.cluster.network import tls
 from smtpraft.cluster.network.addresses import format_address
-from smtpraft.cluster.network.handshake import HANDSHAKE_TIMEOUT_S, Asker, HandshakeRefused, NodeIdentity
+from smtpraft.cluster.network.handshake import HANDSHAKE_TIMEOUT_S, Asker, HandshakeRefused, NodeIdentity, Reason
 from smtpraft.errors import SmtpRaftError
 from smtpraft.fastlog import CorruptFrame, FrameDecoder, encode_frame
 
@@ -73,15 +75,17 @@ async def ask(identity: NodeIdentity, host: str, port: int, timeout_s: float = H
     address = format_address(host, port)
     try:
         async with asyncio.timeout(timeout_s):
-            reader, writer = await asyncio.open_connection(host, port)
-            try:
-                return await _converse(Asker(identity), reader, writer)
-            finally:
-                writer.close()
-                with contextlib.suppress(OSError):
-                    await writer.wait_closed()
+            if identity.secret is not None:
+                try:
+                    return await _ask_once(identity, host, port, tls.dial(required=identity.requires_tls))
+                except HandshakeRefused as refused:
+                    if refused.reason is not Reason.TLS_DECLINED:
+                        raise
+            return await _ask_once(identity, host, port, None)
     except TimeoutError:
         raise NoAnswer(f"no answer from {address} within {timeout_s:g} s") from None
+    except ssl.SSLError as error:
+        raise NoAnswer(f"{address} answers what no node answers: {tls.describe_error(error)}") from None
     except OSError as error:
         raise NoAnswer(f"no answer from {address}: {error.strerror or error}") from None
     except HandshakeRefused as refused:
@@ -90,13 +94,25 @@ async def ask(identity: NodeIdentity, host: str, port: int, timeout_s: float = H
         raise NoAnswer(f"{address} answers what no node answers: {error}") from None
 
 
-async def _converse(asker: Asker, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> NodeAnswer:
-    writer.write(asker.start())
+async def _ask_once(identity: NodeIdentity, host: str, port: int, stream: tls.TlsStream | None) -> NodeAnswer:
+    reader, writer = await asyncio.open_connection(host, port)
+    try:
+        return await _converse(Asker(identity), stream, reader, writer)
+    finally:
+        writer.close()
+        with contextlib.suppress(OSError):
+            await writer.wait_closed()
+
+
+async def _converse(
+    asker: Asker, stream: tls.TlsStream | None, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+) -> NodeAnswer:
+    writer.write((stream or asker).start())
     while asker.established is None:
         data = await reader.read(READ_BYTES)
         if not data:
             raise ConnectionResetError("it closed the connection; a node of an older release cannot answer")
-        if answer := asker.receive(data):
+        if answer := asker.receive(data) if stream is None else stream.shake_hands(asker, data):
             writer.write(answer)
     decoder = FrameDecoder(ANSWER_BYTES_MAX)
     data = asker.established.rest
@@ -107,3 +123,5 @@ async def _converse(asker: Asker, reader: asyncio.StreamReader, writer: asyncio.
         data = await reader.read(READ_BYTES)
         if not data:
             raise ConnectionResetError("it closed the connection without an answer")
+        if stream is not None:
+            data = stream.decrypt(data)

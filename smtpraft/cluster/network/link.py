@@ -71,6 +71,8 @@ class PeerStats:
     round_trips_s: tuple[float, ...]
     """Of the last pings, `ROUND_TRIPS_KEPT` at most, on the control connection that is up; the oldest first."""
     last_error: str
+    encrypted: bool | None
+    """True if all connections to and from the peer are inside TLS; None if there are none."""
 
 
 @dataclass(slots=True)
@@ -207,6 +209,7 @@ class Link:
             reconnects=max(0, self.established_count - len(KEPT_CHANNELS)),
             round_trips_s=tuple(control.round_trips_s) if control is not None else (),
             last_error=self.last_error,
+            encrypted=all(each.who is not None and each.who.encrypted for each in live) if live else None,
         )
 
 

@@ -6,6 +6,8 @@
             ◀──── bulk ──         A snapshot gets a connection of its own, for as long as it takes, and so does what a
                                   follower acknowledges (`open_channel`).
 
+With a secret, connections are encrypted (`tls.py`).
+
 Refuses: strangers (see `handshake.py`), more than a few connections that have not proven who they are, frames above a
 size, and to buffer without bound: `send` says False instead, and nothing was sent. Frames may be lost when a connection
 goes down and are never repeated or reordered on one channel; Raft lives with that. Knows nothing of what frames mean.
@@ -21,6 +23,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Final, cast
 
+from smtpraft.cluster.network import tls
 from smtpraft.cluster.network.addresses import Peer, format_address, is_explicit, parse_peer, source_for
 from smtpraft.cluster.network.connection import CONTROL_BUFFER_BYTES_MAX, FRAME_REMOVED, Connection
 from smtpraft.cluster.network.handshake import (
@@ -31,8 +34,10 @@ from smtpraft.cluster.network.handshake import (
     Dialler,
     Established,
     NodeIdentity,
+    too_old,
 )
 from smtpraft.cluster.network.link import Link, PeerStats, Quiet, Receiver
+from smtpraft.cluster.network.unproven import Unproven
 from smtpraft.config import ConfigError
 from smtpraft.fastlog import encode_frame
 from smtpraft.types import NodeId
@@ -67,6 +72,7 @@ class Transport:
         advertise: tuple[str, int] | None = None,
         receiver: Receiver,
         incarnation: int,
+        requires_tls: bool = True,
         peers: Sequence[Peer] = (),
         directory: int = 0,
         takes_part: bool = False,
@@ -87,6 +93,7 @@ class Transport:
             directory=directory,
             takes_part=takes_part,
             address=format_address(*known) if known else "",
+            requires_tls=requires_tls and secret is not None,
         )
         self._listen = listen
         self._receiver = receiver
@@ -102,7 +109,8 @@ class Transport:
         self.links = {peer.id: Link(peer) for peer in peers}
         assert len(self.links) == len(peers)
         assert node_id not in self.links
-        self._unproven: dict[Connection, None] = {}
+        self._unproven = Unproven()
+        self._tls_key: tls.TlsKey | None = None
         self.removed: Mapping[tuple[NodeId, int], int] = {}
         """Nodes, with their data directory, that are members no more: told so when they connect."""
         self.describe: Callable[[], bytes] | None = None
@@ -124,6 +132,8 @@ class Transport:
             OSError: the address cannot be listened on.
         """
         self._loop = asyncio.get_running_loop()
+        if self._identity.secret is not None:
+            self._tls_key = await asyncio.to_thread(tls.TlsKey, required=self._identity.requires_tls)
         host, port = self._listen
         accept = cast("Callable[[], asyncio.Protocol]", self._accept)
         self._server = await self._loop.create_server(accept, host, port, reuse_address=True, backlog=128)
@@ -352,18 +362,10 @@ class Transport:
             return None
         refusals = 0
         for family, host in addresses:
-            dialled = format_address(link.peer.host, link.peer.port)
-            dialler = Dialler(self._identity, link.peer.id, channel, wanted=link.directory, dialled=dialled)
-            connection = self._make(dialler, channel)
             try:
-                async with asyncio.timeout(CONNECT_TIMEOUT_S) as link.attempts[channel]:
-                    await self._loop.create_connection(
-                        lambda connection=connection: connection,
-                        host,
-                        link.peer.port,
-                        family=family,
-                        local_addr=source_for(self._source, family, host),
-                    )
+                connection = await self._connect(link, channel, family, host, with_tls=self._tls_key is not None)
+                if connection.tls_declined:
+                    connection = await self._connect(link, channel, family, host, with_tls=False)
             except TimeoutError:
                 self._dial_failed(link, channel, f"no answer from {format_address(host, link.peer.port)}")
                 continue
@@ -371,19 +373,40 @@ class Transport:
                 refusals += isinstance(error, ConnectionRefusedError)
                 self._dial_failed(link, channel, str(error))
                 continue
-            finally:
-                link.attempts.pop(channel, None)
-            try:
-                await connection.settled.wait()
-            except asyncio.CancelledError:
-                connection.abort("closed here", tell=False)
-                raise
             if connection.who is not None:
                 return connection
             self._dial_failed(link, channel, connection.failure)
         if refusals == len(addresses) and not link.connections() and not self._stopping:
             self._receiver.peer_gone(link.peer.id)
         return None
+
+    async def _connect(self, link: Link, channel: Channel, family: int, host: str, *, with_tls: bool) -> Connection:
+        """Connect to one address of the peer; return when the handshake has succeeded or failed.
+
+        Raises:
+            TimeoutError, OSError: there is no TCP connection.
+        """
+        dialled = format_address(link.peer.host, link.peer.port)
+        dialler = Dialler(self._identity, link.peer.id, channel, wanted=link.directory, dialled=dialled)
+        stream = tls.dial(required=self._identity.requires_tls) if with_tls else None
+        connection = self._make(dialler, channel, stream)
+        try:
+            async with asyncio.timeout(CONNECT_TIMEOUT_S) as link.attempts[channel]:
+                await self._loop.create_connection(
+                    cast("Callable[[], asyncio.Protocol]", lambda: connection),
+                    host,
+                    link.peer.port,
+                    family=family,
+                    local_addr=source_for(self._source, family, host),
+                )
+        finally:
+            link.attempts.pop(channel, None)
+        try:
+            await connection.settled.wait()
+        except asyncio.CancelledError:
+            connection.abort("closed here", tell=False)
+            raise
+        return connection
 
     def _dial_failed(self, link: Link, channel: Channel, error: str) -> None:
         link.failures += 1
@@ -400,22 +423,21 @@ class Transport:
     # --- accepting -----------------------------------------------------------------------------------------------
 
     def _accept(self) -> Connection:
-        # The oldest goes: an honest handshake takes milliseconds, so what has waited longest is least likely to be one.
         if len(self._unproven) >= UNPROVEN_MAX:
-            oldest = next(iter(self._unproven))
+            dropped = self._unproven.least_wanted()
             if self._quiet.may_log(("unproven",), self._loop.time()):
-                log.warning("too many unproven connections limit=%d dropped=%s", UNPROVEN_MAX, oldest.address)
-            oldest.abort("too many unproven connections")
-            self._unproven.pop(oldest, None)
+                log.warning("too many unproven connections limit=%d dropped=%s", UNPROVEN_MAX, dropped.address)
+            dropped.abort("too many unproven connections")
+            self._unproven.discard(dropped)
         wanted = {node: link.directory for node, link in self.links.items()}
         connection = self._make(Acceptor(self._identity, wanted, self.removed), Channel.CONTROL)
         if self._stopping:
             connection.abort("closed here")
         else:
-            self._unproven[connection] = None
+            self._unproven.add(connection)
         return connection
 
-    def _make(self, handshake: Dialler | Acceptor, channel: Channel) -> Connection:
+    def _make(self, handshake: Dialler | Acceptor, channel: Channel, stream: tls.TlsStream | None = None) -> Connection:
         return Connection(
             self,
             handshake,
@@ -424,14 +446,24 @@ class Transport:
             buffered_bytes_max=CONTROL_BUFFER_BYTES_MAX if channel is Channel.CONTROL else self._max_buffered_bytes,
             silence_limit_s=self._silence_limit_s,
             handshake_timeout_s=self._handshake_timeout_s,
+            tls=stream,
+            tls_key=self._tls_key if isinstance(handshake, Acceptor) else None,
         )
 
     # --- what connections tell (connection.Owner) ----------------------------------------------------------------
 
+    def queue_handshake(self, connection: Connection) -> None:
+        """See `connection.Owner`."""
+        self._unproven.queue(connection)
+
     def established(self, connection: Connection, who: Established) -> bool:
         """See `connection.Owner`."""
+        needed = self._identity.version_needed
+        if who.version < needed and not who.removed_index:  # the level rose during the handshake
+            connection.abort(too_old(who.peer, who.version, needed))
+            return False
         if who.asks or who.removed_index:
-            self._unproven.pop(connection, None)
+            self._unproven.discard(connection)
             if who.removed_index:
                 if self._quiet.may_log((who.peer, "removed"), self._loop.time()):
                     log.warning("told that it is no member any more peer=%s address=%s", who.peer, connection.address)
@@ -448,13 +480,14 @@ class Transport:
             connection.abort("known with another data directory by now")
             return False
         log.info(
-            "peer connected peer=%s channel=%s direction=%s address=%s version=%d incarnation=%d",
+            "peer connected peer=%s channel=%s direction=%s address=%s version=%d incarnation=%d encrypted=%s",
             who.peer,
             who.channel.name.lower(),
             connection.direction,
             connection.address,
             who.version,
             who.incarnation,
+            who.encrypted,
         )
         link.incarnation = who.incarnation
         if connection.dialled:
@@ -465,7 +498,7 @@ class Transport:
                 link.connected_since = self._loop.time()
                 self._receiver.peer_connected(who.peer)
             return not connection.failure
-        self._unproven.pop(connection, None)
+        self._unproven.discard(connection)
         if not self._identity.address and who.dialled:
             self._identity = replace(self._identity, address=who.dialled)
         older = link.incoming.get(who.channel)
@@ -503,11 +536,11 @@ class Transport:
         """See `connection.Owner`."""
         who = connection.who
         if who is None:
-            self._unproven.pop(connection, None)
-            if not connection.dialled and connection.refusal is not None:
+            self._unproven.discard(connection)
+            if not connection.dialled and connection.refusal is not None and not connection.tls_declined:
                 self._log_refusal(connection)
             return
-        self._unproven.pop(connection, None)  # if it was not wanted after all
+        self._unproven.discard(connection)  # if it was not wanted after all
         link = self.links.get(who.peer)
         if link is None or who.asks or who.removed_index:
             return  # let go meanwhile, or never kept
@@ -562,7 +595,7 @@ class Transport:
         refusal = connection.refusal
         assert refusal is not None
         # Keyed by the address, not by what a stranger says: it could say something new each time.
-        key = (connection.address.rpartition(":")[0], refusal.reason)
+        key = (connection.host, refusal.reason)
         if self._quiet.may_log(key, self._loop.time()):
             log.warning("connection refused address=%s reason=%r", connection.address, connection.failure)
 

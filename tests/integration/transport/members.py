@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from contextlib import asynccontextmanager
 from typing import Any
 
+from smtpraft.cluster.network import tls
 from smtpraft.cluster.network.addresses import Peer
 from smtpraft.cluster.network.handshake import Acceptor, Channel, Dialler, NodeIdentity
 from smtpraft.cluster.network.transport import Transport
@@ -107,33 +108,46 @@ async def pair(cluster: Cluster, **options: Any) -> tuple[Transport, Driver, Tra
 class FakePeer:
     """The other end of one connection, by hand: speaks the handshake, then whatever the test wants."""
 
-    def __init__(self, sock: socket.socket) -> None:
+    def __init__(self, sock: socket.socket, stream: tls.TlsStream | None = None) -> None:
         self.sock = sock
+        self.stream = stream
+
+    @classmethod
+    async def connect(cls, port: int, stream: tls.TlsStream | None = None, source: str = "127.0.0.1") -> FakePeer:
+        sock = socket.socket()
+        sock.setblocking(False)
+        sock.bind((source, 0))
+        await asyncio.get_running_loop().sock_connect(sock, ("127.0.0.1", port))
+        return cls(sock, stream)
 
     @classmethod
     async def dial(
         cls, port: int, identity: NodeIdentity, wanted: NodeId = ONE, channel: Channel = Channel.BULK
     ) -> FakePeer:
-        loop = asyncio.get_running_loop()
-        sock = socket.socket()
-        sock.setblocking(False)
-        await loop.sock_connect(sock, ("127.0.0.1", port))
-        peer = cls(sock)
+        peer = await cls.connect(port, tls.dial(required=True))
         await peer.shake(Dialler(identity, wanted, channel))
         return peer
 
     async def shake(self, end: Dialler | Acceptor) -> None:
         loop = asyncio.get_running_loop()
-        await loop.sock_sendall(self.sock, end.start())
+        stream = self.stream
+        await loop.sock_sendall(self.sock, (stream or end).start())
         async with asyncio.timeout(LIMIT_S):
             while end.established is None:
                 data = await loop.sock_recv(self.sock, 4096)
                 if not data:
                     raise ConnectionError("closed during the handshake")
-                await loop.sock_sendall(self.sock, end.receive(data))
+                await loop.sock_sendall(self.sock, stream.shake_hands(end, data) if stream else end.receive(data))
 
     async def send(self, data: bytes) -> None:
-        await asyncio.get_running_loop().sock_sendall(self.sock, data)
+        await asyncio.get_running_loop().sock_sendall(self.sock, self.stream.encrypt(data) if self.stream else data)
+
+    async def receive(self) -> bytes:
+        """Return the next bytes, decrypted; nothing at the end of the connection."""
+        while data := await asyncio.get_running_loop().sock_recv(self.sock, 65536):
+            if text := self.stream.decrypt(data) if self.stream else data:
+                return text
+        return b""
 
     async def rest(self) -> bytes:
         """Everything until the end of the connection, however it ends."""
@@ -141,7 +155,7 @@ class FakePeer:
         async with asyncio.timeout(LIMIT_S):
             while True:
                 try:
-                    data = await asyncio.get_running_loop().sock_recv(self.sock, 65536)
+                    data = await self.receive()
                 except ConnectionError:
                     return received
                 if not data:
@@ -167,10 +181,11 @@ async def listening(port: int, *, receive_buffer_bytes: int | None = None) -> As
 async def accept_both(server: socket.socket, identity: NodeIdentity, caller: NodeId = ONE) -> dict[Channel, FakePeer]:
     """Accept the two connections of a node that dials."""
     peers: dict[Channel, FakePeer] = {}
+    key = tls.TlsKey(required=True)
     async with asyncio.timeout(LIMIT_S):
         while len(peers) < 2:
             sock, _ = await asyncio.get_running_loop().sock_accept(server)
-            peer, end = FakePeer(sock), Acceptor(identity, {caller: 0})
+            peer, end = FakePeer(sock, key.accept()), Acceptor(identity, {caller: 0})
             await peer.shake(end)
             assert end.established is not None
             peers[end.established.channel] = peer

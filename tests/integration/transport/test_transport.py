@@ -100,7 +100,7 @@ def test_heartbeats_pass_while_bulk_is_stuffed(run: Run, ports: Iterator[list[in
             received = b""
             async with asyncio.timeout(LIMIT_S):
                 while not received.endswith(beat):
-                    received += await asyncio.get_running_loop().sock_recv(peers[Channel.CONTROL].sock, 4096)
+                    received += await peers[Channel.CONTROL].receive()
             for peer in peers.values():
                 peer.close()
 
@@ -351,8 +351,7 @@ def test_a_slow_reader_is_not_a_dead_one(run: Run, ports: Iterator[list[int]]) -
 
 async def answer_pings(peer: FakePeer) -> None:
     decoder = fastlog.FrameDecoder(1000)
-    loop = asyncio.get_running_loop()
-    while data := await loop.sock_recv(peer.sock, 4096):
+    while data := await peer.receive():
         for type, _, _ in decoder.feed(data):
             if type == connection_module.FRAME_PING:
                 await peer.send(fastlog.encode_frame(connection_module.FRAME_PONG, b""))

@@ -72,7 +72,7 @@ def test_who_does_not_belong_stays_out_and_both_logs_say_why(
     "babble",
     [
         b"GET / HTTP/1.1\r\nHost: x\r\n\r\n",
-        b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03",
+        b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03" + bytes(506),
         b"SMTPRAFT\x01\xff\xff",
         random.Random(1).randbytes(1 << 20),
     ],

@@ -93,6 +93,9 @@ class Owner:
     def __init__(self) -> None:
         self.frames: list[tuple[int, bytes, bytes]] = []
 
+    def queue_handshake(self, connection: Connection) -> None:
+        connection.continue_handshake()
+
     def established(self, connection: Connection, who: Established) -> bool:
         return True
 

@@ -1,0 +1,65 @@
+"""Accepted connections that have not proven the secret yet: how many may wait, and whose TLS handshake runs next.
+
+Anybody who reaches the port can open them, and a step of a TLS handshake takes up to a millisecond. So one round of the
+event loop runs one step, and timers and peers are served in between. Hosts with few connections are served first and
+dropped last: a flood from one host does not keep a member out.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Iterator
+
+from smtpraft.cluster.network.connection import Connection
+
+
+class Unproven:
+    """The unproven connections of one node, oldest first. Loop thread only."""
+
+    def __init__(self) -> None:
+        self._connections: dict[Connection, None] = {}
+        self._queued: dict[Connection, None] = {}
+        self._is_scheduled = False
+
+    def __len__(self) -> int:
+        return len(self._connections)
+
+    def __iter__(self) -> Iterator[Connection]:
+        return iter(self._connections)
+
+    def add(self, connection: Connection) -> None:
+        """Count a new connection."""
+        self._connections[connection] = None
+
+    def discard(self, connection: Connection) -> None:
+        """Forget a connection that is proven or closed."""
+        self._connections.pop(connection, None)
+        self._queued.pop(connection, None)
+
+    def least_wanted(self) -> Connection:
+        """Return the connection to drop: the oldest of the host that has the most."""
+        counts = self._counts()
+        return max(self._connections, key=lambda connection: counts[connection.host])
+
+    def queue(self, connection: Connection) -> None:
+        """Call `connection.continue_handshake` in a later round of the loop."""
+        self._queued[connection] = None
+        self._schedule()
+
+    def _schedule(self) -> None:
+        if self._queued and not self._is_scheduled:
+            self._is_scheduled = True
+            asyncio.get_running_loop().call_soon(self._step)
+
+    def _step(self) -> None:
+        self._is_scheduled = False
+        if self._queued:
+            counts = self._counts()
+            connection = min(self._queued, key=lambda connection: counts[connection.host])
+            del self._queued[connection]
+            self._schedule()
+            connection.continue_handshake()
+
+    def _counts(self) -> Counter[str]:
+        return Counter(connection.host for connection in self._connections)
