@@ -30,6 +30,7 @@ from smtpraft.recipients import srs
 from smtpraft.recipients.aliases import Aliases
 from smtpraft.recipients.expansion import Endless, expanded, without_tag
 from smtpraft.recipients.found import RecipientAnswer
+from smtpraft.recipients.grants import Grants
 from smtpraft.recipients.mailstore import KnownMailboxes, MailStore
 from smtpraft.recipients.secret import NO_KEY, ClusterKey
 from smtpraft.spool.recordclient import Records
@@ -64,6 +65,7 @@ class AddressBook:
         """By alias: whom it reaches, and whether somebody of them is elsewhere."""
         self._inhabited: dict[Space, frozenset[str]] = {}
         self.aliases = Aliases(records, serves=self.serves)
+        self.grants = Grants(records)
         self.reload(config)
         records.subscribe(self._on_records)
 
@@ -335,7 +337,8 @@ class AddressBook:
         """As `found.Recipients.may_send_as`; the null reverse-path is everybody's."""
         key, name = canonical_address(address), canonical_address(user)
         domain = key.rpartition("@")[2]
-        if not address or name in (key, without_tag(key)):
+        owner = self._named(key) or without_tag(key)  # `ann+shop@` is Ann's unless it is an account or alias itself
+        if not address or name in (key, owner) or not {key, owner, f"@{domain}"}.isdisjoint(self.grants.of(name)):
             found(True)
             return
         if not self.serves(domain):
@@ -361,7 +364,7 @@ class AddressBook:
             reached = map(canonical_address, self._reached_by(alias)[0])
         except Endless:
             return False
-        return any(user in (key, without_tag(key)) for key in reached)
+        return any(user in (key, self._named(key) or without_tag(key)) for key in reached)
 
 
 def _is_always_there(key: str) -> bool:

@@ -288,6 +288,35 @@ async def test_who_may_send_as_whom(records: Records) -> None:
     assert town.may_send_as("bert@example.org", "info@example.com")
 
 
+async def test_a_tagged_address_that_is_an_account_or_alias_is_not_the_untagged_users(records: Records) -> None:
+    town = Town(records, Store("lmtp"))
+    await town.user("anna@example.org", "anna+shop@example.org", "bert@example.org")
+    await town.alias("anna+list@example.org", "bert@example.org")
+    await town.alias("orders@example.org", "anna+shop@example.org")
+    for address in ("anna+shop@example.org", "anna+list@example.org", "orders@example.org"):
+        assert town.may_send_as("anna@example.org", address) is False
+    assert town.may_send_as("anna+shop@example.org", "orders@example.org")
+    assert town.may_send_as("anna+shop@example.org", "anna@example.org") is False
+
+
+async def test_a_grant_covers_an_address_with_its_tags_or_exactly_one_domain(records: Records) -> None:
+    town = Town(records, Store("lmtp"))
+    await town.user("help+vip@example.org")
+    for address in ("help@example.org", "@news.example"):
+        await town.book.grants.grant("anna@example.org", address)
+    anna = {
+        "Help@example.org": True,
+        "help+42@example.org": True,
+        "anybody@news.example": True,
+        "help+vip@example.org": False,
+        "anybody@sub.news.example": False,
+    }
+    assert {address: town.may_send_as("anna@example.org", address) for address in anna} == anna
+    assert town.may_send_as("bert@example.org", "help@example.org") is False
+    await town.book.grants.revoke("anna@example.org", "help@example.org")
+    assert town.may_send_as("anna@example.org", "help@example.org") is False
+
+
 async def test_settings_are_followed(records: Records) -> None:
     town = Town(records, Store("lmtp"), recipients="any")
     await town.alias("info@example.com", "anna@example.org")
