@@ -1,11 +1,14 @@
 """Who may send, which addresses stand for others, and who is locked out.
 
-    GET  /v1/users                        {"users": [{"name", "has_password", "app_passwords", "created"}], "next"}
+    GET  /v1/users                        {"users": [{"name", "has_password", "app_passwords", "created", "has_account",
+                                          "grants"}], "next"}; users of Dovecot are listed if they have a grant
     POST /v1/users/add                    {"name", "password"}; without a password only app passwords log in
     POST /v1/users/password               {"name", "password"}
     POST /v1/users/delete                 {"name"}
     POST /v1/users/app-passwords/add      {"name", "label"}: makes one, and no other answer ever shows it
     POST /v1/users/app-passwords/delete   {"name", "label"}
+    POST /v1/users/grant                  {"name", "address"}: may send as this address, or `@domain`
+    POST /v1/users/revoke                 {"name", "address"}
     GET  /v1/aliases                      {"aliases": [{"name", "targets"}], "next"}
     POST /v1/aliases/put                  {"name", "targets"}: these and no others
     POST /v1/aliases/add                  {"name", "targets"}: these too
@@ -20,20 +23,22 @@ operators (`access`), since it names people. Passwords come in and are never ans
 from __future__ import annotations
 
 import asyncio
-import heapq
 import logging
 from collections.abc import Awaitable, Callable, Sequence
+from itertools import islice
 from typing import Final
 
 from aiohttp import web
 
 from smtpraft.admin.answers import content, linearizable, problem, refusal
+from smtpraft.admin.names import SortedNames
 from smtpraft.admin.views import JsonObject
 from smtpraft.config import Config, ListenerRole, parse_listener
 from smtpraft.logins.bans import Ban, BanError, Bans, UnknownBan
 from smtpraft.logins.users import UnknownUser, UserError, UserExists, Users
 from smtpraft.mailbox import canonical_address, repaired
 from smtpraft.recipients.aliases import Alias, AliasError, Aliases, UnknownAlias
+from smtpraft.recipients.grants import GrantError, Grants, UnknownGrant
 from smtpraft.spool.keyvalues import KeyConflict
 from smtpraft.spool.recordclient import NotYet
 
@@ -51,6 +56,7 @@ class PeopleHandlers:
         self,
         users: Users,
         aliases: Aliases,
+        grants: Grants,
         bans: Bans,
         *,
         catch_up: Callable[[], Awaitable[None]],
@@ -63,7 +69,9 @@ class PeopleHandlers:
         """
         self._users = users
         self._aliases = aliases
+        self._grants = grants
         self._bans = bans
+        self._sorted = {kind: SortedNames() for kind in ("users", "aliases", "bans")}
         self._catch_up = catch_up
         self._submission = submission
         self._elsewhere = elsewhere
@@ -77,6 +85,8 @@ class PeopleHandlers:
             web.post("/v1/users/delete", self._delete_user),
             web.post("/v1/users/app-passwords/add", self._add_app_password),
             web.post("/v1/users/app-passwords/delete", self._delete_app_password),
+            web.post("/v1/users/grant", self._grant),
+            web.post("/v1/users/revoke", self._revoke),
             web.get("/v1/aliases", self._list_aliases),
             web.post("/v1/aliases/put", self._put_alias),
             web.post("/v1/aliases/add", self._add_to_alias),
@@ -88,7 +98,8 @@ class PeopleHandlers:
     # ---- people -----------------------------------------------------------------------------------------------------
 
     async def _list_users(self, request: web.Request) -> web.Response:
-        return await self._page(request, "users", self._users.names, self._user_view)
+        await self._catch_up_if_asked(request)
+        return await self._page(request, "users", (self._users.names(), self._grants.names()), self._user_view)
 
     async def _add_user(self, request: web.Request) -> web.Response:
         body = await content(request)
@@ -118,7 +129,12 @@ class PeopleHandlers:
         name = _login(await content(request))
 
         async def delete() -> JsonObject:
-            await self._users.delete(name)
+            try:
+                await self._users.delete(name)
+            except UnknownUser:
+                if not self._grants.of(name):
+                    raise
+                await self._grants.revoke_all(name)  # all that the cluster keeps of a user of Dovecot
             log.info("user deleted name=%r", name)
             return {"name": name}
 
@@ -149,6 +165,38 @@ class PeopleHandlers:
 
         return await _answer(delete())
 
+    async def _grant(self, request: web.Request) -> web.Response:
+        body = await content(request)
+        name, address = _login(body), _text(body, "address")
+
+        async def grant() -> JsonObject:
+            await self._catch_up()
+            if self._lacks_account(name):
+                raise UnknownUser(f"there is no user {name}: add it first")
+            granted = await self._grants.grant(name, address)
+            if self._lacks_account(name):  # a later account of this name must not inherit the grant
+                await self._grants.revoke_all(name)
+                raise UnknownUser(f"{name} was deleted meanwhile")
+            log.info("address granted name=%r address=%r", name, granted)
+            return {"name": name, "address": granted, "grants": [*self._grants.of(name)]}
+
+        return await _answer(grant())
+
+    async def _revoke(self, request: web.Request) -> web.Response:
+        body = await content(request)
+        name, address = _login(body), _text(body, "address")
+
+        async def revoke() -> JsonObject:
+            revoked = await self._grants.revoke(name, address)
+            log.info("grant revoked name=%r address=%r", name, revoked)
+            return {"name": name, "address": revoked, "grants": [*self._grants.of(name)]}
+
+        return await _answer(revoke())
+
+    def _lacks_account(self, name: str) -> bool:
+        """True if `name` cannot log in. Of Dovecot's users we cannot tell."""
+        return not self._elsewhere and self._users.get(name) is None
+
     def _check_place(self) -> None:
         if self._elsewhere:
             raise UserError(f"auth.users asks {self._elsewhere} who may log in: change people and passwords there")
@@ -156,7 +204,8 @@ class PeopleHandlers:
     # ---- aliases ----------------------------------------------------------------------------------------------------
 
     async def _list_aliases(self, request: web.Request) -> web.Response:
-        return await self._page(request, "aliases", self._aliases.names, self._alias_view, self._alias_texts)
+        await self._catch_up_if_asked(request)
+        return await self._page(request, "aliases", (self._aliases.names(),), self._alias_view, self._alias_texts)
 
     async def _put_alias(self, request: web.Request) -> web.Response:
         body = await content(request)
@@ -209,8 +258,9 @@ class PeopleHandlers:
     # ---- bans -------------------------------------------------------------------------------------------------------
 
     async def _list_bans(self, request: web.Request) -> web.Response:
-        bans = {ban.network: ban for ban in self._bans.list()}
-        return await self._page(request, "bans", lambda: tuple(bans), lambda network: _ban_view(bans[network]))
+        await self._catch_up_if_asked(request)
+        bans = {ban.network: ban for ban in await asyncio.to_thread(self._bans.list)}
+        return await self._page(request, "bans", (tuple(bans),), lambda network: _ban_view(bans[network]))
 
     async def _delete_ban(self, request: web.Request) -> web.Response:
         network = _text(await content(request), "network")
@@ -224,11 +274,15 @@ class PeopleHandlers:
 
     # ---- pages ------------------------------------------------------------------------------------------------------
 
+    async def _catch_up_if_asked(self, request: web.Request) -> None:
+        if linearizable(request):
+            await self._catch_up()
+
     async def _page(
         self,
         request: web.Request,
         kind: str,
-        names: Callable[[], Sequence[str]],
+        names: Sequence[Sequence[str]],
         view: Callable[[str], JsonObject | None],
         texts: Callable[[str], Sequence[str]] = lambda name: (name,),
     ) -> web.Response:
@@ -237,32 +291,33 @@ class PeopleHandlers:
         limit = int(text) if text.isascii() and text.isdigit() and len(text) < 6 else 0
         if not 1 <= limit <= PAGE_MAX:
             return problem(400, f"limit must be 1 to {PAGE_MAX}")
-        if linearizable(request):
-            await self._catch_up()
-        after, match = _order(request.query.get("after", "")), request.query.get("match", "").lower()
+        after, match = request.query.get("after", ""), request.query.get("match", "").lower()
 
-        def page(known: Sequence[str]) -> JsonObject:
+        def page() -> JsonObject:
             """Runs in a thread: there may be 100,000."""
-            later = (name for name in known if _order(name) > after)
+            later = self._sorted[kind].after(after, names)
             matching = (name for name in later if not match or any(match in text.lower() for text in texts(name)))
-            found = heapq.nsmallest(limit + 1, matching, key=_order)
+            found = list(islice(matching, limit + 1))
             views = [view(name) for name in found[:limit]]
             return {
-                kind: [one for one in views if one is not None],  # what was deleted a moment ago is none
+                kind: [one for one in views if one is not None],  # None: deleted a moment ago
                 "next": found[limit - 1] if len(found) > limit else None,
             }
 
-        return web.json_response(await asyncio.to_thread(page, names()))
+        return web.json_response(await asyncio.to_thread(page))
 
     def _user_view(self, name: str) -> JsonObject | None:
-        person = self._users.get(name)
-        if person is None:
+        person, grants = self._users.get(name), self._grants.of(name)
+        if person is None and not grants:
             return None
+        apps = person.app_passwords if person else []
         return {
-            "name": person.name,
-            "has_password": person.has_password,
-            "app_passwords": [{"label": one.label, "created": one.created_ms / 1000} for one in person.app_passwords],
-            "created": person.created_ms / 1000,
+            "name": name,
+            "has_password": person is not None and person.has_password,
+            "app_passwords": [{"label": one.label, "created": one.created_ms / 1000} for one in apps],
+            "created": person.created_ms / 1000 if person else None,
+            "has_account": person is not None,
+            "grants": [*grants],
         }
 
     def _alias_view(self, name: str) -> JsonObject | None:
@@ -295,19 +350,14 @@ async def _answer(change: Awaitable[JsonObject]) -> web.Response:
         return web.json_response(await change)
     except NotYet as error:
         return problem(503, str(error), "older-release")
-    except (UnknownUser, UnknownAlias, UnknownBan) as error:
+    except (UnknownUser, UnknownAlias, UnknownGrant, UnknownBan) as error:
         return problem(404, str(error), "not-there")
     except UserExists as error:
         return problem(409, str(error), "exists")
     except KeyConflict:
         return problem(409, "somebody else changed it at this moment: look at it, and try again", "conflict")
-    except (UserError, AliasError, BanError) as error:
+    except (UserError, AliasError, GrantError, BanError) as error:
         return problem(400, str(error))
-
-
-def _order(name: str) -> tuple[str, ...]:
-    """People and aliases of one domain stand together."""
-    return name.rpartition("@")[::-1]
 
 
 def _text(body: JsonObject, key: str, default: str | None = None) -> str:
@@ -319,7 +369,7 @@ def _text(body: JsonObject, key: str, default: str | None = None) -> str:
 
 
 def _login(body: JsonObject) -> str:
-    """Return the name of a user as he logs in with it."""
+    """Return the canonical form of a request's user name."""
     try:
         return canonical_address(repaired(_text(body, "name")))
     except ValueError as error:

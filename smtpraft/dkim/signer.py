@@ -14,9 +14,11 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from smtpraft.dkim.addresses import UnclearAuthor, authors_of
 from smtpraft.dkim.author import author_domain, header_of
 from smtpraft.dkim.canonical import relaxed_field, relaxed_text
 from smtpraft.dkim.keys import DkimKey, load, sign
+from smtpraft.mailbox import DOMAIN_CHARS_MAX, canonical_domain, split
 
 if TYPE_CHECKING:
     from smtpraft.dkim.keys import PrivateKey
@@ -59,18 +61,21 @@ class Signer:
             self._keys.setdefault(key.domain, []).append(_Key(key, private, algorithm))
 
     def concerns(self, blocks: Sequence[bytes]) -> bool:
-        """True if `signed` is worth its time for this message. Takes some microseconds."""
-        return bool(self._keys_for(header_of(blocks)[0]))
+        """True if there is a key for the author's domain. Takes some microseconds."""
+        return bool(self._keys_for(author_domain(header_of(blocks)[0])))
 
-    def signed(self, trace: bytes, blocks: Sequence[bytes], time_s: float) -> list[bytes]:
+    def signed(
+        self, trace: bytes, blocks: Sequence[bytes], time_s: float, authors: tuple[str, ...] = ()
+    ) -> list[bytes]:
         """Return the message with its signatures behind `trace`, or as it was. Takes a millisecond, a long one more.
 
         `trace` is our own `Received:` field; `blocks` is all that follows it, in pieces cut anywhere. `time_s` is what
-        the signatures say of their time.
+        the signatures say of their time. `authors`, if given, are the addresses that the sender's rights were checked
+        against: the message is signed only if it still has exactly these in the form in which it leaves.
         """
         leaving = self._as_it_leaves([trace + b"".join(blocks[:1]), *blocks[1:]])
         header, number, start = header_of(leaving)
-        keys = self._keys_for(header)
+        keys = self._keys_for(_checked_domain(header, authors) if authors else author_domain(header))
         if not keys or not leaving[0].startswith(trace):
             return [trace, *blocks]
         text = [leaving[number][start:], *leaving[number + 1 :]] if number < len(leaving) else []
@@ -82,13 +87,23 @@ class Signer:
         signatures = [_signature(each, fields, names, digest.digest(), int(time_s)) for each in keys]
         return [trace, *signatures, leaving[0][len(trace) :], *leaving[1:]]
 
-    def _keys_for(self, header: bytes) -> list[_Key]:
-        domain = author_domain(header)
+    def _keys_for(self, domain: str) -> list[_Key]:
+        """Return the keys of `domain`, or of its closest parent that has any."""
+        if len(domain) > DOMAIN_CHARS_MAX:
+            return []
         while domain:
             if keys := self._keys.get(domain):
                 return keys
             domain = domain.partition(".")[2]
         return []
+
+
+def _checked_domain(header: bytes, authors: tuple[str, ...]) -> str:
+    """Return the domain of the first of `authors`; "" if `header` has other authors."""
+    try:
+        return canonical_domain(split(authors[0])[1]) if authors_of(header) == authors else ""
+    except UnclearAuthor:
+        return ""
 
 
 def fields_of(header: bytes) -> list[bytes]:

@@ -25,6 +25,7 @@ FIRST_MS: Final = 60 * 60 * 1000
 LONGEST_MS: Final = 24 * 60 * 60 * 1000
 REMEMBERED_MS: Final = 7 * 24 * 60 * 60 * 1000
 COMMIT_AGAIN_S: Final = 1.0  # while there is no majority
+UNCOMMITTED_MAX: Final = 1000  # each has a task that retries; beyond it the oldest is forgotten
 IPV6_PREFIX: Final = 64  # what one customer has, at least
 
 
@@ -90,10 +91,11 @@ class Bans:
         records.subscribe(lambda space: self._tell() if space is Space.BANS else None)
 
     def list(self) -> list[Ban]:
-        """Return those that hold now, the newest first."""
+        """Return those that hold now, the newest first. Call it in a thread: 10,000 bans take 0.1 s."""
         now_ms = self._now_ms()
-        stored = {network: _decode(value) for network, value in self._records.of(Space.BANS).items()}
-        stored |= self._uncommitted
+        uncommitted = self._uncommitted.copy()  # first: a ban is a record before it leaves this table
+        committed = self._records.of(Space.BANS).copy()
+        stored = {network: _decode(value) for network, value in committed.items()} | uncommitted
         bans = [
             Ban(network, each.until_ms, each.since_ms, each.failures, each.times)
             for network, each in stored.items()
@@ -146,6 +148,8 @@ class Bans:
         log.warning("banned network=%s failures=%d times=%d length_s=%d", network, failures, times, length_ms // 1000)
         self._uncommitted = {key: each for key, each in self._uncommitted.items() if each.until_ms > now_ms}
         self._uncommitted[network] = ban
+        if len(self._uncommitted) > UNCOMMITTED_MAX:
+            del self._uncommitted[next(iter(self._uncommitted))]
         self._tell()
         task = asyncio.get_running_loop().create_task(self._commit(network, ban), name="ban")
         self._tasks.add(task)

@@ -10,8 +10,10 @@ for as long as its account is the same revision.
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import hmac
 import secrets
+from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
@@ -19,7 +21,7 @@ from smtpraft.logins.bans import network_of
 from smtpraft.logins.conversation import Conversation, LoginResult, Step
 from smtpraft.logins.guesses import Guesses
 from smtpraft.logins.hashing import Hashing
-from smtpraft.logins.passwords import NOBODY, SALT_BYTES, SCRAM_ROUNDS, ScramKeys, app_digest, matches
+from smtpraft.logins.passwords import NOBODY, SALT_BYTES, SCRAM_ROUNDS, AppHash, Hash, ScramKeys, app_digest, matches
 from smtpraft.logins.saslprep import prepared
 from smtpraft.logins.scram import Exchange, Malformed
 from smtpraft.logins.talk import BANNED, Ask, Talk, refused
@@ -28,8 +30,9 @@ from smtpraft.mailbox import canonical_address
 from smtpraft.spool.recordclient import Records
 from smtpraft.spool.records import Space
 
-REMEMBERED_MAX: Final = 10_000
+REMEMBERED_MAX: Final = 10_000  # names of real accounts only: 5 MB at most
 WRONG_PASSWORD, UNKNOWN, ACTS = "wrong password", "no such user", "nobody may log in for another"
+NO_NAME, LONG_PASSWORD = "the name is empty or too long", "the password is too long"
 _NO_KEYS: Final = (ScramKeys(bytes(32), bytes(32)),)
 
 
@@ -49,7 +52,12 @@ class ClusterLogins:
     def converse(self, mechanism: str, client: str) -> Conversation:
         """See `conversation.Logins`."""
         side = {"PLAIN": self._plain, "LOGIN": self._login, "SCRAM-SHA-256": self._scram}[mechanism]
-        return Talk(partial(side, client), self._tasks)
+        return Talk(partial(side, client), self._tasks, partial(self._guesses.failed, client))
+
+    def is_valid(self, user: str, credential: bytes, found: Callable[[bool | None], None]) -> None:
+        """See `conversation.Logins`. Other changes of the account, such as a new app password, end no session."""
+        value = self._records.of(Space.USERS).get(user)
+        found(value is not None and credential in map(_credential, _passwords(decode_account(value))))
 
     async def close(self) -> None:
         """End what is being said."""
@@ -62,32 +70,44 @@ class ClusterLogins:
         if len(parts) != 3:
             raise Malformed("no message of PLAIN")
         acts_for, name, password = map(_text, parts)
-        if acts_for and _login_name(acts_for) != _login_name(name):
-            return refused(client, _login_name(name), ACTS)  # the password is not looked at
-        return await self._judge(client, _login_name(name), password)
+        return await self._judge(client, name, password, acts_for)
 
     async def _login(self, client: str, said: bytes | None, ask: Ask) -> Step:
         name = said or await ask(b"Username:")
         password = await ask(b"Password:")
-        return await self._judge(client, _login_name(_text(name)), _text(password))
+        return await self._judge(client, _text(name), _text(password))
 
-    async def _judge(self, client: str, name: str, password: str) -> Step:
+    def _name_or_refusal(self, client: str, typed: str, acts_for: str) -> str | Step:
+        """Return the account name that a client means, or the refusal if there is no need to look at its password."""
         if self._guesses.refuses(client):
-            return refused(client, name, BANNED)
+            return refused(client, typed, BANNED)
+        name = _login_name(typed)
+        if name and (acts_for in ("", typed) or _login_name(acts_for) == name):
+            return name
+        self._guesses.failed(client)
+        return refused(client, name, ACTS if name else NO_NAME)
+
+    async def _judge(self, client: str, typed: str, password: str, acts_for: str = "") -> Step:
+        name = self._name_or_refusal(client, typed, acts_for)
+        if isinstance(name, Step):
+            return name
+        if len(password) > PASSWORD_BYTES_MAX:
+            self._guesses.failed(client)
+            return refused(client, name, LONG_PASSWORD)
         account, revision = await self._account(name)
         if self._guesses.refuses(client):  # only now does this node know all bans
             return refused(client, name, BANNED)
+        kept = account.password if account is not None else None
         proof = hmac.digest(self._key, f"{name}\0{password}".encode(), "sha256")
         known_revision, known_proof = self._remembered.get(name, (0, b""))
-        if account is not None:
-            if revision == known_revision and hmac.compare_digest(proof, known_proof):
-                return Step(LoginResult.WELCOME, user=name)
-            digest = app_digest(password)
-            if digest is not None and any(hmac.compare_digest(digest, app.digest) for app in account.apps):
-                return Step(LoginResult.WELCOME, user=name)
-        kept = account.password if account is not None and len(password) <= PASSWORD_BYTES_MAX else None
+        if kept is not None and revision == known_revision and hmac.compare_digest(proof, known_proof):
+            return _welcome(name, kept)
+        if account is not None and (digest := app_digest(password)) is not None:
+            for app in account.apps:
+                if hmac.compare_digest(digest, app.digest):
+                    return _welcome(name, app)
         async with self._hashing.turn(_whose_turn(client)):
-            if self._guesses.refuses(client):  # for what it has guessed since
+            if self._guesses.refuses(client):  # it may have been banned while it waited
                 return refused(client, name, BANNED)
             right = await self._hashing.work(partial(matches, password if kept else "", kept or NOBODY))
         if kept is None or not right:
@@ -97,27 +117,26 @@ class ClusterLogins:
         self._remembered[name] = revision, proof
         if len(self._remembered) > REMEMBERED_MAX:
             del self._remembered[next(iter(self._remembered))]
-        return Step(LoginResult.WELCOME, user=name)
+        return _welcome(name, kept)
 
     async def _scram(self, client: str, said: bytes | None, ask: Ask) -> Step:
         exchange = Exchange(await ask(b"") if said is None else said, secrets.token_urlsafe(18))
-        name = _login_name(exchange.user)
-        if exchange.authzid and _login_name(exchange.authzid) != name:
-            return refused(client, name, ACTS)
-        if self._guesses.refuses(client):
-            return refused(client, name, BANNED)
+        name = self._name_or_refusal(client, exchange.user, exchange.authzid)
+        if isinstance(name, Step):
+            return name
         account, _ = await self._account(name)
         salt, rounds = (account.scram_salt, account.scram_rounds) if account else (self._decoy(name), SCRAM_ROUNDS)
         answer = await ask(exchange.challenge(salt, rounds))
         account, _ = await self._account(name)  # it may have been minutes
         if self._guesses.refuses(client):
             return refused(client, name, BANNED)
-        signature = exchange.finish(answer, _keys(account) or _NO_KEYS)
+        passwords = _passwords(account)
+        signature = exchange.finish(answer, [each.scram for each in passwords] or _NO_KEYS)
         if signature is None:
             self._guesses.failed(client)
             return refused(client, name, WRONG_PASSWORD if account is not None else UNKNOWN)
-        await ask(signature)  # RFC 4954 §4: a success carries nothing, so the client hears this before
-        return Step(LoginResult.WELCOME, user=name)
+        await ask(signature)  # RFC 4954 §4: a success carries nothing, so this goes as a last challenge
+        return _welcome(name, next(each for each in passwords if each.scram is exchange.proven))
 
     async def _account(self, name: str) -> tuple[Account | None, int]:
         await self._records.catch_up()
@@ -130,11 +149,19 @@ class ClusterLogins:
         return hmac.digest(key, name.encode(), "sha256")[:SALT_BYTES]
 
 
-def _keys(account: Account | None) -> tuple[ScramKeys, ...]:
+def _passwords(account: Account | None) -> tuple[Hash | AppHash, ...]:
     if account is None:
         return ()
-    own = () if account.password is None else (account.password.scram,)
-    return (*own, *(app.scram for app in account.apps))
+    return account.apps if account.password is None else (account.password, *account.apps)
+
+
+def _credential(password: Hash | AppHash) -> bytes:
+    """Return an id of a stored password. The digest is salted, so a password that is set again has a new id."""
+    return hashlib.sha256(password.digest).digest()[:16]
+
+
+def _welcome(name: str, password: Hash | AppHash) -> Step:
+    return Step(LoginResult.WELCOME, user=name, credential=_credential(password))
 
 
 def _text(said: bytes) -> str:
@@ -146,8 +173,11 @@ def _text(said: bytes) -> str:
 
 
 def _login_name(text: str) -> str:
-    """Return the name under which an account is kept; no such name is "", and nobody has it."""
-    return canonical_address(prepared(text.strip())) if 0 < len(text) <= NAME_BYTES_MAX else ""
+    """Return the name under which an account is kept; "" if `text` is empty or too long, before or after SASLprep."""
+    if len(text.encode()) > NAME_BYTES_MAX:
+        return ""
+    name = prepared(text.strip())
+    return canonical_address(name) if len(name.encode()) <= NAME_BYTES_MAX else ""
 
 
 def _whose_turn(client: str) -> str:

@@ -32,6 +32,8 @@ class Step(msgspec.Struct, array_like=True, frozen=True):
     """As it is: whoever sends it writes it in base64."""
     user: str = ""
     """A full address, as it was added."""
+    credential: bytes = b""
+    """Identifies the password that was used, for `Logins.is_valid`. It reveals nothing of the password."""
 
 
 class Conversation(Protocol):
@@ -56,3 +58,9 @@ class Logins(Protocol):
 
     def converse(self, mechanism: str, client: str) -> Conversation:
         """Begin with one of `mechanisms`; `client` is the address it comes from, `192.0.2.1` or `2001:db8::1`."""
+
+    def is_valid(self, user: str, credential: bytes, found: Callable[[bool | None], None]) -> None:
+        """Check that the account and the password of an earlier login still exist, from the node's memory.
+
+        `found` is called once, on the loop, perhaps before this returns; with None if a worker has lost its node.
+        """

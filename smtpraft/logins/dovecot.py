@@ -12,10 +12,10 @@ from typing import Any, Final
 
 from smtpraft.config import Address
 from smtpraft.logins.conversation import Conversation, LoginResult, Step
-from smtpraft.logins.dovecot_link import CONT, FAIL, LINE_BYTES_MAX, DovecotAway, DovecotConnection, escaped, open_link
+from smtpraft.logins.dovecot_link import CONT, FAIL, DovecotAway, DovecotConnection, escaped, open_link
 from smtpraft.logins.guesses import Guesses
-from smtpraft.logins.scram import Malformed
 from smtpraft.logins.talk import BANNED, Ask, Talk, refused
+from smtpraft.logins.users import NAME_BYTES_MAX
 from smtpraft.mailbox import canonical_address, complete
 
 log = logging.getLogger(__name__)
@@ -25,7 +25,8 @@ RETRY_S: Final = 1.0
 CONNECT_S: Final = 10.0
 RENEW_S: Final = 60.0  # a Dovecot that was started anew serves old connections by its old settings, for ever
 PATIENCE_S: Final = 5.0  # a login waits so long for a Dovecot that starts again
-SAID_BYTES_MAX: Final = LINE_BYTES_MAX // 2  # of a client, before base64
+NO_LOGIN: Final = ("nologin", "proxy", "proxy_maybe")
+"""An `OK` with one of these fields is not a login: the account is suspended, or another server checks the password."""
 
 
 class DovecotLogins:
@@ -60,7 +61,11 @@ class DovecotLogins:
 
     def converse(self, mechanism: str, client: str) -> Conversation:
         """See `conversation.Logins`."""
-        return Talk(partial(self._converse, mechanism, client), self._tasks)
+        return Talk(partial(self._converse, mechanism, client), self._tasks, partial(self._guesses.failed, client))
+
+    def is_valid(self, user: str, credential: bytes, found: Callable[[bool | None], None]) -> None:
+        """See `conversation.Logins`. Always True: Dovecot does not report changes, and we keep no password to retry."""
+        found(True)
 
     async def _converse(self, mechanism: str, client: str, said: bytes | None, ask: Ask) -> Step:
         if self._guesses.refuses(client):
@@ -80,9 +85,16 @@ class DovecotLogins:
                 raise DovecotAway("Dovecot cannot say now: its log has the reason")
             self._guesses.failed(client)
             return refused(client, reply.value("user") or "", "Dovecot does not let them in: its log may say why")
-        user = reply.value("user")
+        user = reply.value("user") or ""
+        for field in NO_LOGIN:
+            if reply.value(field) is not None:
+                self._guesses.failed(client)
+                return refused(client, user, f"Dovecot answers with the field {field}")
         if not user:
             raise DovecotAway("Dovecot names no user")
+        if len(user.encode()) > NAME_BYTES_MAX:
+            self._guesses.failed(client)
+            return refused(client, user, "the name is too long")
         return Step(LoginResult.WELCOME, user=canonical_address(complete(user, self._home())))
 
     async def _connection(self) -> DovecotConnection:
@@ -129,8 +141,6 @@ class DovecotLogins:
 
 
 def _encoded(said: bytes) -> str:
-    if len(said) > SAID_BYTES_MAX:
-        raise Malformed("longer than Dovecot takes")
     return base64.b64encode(said).decode()
 
 

@@ -1,6 +1,6 @@
 """Two threads for what takes long with passwords: never more at once, and never the event loop.
 
-Clients take turns, so whoever guesses from one address waits for himself, not others for him.
+Clients take turns, so a flood of guesses from one address delays only that address.
 """
 
 from __future__ import annotations

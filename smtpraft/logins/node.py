@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ipaddress
+import logging
 from collections.abc import Callable
 
 from smtpraft.cluster.clock import passed_s
@@ -13,10 +14,13 @@ from smtpraft.logins.conversation import Logins
 from smtpraft.logins.dovecot import DovecotLogins
 from smtpraft.logins.guesses import Guesses
 from smtpraft.logins.hashing import Hashing
+from smtpraft.logins.passwords import NoArgon2, check_argon2
 from smtpraft.logins.source import parse_users
 from smtpraft.logins.users import Users
 from smtpraft.mailbox import canonical_domain
 from smtpraft.spool.recordclient import Records
+
+log = logging.getLogger(__name__)
 
 
 class NodeLogins:
@@ -37,6 +41,11 @@ class NodeLogins:
         self._dovecot = None if place is None else DovecotLogins(place, guesses, home=lambda: self._home)
         self._cluster = ClusterLogins(records, self._hashing, guesses)
         self.logins: Logins = self._dovecot or self._cluster
+        if place is None and config.tls.cert_file:  # without a certificate nobody can log in
+            try:
+                check_argon2()
+            except NoArgon2 as error:  # not fatal: mail from other servers, and app passwords, still work
+                log.error("%s", error)
 
     def reload(self, config: Config) -> None:
         """Follow new settings; `auth.users` waits for a restart."""

@@ -18,6 +18,7 @@ from typing import Final
 
 import msgspec
 
+from smtpraft.errors import SmtpRaftError
 from smtpraft.logins.saslprep import prepared
 
 SALT_BYTES: Final = 16
@@ -29,6 +30,16 @@ SCRAM_ROUNDS: Final = 100_000  # RFC 7677: 4096 at least. Each login takes the c
 APP_ALPHABET: Final = "abcdefghijkmnopqrstuvwxyz"  # no `l`, which looks like 1; one keyboard of a phone has them all
 APP_GROUPS: Final = 7  # of four letters: 130 bits
 _APP_PASSWORD: Final = re.compile(rf"[{APP_ALPHABET}]{{{4 * APP_GROUPS}}}")
+
+
+class NoArgon2(SmtpRaftError):
+    """The installed `cryptography` cannot compute Argon2id."""
+
+    def __init__(self) -> None:
+        super().__init__(
+            "the installed Python package cryptography lacks Argon2, so passwords can be neither set nor checked:"
+            " install its wheel from PyPI, or build it with OpenSSL 3.2 or later"
+        )
 
 
 class Hidden(msgspec.Struct, array_like=True, frozen=True):
@@ -87,11 +98,25 @@ NOBODY: Final = Hash(bytes(SALT_BYTES), bytes(HASH_BYTES), MEMORY_KIB, PASSES, S
 """Of no password. To judge one by it takes as long as by any other."""
 
 
-def _argon2id(password: str, salt: bytes, memory_kib: int, passes: int) -> bytes:
-    from cryptography.hazmat.primitives.kdf.argon2 import Argon2id  # a tenth of a second, and few nodes need it
+def check_argon2() -> None:
+    """Compute the smallest possible hash.
 
-    function = Argon2id(salt=salt, length=HASH_BYTES, iterations=passes, lanes=1, memory_cost=memory_kib)
-    return function.derive(prepared(password).encode())
+    Raises:
+        NoArgon2: this installation cannot.
+    """
+    _argon2id("", bytes(SALT_BYTES), memory_kib=8, passes=1)
+
+
+def _argon2id(password: str, salt: bytes, memory_kib: int, passes: int) -> bytes:
+    from cryptography.exceptions import UnsupportedAlgorithm  # a tenth of a second, and few nodes need it
+
+    try:
+        from cryptography.hazmat.primitives.kdf.argon2 import Argon2id
+
+        function = Argon2id(salt=salt, length=HASH_BYTES, iterations=passes, lanes=1, memory_cost=memory_kib)
+        return function.derive(prepared(password).encode())
+    except (ImportError, UnsupportedAlgorithm) as error:
+        raise NoArgon2 from error
 
 
 def new_app_password() -> str:

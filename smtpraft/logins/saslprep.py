@@ -33,7 +33,7 @@ def prepared(text: str) -> str:
         if not stringprep.in_table_b1(character)
     )
     form = ucd_3_2_0.normalize("NFKC", mapped)
-    if any(prohibits(character) for character in form for prohibits in _PROHIBITED) or not _reads_one_way(form):
+    if any(prohibits(character) for character in set(form) for prohibits in _PROHIBITED) or not _reads_one_way(form):
         return text
     return form
 

@@ -49,6 +49,8 @@ class Exchange:
         self._bare = first[0][len(self._header) :]
         self._nonce = first["nonce"] + nonce
         self._challenge = ""
+        self.proven: ScramKeys | None = None
+        """The keys of the client's password, once `finish` has accepted its proof."""
         self.user = _unescaped(first["user"])
         self.authzid = _unescaped(first["authzid"] or "")
 
@@ -68,16 +70,15 @@ class Exchange:
             raise Malformed("no final message of SCRAM-SHA-256, or of another exchange")
         proof = _decoded(last["proof"])
         signed = f"{self._bare},{self._challenge},{last['unproven']}".encode()
-        found = None
         for each in keys:
             signature = hmac.digest(each.stored, signed, "sha256")
             if len(proof) == len(signature):
                 client_key = bytes(a ^ b for a, b in zip(proof, signature, strict=True))
                 if hmac.compare_digest(hashlib.sha256(client_key).digest(), each.stored):
-                    found = each
-        if found is None:
+                    self.proven = each
+        if self.proven is None:
             return None
-        return b"v=" + base64.b64encode(hmac.digest(found.server, signed, "sha256"))
+        return b"v=" + base64.b64encode(hmac.digest(self.proven.server, signed, "sha256"))
 
 
 def _text(message: bytes) -> str:

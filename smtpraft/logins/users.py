@@ -22,6 +22,7 @@ from smtpraft.logins.passwords import (
     AppHash,
     Hash,
     Hidden,
+    NoArgon2,
     app_digest,
     hashed,
     new_app_password,
@@ -48,7 +49,7 @@ class UserError(ValueError):
 
 
 class UnknownUser(UserError):
-    """There is no such user, or he has no such app password."""
+    """There is no such user, or no such app password."""
 
 
 class UserExists(UserError):
@@ -123,7 +124,7 @@ class Users:
         return None if value is None else _person(name, value)
 
     async def add(self, name: str, password: str) -> None:
-        """Let `name` send. Without a password he needs app passwords."""
+        """Let `name` send. Without a password only app passwords log in."""
         name = _name(name)
         domain = split(name)[1]
         if not self._serves(domain):
@@ -159,7 +160,7 @@ class Users:
         await self._change(name, change)
 
     async def delete(self, name: str) -> None:
-        """Let `name` send no more; whatever is queued is delivered."""
+        """Delete the account and its grants. Open sessions end at their next MAIL; queued mail is delivered."""
         await self._change(_name(name), lambda _: None)
 
     async def add_app_password(self, name: str, label: str) -> str:
@@ -221,7 +222,10 @@ class Users:
         if not password:
             return None
         async with self._hashing.turn(OPERATOR):
-            return await self._hashing.work(lambda: hashed(password, salt, rounds))
+            try:
+                return await self._hashing.work(lambda: hashed(password, salt, rounds))
+            except NoArgon2 as error:
+                raise UserError(str(error)) from None
 
     async def _make_decoy(self) -> None:
         if DECOY not in self._records.of(Space.SECRETS):

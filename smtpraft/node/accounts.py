@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Sequence
 from time import monotonic
 from typing import Final
@@ -44,10 +45,12 @@ class Accounts:
         self.people = People(self.logins.logins, self._recipients, self.logins.bans.holds)
         self._banned: frozenset[str] = frozenset()
         self._banned_until = 0.0
+        self._listing: asyncio.Future[frozenset[str]] | None = None
         self.logins.bans.subscribe(self._bans_changed)
         self._handlers = PeopleHandlers(
             self.logins.users,
             self.book.aliases,
+            self.book.grants,
             self.logins.bans,
             catch_up=records.catch_up,
             submission=lambda: submission_of(self._config, name_for_people(self._config.smtp.hostname)),
@@ -60,11 +63,19 @@ class Accounts:
 
     def for_workers(self) -> tuple[tuple[str, ...], bool, frozenset[str]]:
         """Return what SMTP workers must know at every moment, the last three fields of their `State`. Asked often."""
-        now = monotonic()
-        if now >= self._banned_until:
-            self._banned_until = now + BANNED_S
-            self._banned = frozenset(ban.network for ban in self.logins.bans.list())
+        self._refresh_bans()
         return self.logins.logins.mechanisms, self._recipients.is_needed, self._banned
+
+    def _refresh_bans(self) -> None:
+        """List the bans in a thread. Workers may learn of one a moment late: the node refuses its logins at once."""
+        if self._listing is not None and self._listing.done():
+            self._banned, self._listing = self._listing.result(), None
+        now = monotonic()
+        if self._listing is None and now >= self._banned_until:
+            self._banned_until = now + BANNED_S
+            self._listing = asyncio.get_running_loop().run_in_executor(
+                None, lambda: frozenset(ban.network for ban in self.logins.bans.list())
+            )
 
     def _bans_changed(self) -> None:
         self._banned_until = 0.0

@@ -23,7 +23,7 @@ class RecipientAnswer(msgspec.Struct, array_like=True, frozen=True):
     it cannot be delivered, the notification stays in the house.
     """
     sender: str = ""
-    """Who the sender is for recipients outside the domains served here; empty: who he says he is."""
+    """Who the sender is for recipients outside the domains served here; empty: the sender of MAIL."""
 
 
 def forwarded(sender: str, recipients: Sequence[str], serves: Callable[[str], bool]) -> Forwarded | None:

@@ -71,6 +71,19 @@ class Authentication:
         self._conversation = logins.converse(mechanism.upper(), session.client_host.removeprefix("IPv6:"))
         return self._tell_login(response)
 
+    def check_login(self, checked: Callable[[str], None]) -> None:
+        """Call `checked` with "" if the client's login is still valid, else with a 421, which ends the session."""
+        logins = self._host.logins
+        assert logins is not None, "the client has logged in"
+
+        def answered(is_valid: bool | None) -> None:
+            if is_valid is None:
+                checked(f"421 4.3.2 {self.hostname} Service shutting down")
+            else:
+                checked("" if is_valid else f"421 4.7.0 {self.hostname} Error: the login was revoked, log in again")
+
+        logins.is_valid(self.session.user, self.session.credential, answered)
+
     def _with_mechanisms(self, ehlo_reply: bytes) -> bytes:
         """Return the reply to EHLO with the ways to log in, if this client could do so now."""
         logins = self._host.logins
@@ -95,6 +108,7 @@ class Authentication:
             case LoginResult.WELCOME:
                 self._statistics.logins += 1
                 session.user = step.user
+                session.credential = step.credential
                 session.authenticated = True
                 session.rights = self._host.handler.rights_of_users
                 log.info("logged in client=%s user=%r helo=%r", session.client_host, step.user, session.host_name)

@@ -125,7 +125,7 @@ class CommandSession(FastConnection, SessionRules):
             self._refuse("mail", refusal)
             self._count_junk()
             return
-        if self.session.user and arguments.path.address:
+        if self.session.user:
             self._ask_sender(arguments)
             return
         self._begin_transaction(arguments)

@@ -13,12 +13,14 @@ import asyncio
 import itertools
 import logging
 from collections.abc import Callable, Sequence
+from functools import partial
 from time import monotonic
-from typing import Final, Protocol
+from typing import Final, Protocol, TypeVar
 
 from smtpraft.config import SmtpSettings
 from smtpraft.errors import NotReplicated, OutcomeUnknown, Stopped
 from smtpraft.recipients.found import RecipientAnswer, Recipients, forwarded
+from smtpraft.smtp.authors import Authorship, AuthorWarnings, check_authors
 from smtpraft.smtp.command import NO_DSN, no_dsn, original_recipient
 from smtpraft.smtp.parties import COMMIT_BYTES_PER_S, Client, SessionOver, Transaction
 from smtpraft.smtp.policy import RelayPolicy
@@ -36,6 +38,9 @@ SubmitMail = Callable[[Submission], None]
 """Where accepted mail goes: `SpoolClient.submit`."""
 RECIPIENTS_MORE: Final = 1000  # as many as one alias may stand for, beyond those that the client names
 FULL: Final = "452 4.3.1 Error: insufficient system storage, try again later"
+FROM_UNKNOWN: Final = "451 4.3.0 Error: the address in the From: field cannot be looked up, try again later"
+
+_T = TypeVar("_T")
 
 
 class HandledSession(Protocol):
@@ -49,6 +54,9 @@ class HandledSession(Protocol):
 
     def wait_anew(self) -> None:
         """Let the time begin again that a client is made to wait for the reply to its final dot."""
+
+    def check_login(self, checked: Callable[[str], None]) -> None:
+        """Call `checked` with "" if the client's login is still valid, else with the refusal."""
 
     def answer_message(self, envelope: Transaction, reply: str) -> None:
         """Take the reply to the final dot; "": nobody knows whether the message is committed, and nothing may be said.
@@ -64,7 +72,7 @@ class WaitingServer(HandledSession, Protocol):
 
 
 class Reception(Submission):
-    """A message between its final dot and the reply: who waits for it, since when, and what he hears."""
+    """A message between its final dot and the reply: the waiting session, and the time at which it began to wait."""
 
     __slots__ = ("_handler", "_server", "_transaction", "trace")
 
@@ -141,6 +149,7 @@ class MailHandler:
         self.next_trace: Callable[[], str] = map(f"{instance}-".__add__, map("%x".__mod__, itertools.count(1))).__next__
         """Return a new transaction's id. Made of builtins, so that the front needs no frame of Python for it."""
         self._dates = DateLine()
+        self._author_warnings = AuthorWarnings(clock)
 
     def date_now(self) -> str:
         """Return the date of a `Received:` line; the same string for a second."""
@@ -177,7 +186,7 @@ class MailHandler:
     def find_recipient(
         self, session: Client, envelope: Transaction, address: str, answered: Callable[[str], None]
     ) -> None:
-        """As `take_recipient` where `must_ask` says so; `answered` hears the refusal, "": taken."""
+        """As `take_recipient` where `must_ask` says so; calls `answered` with the refusal, or with ""."""
         local_part, at, domain = address.rpartition("@")
         if at and (refusal := self._policy.refusal(session.rights, local_part, domain)):
             answered(refusal)
@@ -204,29 +213,70 @@ class MailHandler:
         self._recipients.find(address, envelope.mail_from or "", found)
 
     def commit(self, server: HandledSession, session: Client, envelope: Transaction) -> None:
-        """Commit the message; `server.answer_message` hears the reply to the final dot."""
+        """Commit the message; call `server.answer_message` with the reply to the final dot."""
         if count_received(envelope.content_blocks) > self._settings.max_received_headers:
             server.answer_message(envelope, "554 5.4.6 Error: too many hops")
             return
         if self._full():
             server.answer_message(envelope, FULL)
             return
-        trace = self.next_trace()
+        if session.user:
+            self._commit_for_user(server, session, envelope)
+        else:
+            self._sign(server, session, envelope, self._signing_for(session, envelope))
+
+    def _signing_for(self, session: Client, envelope: Transaction) -> Signing | None:
+        """Return the signer if the client may relay and there is a key for the author's domain."""
         signing = self._signing
         if signing is None or not session.rights.relay or not signing.concerns(envelope.content_blocks):
-            self._hand_over(server, session, envelope, trace, self._with_trace(session, envelope, trace))
-            return
+            return None
+        return signing
 
-        def signed(content: list[bytes]) -> None:
-            try:
-                server.wait_anew()
-                self._hand_over(server, session, envelope, trace, content)
-            except Exception:
-                log.exception("hand-over failed client=%s", session.client_host)
-                unknown = envelope.handed_over
-                server.answer_message(envelope, "" if unknown else "451 4.3.0 Error: internal error, try again later")
+    def _commit_for_user(self, server: HandledSession, session: Client, envelope: Transaction) -> None:
+        """Check the login once more, for MAIL may be hours ago, and then the user's right to the `From:` field."""
+        signing = self._signing_for(session, envelope)
+        refuses = self._settings.foreign_from == "refuse"
 
-        signing.begin(self._with_trace(session, envelope, trace), self._clock(), signed)
+        def login_checked(refusal: str) -> None:
+            if refusal:
+                server.answer_message(envelope, refusal)
+            elif signing is None and not refuses:
+                self._sign(server, session, envelope, None)
+            else:
+                assert self._recipients is not None, "a server with logins knows its addresses"
+                done = _guarded(server, session, envelope, authors_checked)
+                check_authors(self._recipients, session.user, envelope.content_blocks, done)
+
+        def authors_checked(authorship: Authorship | None) -> None:
+            if authorship is None:
+                server.answer_message(envelope, FROM_UNKNOWN)
+            elif authorship.authors:
+                self._sign(server, session, envelope, signing, authorship.authors)
+            else:
+                self._author_warnings.warn(session.user, authorship, is_refused=refuses)
+                if refuses:
+                    server.answer_message(envelope, authorship.refusal)
+                else:
+                    self._sign(server, session, envelope, None)
+
+        server.check_login(_guarded(server, session, envelope, login_checked))
+
+    def _sign(
+        self,
+        server: HandledSession,
+        session: Client,
+        envelope: Transaction,
+        signing: Signing | None,
+        authors: tuple[str, ...] = (),
+    ) -> None:
+        """Add our `Received:` line, sign the message unless `signing` is None, and hand it over."""
+        trace = self.next_trace()
+        content = self._with_trace(session, envelope, trace)
+        if signing is None:
+            self._hand_over(server, session, envelope, trace, content)
+        else:
+            hand_over = partial(self._hand_over, server, session, envelope, trace)
+            signing.begin(content, self._clock(), authors, _guarded(server, session, envelope, hand_over))
 
     def _hand_over(
         self, server: HandledSession, session: Client, envelope: Transaction, trace: str, content: Sequence[bytes]
@@ -331,7 +381,7 @@ class MailHandler:
         return [line, *blocks]
 
     def _dsn_request(self, envelope: Transaction) -> DsnRequest | None:
-        """Return what the sender wants to hear; notices name the address that he wrote, not whom an alias reached."""
+        """Return the notices that the sender asked for; they name the address as given, not an alias's targets."""
         names_originals = envelope.originals and self._takes_dsn()
         if not (envelope.dsn or envelope.envelope_id or envelope.returned or names_originals):
             return None
@@ -342,3 +392,20 @@ class MailHandler:
                 original = original_recipient(envelope.originals[address])
             recipients.append((notify, original))
         return DsnRequest(envelope.returned, envelope.envelope_id, tuple(recipients))
+
+
+def _guarded(
+    server: HandledSession, session: Client, envelope: Transaction, step: Callable[[_T], None]
+) -> Callable[[_T], None]:
+    """Return `step` of a commit as a callback: it restarts the client's timer, and answers the client if it raises."""
+
+    def run(result: _T) -> None:
+        try:
+            server.wait_anew()
+            step(result)
+        except Exception:
+            log.exception("hand-over failed client=%s", session.client_host)
+            unknown = envelope.handed_over
+            server.answer_message(envelope, "" if unknown else "451 4.3.0 Error: internal error, try again later")
+
+    return run

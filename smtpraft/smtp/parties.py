@@ -15,7 +15,7 @@ DATA_GRACE_S: Final = 600.0
 DATA_BYTES_PER_S_MIN: Final = 100  # over a whole DATA, once the grace is over; Postfix has 500 under stress
 MEMORY_WAIT_S: Final = 60.0  # before 354, for which a client waits two minutes (RFC 5321 §4.5.3.2.4)
 CONTENT_WAIT_S: Final = 150.0  # in a message, of which a client waits three minutes to send a block (§4.5.3.2.5)
-QUESTION_S: Final = 120.0  # for what a command must find out; whoever is asked is quicker, or says that he cannot
+QUESTION_S: Final = 120.0  # for what a command must find out; every lookup has a shorter timeout of its own
 COMMIT_BYTES_PER_S: Final = 1024 * 1024  # a large message has so much longer to reach the disks of a majority
 LINGER_S: Final = 2.0
 CLOSE_S: Final = 10.0  # for a client that does not take what we have written
@@ -44,6 +44,8 @@ class Client(Session):
         """True if the client came to a submission port. Then it must log in first, wherever it comes from."""
         self.user = ""
         """Who has logged in, as a full address; empty: nobody."""
+        self.credential = b""
+        """Identifies the password that was used (`Step.credential`)."""
 
 
 class Transaction(Envelope):
@@ -59,7 +61,7 @@ class Transaction(Envelope):
         self.originals: dict[str, str] = {}
         """What the client called a recipient whose address is another one: an alias."""
         self.sender_outside = ""
-        """Who the sender is for recipients outside the domains served here; "": who he says he is."""
+        """Who the sender is for recipients outside the domains served here; "": the sender of MAIL."""
         self.recipients_seen: set[tuple[str, str]] = set()
         self.recipients_refused = False
         self.content_blocks: list[bytes] = []

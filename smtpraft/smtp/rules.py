@@ -11,7 +11,6 @@ from __future__ import annotations
 import logging
 import ssl
 from collections.abc import Callable
-from functools import partial
 from typing import Any, Final, cast
 
 from smtpraft.config import SmtpSettings
@@ -38,6 +37,13 @@ BARE_OCTET: Final = "554 5.5.2 Error: bare CR, LF or NUL in the message"
 
 WEB_VERBS: Final = frozenset((b"GET", b"POST", b"PUT", b"HEAD", b"OPTIONS", b"CONNECT", b"HOST:", b"USER-AGENT:"))
 LONG_COMMANDS: Final = frozenset((b"MAIL", b"RCPT", b"AUTH"))
+
+_SENDER_REFUSALS: Final = {
+    True: "",
+    False: "553 5.7.1 Error: this sender address belongs to somebody else",
+    None: "451 4.3.0 Error: the sender address cannot be looked up, try again later",
+}
+"""By the answer of `Recipients.may_send_as`."""
 
 
 class SessionRules(Authentication):
@@ -168,8 +174,8 @@ class SessionRules(Authentication):
     def _takes_dsn(self) -> bool:
         """True if this client may ask for notifications.
 
-        A stranger may not: his server tells him of what it has handed to us. He could have us write to anybody, with
-        `NOTIFY=SUCCESS` and a forged sender.
+        Other clients may not: `NOTIFY=SUCCESS` with a forged sender would make us write to any address. Their own
+        server reports the hand-over to us instead.
         """
         return (self.session.rights.relay or self.session.needs_login) and self._host.takes_dsn()
 
@@ -184,23 +190,29 @@ class SessionRules(Authentication):
         envelope.envelope_id = arguments.envelope_id
 
     def _ask_sender(self, arguments: MailArguments) -> Any:
-        """Begin a transaction of somebody who has logged in, if the sender's address is his."""
+        """Begin a user's transaction if the login is still valid and the user may send as the sender address."""
         recipients = self._host.recipients
         assert recipients is not None
+        address = arguments.path.address
 
-        def found(is_his: bool | None) -> None:
-            if is_his is None:
-                self._refuse("mail", "451 4.3.0 Error: the sender address cannot be looked up, try again later")
-                return
-            if not is_his:
-                refusal = "553 5.7.1 Error: this sender address belongs to somebody else"
-                self._refuse("mail", refusal, sender=arguments.path.address)
+        def check(answered: Callable[[str], None]) -> None:
+            def login_checked(refusal: str) -> None:
+                if refusal or not address:
+                    answered(refusal)
+                else:
+                    recipients.may_send_as(self.session.user, address, lambda may: answered(_SENDER_REFUSALS[may]))
+
+            self.check_login(login_checked)
+
+        def checked(refusal: str) -> None:
+            if refusal:
+                self._refuse("mail", refusal, sender=address)
                 self._count_junk()
                 return
             self._begin_transaction(arguments)
             self._replies.append(b"250 2.1.0 Ok\r\n")
 
-        return self._ask(partial(recipients.may_send_as, self.session.user, arguments.path.address), found, b"MAIL")
+        return self._ask(check, checked, b"MAIL")
 
     def _recipient_found(self, key: tuple[str, str], count: int, dsn: tuple[str, str], refusal: str) -> None:
         """Answer RCPT after the recipient was looked up; the envelope had `count` of them before."""

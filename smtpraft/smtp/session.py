@@ -140,7 +140,7 @@ class SmtpSession(SessionRules, AiosmtpdConnection):  # type: ignore[misc]  # ai
             self._refuse("mail", status)
             self._count_junk()
             return
-        if self.session.user and arguments.path.address:
+        if self.session.user:
             await self._ask_sender(arguments)
             return
         self._begin_transaction(arguments)

@@ -24,10 +24,15 @@ class MailSigner(Protocol):
     """What signs: `dkim.signer.Signer`."""
 
     def concerns(self, blocks: Sequence[bytes]) -> bool:
-        """True if `signed` is worth its time for this message."""
+        """True if there is a key for the author's domain."""
 
-    def signed(self, trace: bytes, blocks: Sequence[bytes], time_s: float) -> list[bytes]:
-        """Return the message with its signatures behind `trace`. Called in a thread."""
+    def signed(
+        self, trace: bytes, blocks: Sequence[bytes], time_s: float, authors: tuple[str, ...] = ()
+    ) -> list[bytes]:
+        """Return the message with its signatures behind `trace`; with `authors`, only if its `From:` has exactly these.
+
+        Called in a thread.
+        """
 
 
 SignerOf = Callable[[Sequence[DkimKey]], MailSigner]
@@ -47,10 +52,12 @@ class Signing:
         self._statistics = statistics
         self._threads = started_pool(THREADS, "smtpraft-dkim")
 
-    def begin(self, content: Sequence[bytes], time_s: float, signed: Callable[[list[bytes]], None]) -> None:
+    def begin(
+        self, content: Sequence[bytes], time_s: float, authors: tuple[str, ...], signed: Callable[[list[bytes]], None]
+    ) -> None:
         """Sign; `signed` is called on the loop with the message, which is as it was if that failed.
 
-        `content` is our trace line, and then the message.
+        `content` is our trace line, and then the message. For `authors` see `MailSigner.signed`.
         """
         unsigned = list(content)
 
@@ -68,6 +75,5 @@ class Signing:
                 signed(content)
 
         loop = asyncio.get_running_loop()
-        loop.run_in_executor(self._threads, self._signer.signed, content[0], content[1:], time_s).add_done_callback(
-            done
-        )
+        work = loop.run_in_executor(self._threads, self._signer.signed, content[0], content[1:], time_s, authors)
+        work.add_done_callback(done)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from types import MappingProxyType
 from typing import Final
 
@@ -63,7 +63,7 @@ class Records:
         if self._reading is not None:
             self._reading.cancel()
 
-    def of(self, space: Space) -> Mapping[str, bytes]:
+    def of(self, space: Space) -> MappingProxyType[str, bytes]:
         """Return the records of a space; it changes with them."""
         return MappingProxyType(self._known[space])
 

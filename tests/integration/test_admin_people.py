@@ -52,6 +52,10 @@ async def test_what_is_wrong_with_a_change_is_said_with_the_status_that_programs
             ("/v1/users/delete", {"name": "bert@example.org"}, 404),
             ("/v1/users/app-passwords/add", label, 409),
             ("/v1/users/app-passwords/delete", {"name": ANN, "label": "printer"}, 404),
+            ("/v1/users/grant", {"name": "bert@example.org", "address": "@example.org"}, 404),
+            ("/v1/users/grant", {"name": ANN, "address": "example.org"}, 400),
+            ("/v1/users/grant", {"name": ANN}, 400),
+            ("/v1/users/revoke", {"name": ANN, "address": "@example.org"}, 404),
             ("/v1/aliases/put", {"name": "sales@example.org", "targets": []}, 400),
             ("/v1/aliases/add", {"name": "sales@example.org", "targets": ["ann"]}, 400),
             ("/v1/aliases/delete", {"name": "sales@example.org", "targets": ["bert@example.org"]}, 404),
@@ -94,7 +98,7 @@ async def test_only_operators_see_people_and_nobody_sees_a_secret(
         assert PASSWORD not in everything
         assert made["password"] not in everything
         (user,) = said[-3][1]["users"]
-        assert user.keys() == {"name", "has_password", "app_passwords", "created"}
+        assert user.keys() == {"name", "has_password", "app_passwords", "created", "has_account", "grants"}
         assert [app.keys() for app in user["app_passwords"]] == [{"label", "created"}]
         assert node.accounts.logins.users.list()[0].name == ANN
 
@@ -116,6 +120,25 @@ async def test_people_whom_dovecot_knows_are_not_added_here(tmp_path: Path) -> N
     async with daemon(tmp_path, users="dovecot:/run/nothing") as (_, session):
         status, facts = await ask(session, "/v1/users/add", {"name": ANN, "password": PASSWORD})
         assert (status, "dovecot:/run/nothing" in facts["error"]) == (400, True)
+        assert (await ask(session, "/v1/users"))[1]["users"] == []
+
+
+@pytest.mark.parametrize("users", ["cluster", "dovecot:/run/nothing"])
+async def test_grants_are_listed_and_go_with_their_user(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], users: str
+) -> None:
+    async with daemon(tmp_path, users=users) as (node, session):
+        at = "--endpoints", f"127.0.0.1:{node.admin.address[1]}"
+        if users == "cluster":
+            assert (await ask(session, "/v1/users/add", {"name": ANN}))[0] == 200
+        for address in ("Sales@example.org", "@example.net", "info@example.org"):
+            assert (await typed(capsys, "user", "grant", ANN, address, *at))[0] == Exit.OK
+        for expected in (Exit.OK, Exit.NO_SUCH):
+            assert (await typed(capsys, "user", "revoke", ANN, "info@example.org", *at))[0] == expected
+        (user,) = (await ask(session, "/v1/users"))[1]["users"]
+        assert (user["grants"], user["has_account"]) == (["@example.net", "sales@example.org"], users == "cluster")
+        assert "@example.net, sales@example.org" in (await typed(capsys, "user", "list", *at))[1]
+        assert (await typed(capsys, "user", "delete", ANN, *at))[0] == Exit.OK
         assert (await ask(session, "/v1/users"))[1]["users"] == []
 
 

@@ -60,6 +60,8 @@ USERS = """\
 anna@example.org:{PLAIN}correct horse::::::
 bert:{PLAIN}battery staple::::::user=Bert@Example.org
 carl:{PLAIN}one two three::::::
+suspended:{PLAIN}correct horse::::::nologin=y reason=unpaid
+elsewhere:::::::nopassword=y proxy=y host=192.0.2.9
 """
 ANNA = Step(LoginResult.WELCOME, user="anna@example.org")
 WRONG = Step(LoginResult.WRONG)
@@ -147,6 +149,17 @@ async def ask() -> AsyncIterator[Callable[[Address | str], DovecotLogins]]:
     yield make
     for logins in made:
         await logins.close()
+
+
+async def test_an_ok_with_nologin_or_proxy_is_no_login(
+    judge: Judge, ask: Callable[[Address | str], DovecotLogins], caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("INFO", "smtpraft.logins")
+    judge.start()
+    logins = ask(judge.socket)
+    for name, field in (("suspended", "nologin"), ("elsewhere", "proxy")):
+        assert await plain(logins, name, "correct horse") == WRONG
+        assert f"with the field {field}" in caplog.text
 
 
 @pytest.mark.parametrize("over", ["socket", "tcp"])

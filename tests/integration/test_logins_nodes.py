@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path
+from unittest.mock import ANY
 
 import pytest
 
@@ -25,7 +26,7 @@ from tests.waiting import until
 pytestmark = pytest.mark.nodes
 
 ANNA = "anna@example.org"
-WELCOME = Step(LoginResult.WELCOME, user=ANNA)
+WELCOME = Step(LoginResult.WELCOME, user=ANNA, credential=ANY)
 WRONG = Step(LoginResult.WRONG)
 GUESSER = "192.0.2.66"
 

@@ -29,7 +29,7 @@ async function showPeople() {
   if (failed) return;
   // Who walks through the lists by keyboard keeps the place.
   const held = document.activeElement.dataset.key;
-  fill("user-rows", rows(users, "users", userRow, 5, "Nobody can log in."));
+  fill("user-rows", rows(users, "users", userRow, 6, "Nobody can log in."));
   fill("alias-rows", rows(aliases, "aliases", aliasRow, 3, "No address stands for another."));
   fill("ban-rows", rows(bans, "bans", banRow, 4, "Nobody is locked out."));
   const again = held && [...$("people").querySelectorAll("[data-key]")].find((button) => button.dataset.key === held);
@@ -56,12 +56,15 @@ const date = (time) => new Date(time * 1000).toLocaleDateString("en-GB");
 
 function userRow(user) {
   const apps = user.app_passwords.map((app) => el("li", {}, app.label, " ", act("Delete", `${app.label} of ${user.name}`, () => deleteApp(user, app))));
+  const grants = user.grants.map((address) => el("li", {}, address, " ", act("Revoke", `${address} of ${user.name}`, () => revoke(user, address))));
+  const passwordActs = user.has_account ? [act("Change password", user.name, () => changePassword(user)), act("New app password", user.name, () => addApp(user))] : [];
   return el("tr", {},
     told("", el("b", {}, user.name)),
-    told("Password", user.has_password ? "yes" : el("span", { class: "soft" }, "none")),
+    told("Password", user.has_password ? "yes" : el("span", { class: "soft" }, user.has_account ? "none" : "no account here")),
     told("App passwords", apps.length ? el("ul", { class: "apps" }, ...apps) : "–"),
-    told("Added", date(user.created)),
-    el("td", { class: "acts" }, act("Change password", user.name, () => changePassword(user)), act("New app password", user.name, () => addApp(user)), act("Delete", user.name, () => deleteUser(user))),
+    told("Also sends as", grants.length ? el("ul", { class: "apps" }, ...grants) : "–"),
+    told("Added", user.has_account ? date(user.created) : "–"),
+    el("td", { class: "acts" }, ...passwordActs, act("Grant", user.name, () => grant(user.name)), user.has_account ? act("Delete", user.name, () => deleteUser(user)) : ""),
   );
 }
 function aliasRow(alias) {
@@ -156,6 +159,17 @@ function addApp(user) {
 function deleteApp(user, app) {
   change({ title: `Delete the app password ${app.label}?`, note: `${app.label} cannot log in as ${user.name} any more.`, button: "Delete", run: () => talk("/v1/users/app-passwords/delete", { name: user.name, label: app.label }) });
 }
+// Without a name it asks for one: users of Dovecot have no row before their first grant.
+function grant(name) {
+  change({
+    title: name ? `Let ${name} send as` : "Grant an address", note: "@example.org stands for every address of that domain. The user gets no copy of its mail.", button: "Grant",
+    fields: [...(name ? [] : [{ name: "name", label: "User", required: "", autocomplete: "off" }]), { name: "address", label: "Address or @domain", required: "", autocomplete: "off" }],
+    run: (values) => talk("/v1/users/grant", { name, ...values }),
+  });
+}
+function revoke(user, address) {
+  change({ title: `Revoke ${address}?`, note: `${user.name} loses this grant at once, in open sessions too.`, button: "Revoke", run: () => talk("/v1/users/revoke", { name: user.name, address }) });
+}
 
 const addresses = (text) => text.split(/[\s,;]+/).filter(Boolean);
 const to = { name: "targets", label: "Leads to (one address a line)", tag: "textarea", rows: 5, required: "" };
@@ -188,6 +202,7 @@ $("change-form").addEventListener("submit", (event) => { event.preventDefault();
 $("change-cancel").addEventListener("click", closeChange);
 $("change").addEventListener("close", () => { if (!$("change").open) closeChange(); });  // Escape; it is told of late
 $("add-user").addEventListener("click", addUser);
+$("add-grant").addEventListener("click", () => grant());
 $("add-alias").addEventListener("click", addAlias);
 $("people").addEventListener("toggle", () => { if ($("people").open) showPeople(); });
 $("login").addEventListener("close", () => { if ($("people").open) showPeople(); });

@@ -61,10 +61,36 @@ def list_users(client: ApiClient, arguments: Namespace) -> int:
     rows = []
     for user in found:
         apps = [str(app["label"]) for app in _objects(user, "app_passwords")]
-        has = "yes" if user["has_password"] else "no"
-        rows.append((user["name"], has, ", ".join(apps) or "-", _when(user["created"])))
-    print_rows(("NAME", "PASSWORD", "APP PASSWORDS", "ADDED"), rows, arguments.write_out)
+        has = "yes" if user["has_password"] else "no" if user.get("has_account", True) else "-"
+        grants = user.get("grants", [])  # a node of an older release has neither field
+        assert isinstance(grants, list)
+        granted = ", ".join(map(str, grants))
+        rows.append((user["name"], has, ", ".join(apps) or "-", _when(user["created"]), granted or "-"))
+    print_rows(("NAME", "PASSWORD", "APP PASSWORDS", "ADDED", "GRANTS"), rows, arguments.write_out)
     return status
+
+
+def grant(client: ApiClient, arguments: Namespace) -> int:
+    """Let a user send as an address, or as every address of a domain."""
+    facts = _change_grant(client, "grant", arguments)
+    _print_done(facts, arguments, f"{facts['name']} may send as {facts['address']}, on all nodes.")
+    return Exit.OK
+
+
+def revoke(client: ApiClient, arguments: Namespace) -> int:
+    """Take a grant back."""
+    facts = _change_grant(client, "revoke", arguments)
+    _print_done(facts, arguments, f"{facts['name']} has no grant for {facts['address']} any more, on any node.")
+    return Exit.OK
+
+
+def _change_grant(client: ApiClient, action: str, arguments: Namespace) -> Json:
+    answer = client.request_once("POST", f"/v1/users/{action}", {"name": arguments.name, "address": arguments.address})
+    if answer.status == 404 and answer.code() != "not-there":  # the route itself is unknown
+        raise CommandError(Exit.TEMPFAIL, f"{answer.endpoint} runs an older release, without grants: upgrade all nodes")
+    if answer.status != 200:
+        _fail(answer)
+    return answer.json()
 
 
 def delete_user(client: ApiClient, arguments: Namespace) -> int:

@@ -38,12 +38,17 @@ def _add_user(commands: Any, remote: Any) -> None:
     for parser in (add, passwd):
         parser.add_argument("name", metavar="NAME", help=_NAME)
         parser.add_argument("--password-file", metavar="FILE", help="with one line, the password; - reads stdin")
-    listing = actions.add_parser("list", parents=[remote], help="who can log in")
+    listing = actions.add_parser("list", parents=[remote], help="who can log in, and their grants")
     listing.add_argument("text", metavar="TEXT", nargs="?", default="", help="only names with it")
     listing.set_defaults(command=_command("list_users"))
     delete = actions.add_parser("delete", parents=[remote], help="let nobody log in under a name")
     delete.add_argument("name", metavar="NAME")
     delete.set_defaults(command=_command("delete_user"))
+    for action, text in (("grant", "let a user send as another address, too"), ("revoke", "take a grant back")):
+        parser = actions.add_parser(action, parents=[remote], help=text)
+        parser.add_argument("name", metavar="NAME", help="the login, as in ann@example.org")
+        parser.add_argument("address", metavar="ADDRESS", help="sales@example.org, or @example.org for a whole domain")
+        parser.set_defaults(command=_command(action))
     app = actions.add_parser("app", help="passwords for one program each")
     apps = app.add_subparsers(metavar="ACTION", required=True)
     for action, text in (("add", "make a password and print it, once"), ("delete", "lock one program out")):

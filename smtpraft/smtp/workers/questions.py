@@ -52,12 +52,19 @@ class MaySendAs(msgspec.Struct, array_like=True, frozen=True, tag=4):
     address: str
 
 
-Question = Hear | Leave | Find | MaySendAs
+class IsValid(msgspec.Struct, array_like=True, frozen=True, tag=5):
+    """`Logins.is_valid`."""
+
+    user: str
+    credential: bytes
+
+
+Question = Hear | Leave | Find | MaySendAs | IsValid
 
 _decode_question: Final = msgspec.msgpack.Decoder(Question).decode
 _decode_step: Final = msgspec.msgpack.Decoder(Step).decode
 _decode_found: Final = msgspec.msgpack.Decoder(RecipientAnswer).decode
-_decode_his: Final = msgspec.msgpack.Decoder(bool | None).decode
+_decode_verdict: Final = msgspec.msgpack.Decoder(bool | None).decode
 
 GONE_STEP: Final = Step(LoginResult.UNAVAILABLE)
 GONE_FOUND: Final = RecipientAnswer("451 4.3.0 Error: the address cannot be looked up, try again later")
@@ -125,6 +132,12 @@ class Answering:
                     answer(user == address)
                 else:
                     recipients.may_send_as(user, address, answer)
+            case IsValid(user=user, credential=credential):
+                logins = self._people.logins
+                if logins is None:
+                    answer(False)
+                else:
+                    logins.is_valid(user, credential, answer)
 
     def _hear(self, number: int, question: Hear, answer: Callable[[Step], None]) -> None:
         conversation = self._conversations.get(number)
@@ -215,7 +228,11 @@ class NodePeople:
 
     def may_send_as(self, user: str, address: str, found: Callable[[bool | None], None]) -> None:
         """See `Recipients`."""
-        self.ask(MaySendAs(user, address), _decode_his, found, None)
+        self.ask(MaySendAs(user, address), _decode_verdict, found, None)
+
+    def is_valid(self, user: str, credential: bytes, found: Callable[[bool | None], None]) -> None:
+        """See `Logins`."""
+        self.ask(IsValid(user, credential), _decode_verdict, found, None)
 
     def ask(
         self, question: Question, decode: Callable[[Any], Any], told: Callable[[Any], None] | None, gone: object

@@ -198,3 +198,13 @@ def test_opendkim_finds_the_signature_valid(tmp_path: Path) -> None:
         said.append(judged.stdout + judged.stderr)
     assert "2048-bit key) succeeded" in said[0]
     assert " failed: " in said[1]
+
+
+def test_checked_authors_are_signed_only_if_the_message_leaves_with_them() -> None:
+    signer = signer_of([made("example.org", "s1", "ed25519")[0]])
+    for authors, is_signed in ((("joe@Example.ORG",), True), (("jim@example.org",), False)):
+        assert (b"DKIM-Signature" in b"".join(signer.signed(TRACE, [MAIL], NOW, authors))) == is_signed
+
+
+def test_a_domain_of_endless_labels_has_no_key() -> None:
+    assert not signer_of([made("example.org", "s1", "ed25519")[0]])._keys_for("a." * 10_000_000 + "example.org")

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from unittest.mock import patch
+from collections.abc import Awaitable, Callable
+from unittest.mock import ANY, patch
 
 import pytest
+from cryptography.exceptions import UnsupportedAlgorithm
 
+from smtpraft.config import Config, TlsSettings
 from smtpraft.errors import NotReplicated
 from smtpraft.logins import cluster, passwords
 from smtpraft.logins.bans import FIRST_MS
@@ -14,13 +17,15 @@ from smtpraft.logins.cluster import ClusterLogins
 from smtpraft.logins.conversation import LoginResult, Step
 from smtpraft.logins.guesses import A_DAY, A_MINUTE, Guesses
 from smtpraft.logins.hashing import Busy, Hashing
+from smtpraft.logins.node import NodeLogins
+from smtpraft.logins.users import UserError
 
 from .clients import login, plain, said_to, scram
 from .conftest import Site
 
 ANNA = "anna@example.org"
 PASSWORD = "correct horse, battery=ß"
-WELCOME = Step(LoginResult.WELCOME, user=ANNA)
+WELCOME = Step(LoginResult.WELCOME, user=ANNA, credential=ANY)
 WRONG = Step(LoginResult.WRONG)
 MALFORMED = Step(LoginResult.MALFORMED)
 UNAVAILABLE = Step(LoginResult.UNAVAILABLE)
@@ -246,3 +251,70 @@ async def test_the_log_says_what_a_client_is_not_told(
         "'bert@example.org' reason='no such user'",
         "'' reason='no such user'",
     ]
+
+
+@pytest.mark.parametrize("mechanism", [plain, scram])
+async def test_a_login_is_valid_for_as_long_as_its_own_password(
+    site: Site, logins: ClusterLogins, mechanism: Callable[..., Awaitable[Step]]
+) -> None:
+    await site.users.add(ANNA, PASSWORD)
+    apps = [await site.users.add_app_password(ANNA, label) for label in ("phone", "printer")]
+    steps = [await mechanism(logins, ANNA, password) for password in (PASSWORD, PASSWORD, *apps)]
+
+    def valid() -> list[bool | None]:
+        found: list[bool | None] = []
+        for step in steps:
+            logins.is_valid(step.user, step.credential, found.append)
+        return found
+
+    await site.users.add_app_password(ANNA, "tablet")
+    assert valid() == [True, True, True, True]
+    await site.users.delete_app_password(ANNA, "phone")
+    assert valid() == [True, True, False, True]
+    await site.users.change_password(ANNA, PASSWORD)
+    assert valid() == [False, False, False, True]
+    await site.users.delete(ANNA)
+    assert valid() == [False] * 4
+    await site.users.add(ANNA, PASSWORD)
+    assert valid() == [False] * 4
+
+
+@pytest.mark.parametrize(
+    ("mechanism", "message", "step"),
+    [
+        ("PLAIN", f"\0a@{'字' * 250}\0{PASSWORD}", WRONG),
+        ("PLAIN", f"\0a@{'㌖' * 80}\0{PASSWORD}", WRONG),  # SASLprep makes six letters of each
+        ("PLAIN", f"a@{'字' * 250}\0{ANNA}\0{PASSWORD}", WRONG),
+        ("PLAIN", f"bert@example.org\0{ANNA}\0{PASSWORD}", WRONG),
+        ("PLAIN", f"\0{ANNA}\0{'x' * 256}", WRONG),
+        ("PLAIN", "no separators", MALFORMED),
+        ("SCRAM-SHA-256", f"n,,n=a@{'字' * 250},r=x", WRONG),
+        ("SCRAM-SHA-256", f"n,,n={ANNA},r={'x' * 5000}", MALFORMED),
+        ("LOGIN", "x" * 5000, MALFORMED),
+    ],
+    ids=range(9),
+)
+async def test_an_impossible_login_costs_no_lookup_and_counts_towards_a_ban(
+    site: Site, logins: ClusterLogins, monkeypatch: pytest.MonkeyPatch, mechanism: str, message: str, step: Step
+) -> None:
+    await site.users.add(ANNA, PASSWORD)
+    with monkeypatch.context() as patched:
+        patched.delattr(ClusterLogins, "_account")
+        for _ in range(A_MINUTE):
+            assert await said_to(logins.converse(mechanism, GUESSER), message.encode()) == step
+    assert await plain(logins, ANNA, PASSWORD, client=GUESSER) == WRONG
+
+
+async def test_a_cryptography_without_argon2_is_named_at_the_start_and_at_each_use(
+    site: Site, logins: ClusterLogins, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    def unsupported(**_: object) -> None:
+        raise UnsupportedAlgorithm("no argon2id")
+
+    await site.users.add(ANNA, PASSWORD)
+    monkeypatch.setattr("cryptography.hazmat.primitives.kdf.argon2.Argon2id", unsupported)
+    await NodeLogins(Config(tls=TlsSettings(cert_file="node.pem")), site.records, now_ms=site.clock).close()
+    assert "lacks Argon2" in caplog.text
+    assert await plain(logins, ANNA, PASSWORD) == UNAVAILABLE
+    with pytest.raises(UserError, match="lacks Argon2"):
+        await site.users.change_password(ANNA, PASSWORD)

@@ -11,7 +11,7 @@ from smtpraft.recipients.found import RecipientAnswer
 
 ANN = "ann@mx.test"
 PASSWORD = b"correct horse"
-FULL = Step(LoginResult.WELCOME, user=ANN)
+FULL = Step(LoginResult.WELCOME, user=ANN, credential=b"first password")
 WRONG = Step(LoginResult.WRONG)
 
 
@@ -55,6 +55,8 @@ class People:
     def __init__(self, later: bool = False) -> None:
         self.later = later
         self.unavailable = False
+        self.revoked = False
+        self.granted: set[str] = set()
         self.ended = 0
         self.asked: list[Any] = []
         self.aliases: dict[str, RecipientAnswer] = {}
@@ -82,4 +84,7 @@ class People:
         self.answer(found, self.aliases.get(address, known))
 
     def may_send_as(self, user: str, address: str, found: Callable[[bool | None], None]) -> None:
-        self.answer(found, None if self.unavailable else user == address)
+        self.answer(found, None if self.unavailable else address in (user, *self.granted))
+
+    def is_valid(self, user: str, credential: bytes, found: Callable[[bool | None], None]) -> None:
+        self.answer(found, (user, credential) == (FULL.user, FULL.credential) and not self.revoked)

@@ -1,121 +1,124 @@
-"""What a client that may relay may say and a stranger may not, and what becomes of it."""
+"""What a user may do in a session: which `From:` gets a signature, and for how long a login counts."""
 
 from __future__ import annotations
 
+import asyncio
+from typing import Any
+
 import pytest
 
-from .peer import MAIL, Peer, codes
+from smtpraft.node.signing import signer_of
+from smtpraft.smtp.authors import WARN_AGAIN_S, Authorship, AuthorWarnings
+from tests.unit.dkim.test_signer import made
+
+from .peer import Peer, codes
+from .people import ANN, People
+from .test_auth import PLAIN, met
 
 pytestmark = pytest.mark.usefixtures("engine")
 
-STRANGER = "192.0.2.9"
-
-SENDERS = {
-    "a@example.org": "a@example.org",
-    "a@example.org SIZE=10": "a@example.org",
-    "< a@example.org >": "a@example.org",
-    "<root>": "root@mx.test",
-    "root": "root@mx.test",
-    "<postmaster>": "postmaster@mx.test",
-    "<a@example.org.>": "a@example.org",
-    "Scanner <scan@example.org> BODY=8BITMIME": "scan@example.org",
-    '"Scanner, 2nd floor" <scan@example.org>': "scan@example.org",
-}
-RECIPIENTS = {
-    "b@example.net": "b@example.net",
-    "< b@example.net >": "b@example.net",
-    "<<b@example.net>>": "b@example.net",
-    '"b@example.net"': "b@example.net",
-    "'b@example.net' <b@example.net>": "b@example.net",
-    "<try..this..0511@example.net>": '"try..this..0511"@example.net',
-    "<user.@example.net>": '"user."@example.net',
-    "<b@example.net.>": "b@example.net",
-    "<root>": "root@mx.test",
-    "root": "root@mx.test",
-    "postmaster": "ops@example.org",
-    "<postmaster>": "ops@example.org",
-    "<b%far.example@example.net>": "b%far.example@example.net",
-}
-NOBODY = ["", "<", "< >", "a b", "<a@b", "<a@b,c@d>", "<a@b@c>", "a@b <c@d>", "<a@b> x", "<a@>", "@b", "<@b>"]
+BOB = "bob@mx.test"
+KEYS = [made("mx.test", "s1", "ed25519")[0]]
+FOREIGN = [f"From: {BOB}", f"From: {ANN}, {BOB}", f"From: {BOB} <{ANN}>", "From: ann@sub.mx.test"]
+UNCLEAR = [f"From: {ANN}\r\nFrom: {BOB}", f"From: <{ANN}> <{BOB}>", "Subject: no author"]
 
 
-@pytest.mark.parametrize(("written", "meant"), SENDERS.items())
-async def test_a_sender_as_old_programs_write_it(written: str, meant: str) -> None:
-    peer = Peer()
-    said = b"EHLO c\r\nMAIL FROM: " + written.encode() + b"\r\nRCPT TO:<b@c>\r\nDATA\r\n"
-    assert codes(await peer.say(said)) == [250, 250, 250, 354]
-    assert codes(await peer.say(b"\r\n.\r\n")) == [250]
-    assert peer.accepted[0][0].sender == meant
+@pytest.fixture(params=[False, True], ids=["at once", "later"])
+def people(request: pytest.FixtureRequest) -> People:
+    return People(request.param)
+
+
+async def logged_in(people: People, **settings: Any) -> Peer:
+    peer = await met(people, **{"keys": KEYS, "signer_of": signer_of} | settings)
+    assert codes(await peer.say(PLAIN)) == [235]
+    return peer
+
+
+async def begin(peer: Peer, sender: str = ANN) -> None:
+    assert codes(await peer.say(f"MAIL FROM:<{sender}>\r\nRCPT TO:<x@far.test>\r\nDATA\r\n".encode())) == [
+        250,
+        250,
+        354,
+    ]
+
+
+async def end(peer: Peer, header: str) -> int:
+    """Send the content, and return the code of its reply, which may wait for the signing thread."""
+    reply = await peer.say(f"{header}\r\n\r\nText\r\n.\r\n".encode())
+    async with asyncio.timeout(30):
+        while not reply:
+            await asyncio.sleep(0.001)
+            reply = await peer.say(b"")
+    return codes(reply)[0]
+
+
+async def outcome(peer: Peer, header: str, sender: str = ANN) -> str | int:
+    await begin(peer, sender)
+    count = len(peer.accepted)
+    code = await end(peer, header)
+    assert len(peer.accepted) == count + (code == 250)
+    return code if code != 250 else "signed" if b"DKIM-Signature:" in peer.accepted[-1][1] else "unsigned"
+
+
+@pytest.mark.parametrize(("setting", "expected"), [("unsigned", "unsigned"), ("refuse", 550)])
+@pytest.mark.parametrize("sender", [ANN, ""])
+async def test_only_a_from_that_the_user_may_send_as_is_signed(
+    people: People, setting: str, expected: str | int, sender: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    peer = await logged_in(people, foreign_from=setting)
+    for header in (*FOREIGN, *UNCLEAR):
+        assert await outcome(peer, header, sender) == expected, header
+    assert await outcome(peer, f"From: Ann <{ANN}>", sender) == "signed"
+    people.granted.add(BOB)
+    assert await outcome(peer, f"From: {ANN}, {BOB}", sender) == "signed"
+    (warning,) = [record.getMessage() for record in caplog.records if record.levelname == "WARNING"]
+    assert f"user='{ANN}' from='{BOB}'" in warning
+    assert "smtpraft user grant" in warning
     await peer.finish()
 
 
-@pytest.mark.parametrize(("written", "meant"), RECIPIENTS.items())
-async def test_a_recipient_as_old_programs_write_it(written: str, meant: str) -> None:
-    peer = Peer(postmaster="ops@example.org")
-    said = b"EHLO c\r\n" + MAIL + b"RCPT TO:" + written.encode() + b"\r\nDATA\r\n"
-    assert codes(await peer.say(said)) == [250, 250, 250, 354]
-    assert codes(await peer.say(b"\r\n.\r\n")) == [250]
-    assert peer.accepted[0][0].recipients == (meant,)
+async def test_refusing_needs_no_key(people: People) -> None:
+    peer = await logged_in(people, foreign_from="refuse", keys=[])
+    assert [await outcome(peer, f"From: {author}") for author in (BOB, ANN)] == [550, "unsigned"]
     await peer.finish()
 
 
-@pytest.mark.parametrize("written", NOBODY)
-async def test_what_names_nobody_is_refused_to_all(written: str) -> None:
-    for host in ("127.0.0.1", STRANGER):
-        peer = Peer(host=host, local_domains=["b", "c", "d"])
-        said = b"EHLO c\r\n" + MAIL + b"RCPT TO:" + written.encode() + b"\r\n"
-        assert codes(await peer.say(said)) in ([250, 250, 501], [250, 250, 555])
-        await peer.finish()
-
-
-async def test_a_stranger_writes_addresses_as_rfc_5321_has_them() -> None:
-    peer = Peer(host=STRANGER, local_domains=["example.net", "mx.test"])
-    await peer.say(b"EHLO c\r\n")
-    for written in SENDERS:
-        assert codes(await peer.say(f"MAIL FROM:{written}\r\n".encode())) == [501], written
-    await peer.say(MAIL)
-    for written in RECIPIENTS:
-        expected = {"<postmaster>": 250, "<b%far.example@example.net>": 550}.get(written, 501)
-        assert codes(await peer.say(f"RCPT TO:{written}\r\n".encode())) == [expected], written
+async def test_an_author_that_cannot_be_looked_up_now_is_not_sent_unsigned(people: People) -> None:
+    peer = await logged_in(people)
+    people.unavailable = True
+    assert await outcome(peer, f"From: {ANN}", "") == 451
     await peer.finish()
 
 
-@pytest.mark.parametrize(
-    "local_part",
-    [
-        "v%far.example",
-        "far.example!v",
-        '"v@far.example"',
-        r'"v\@far.example"',
-        "v\uff20far.example",
-        "v\uff05far.example",
-    ],
-)
-async def test_a_stranger_names_no_route_through_a_server_that_trusts_us(local_part: str) -> None:
-    said = f"EHLO c\r\nMAIL FROM:<a@b> SMTPUTF8\r\nRCPT TO:<{local_part}@example.net>\r\n".encode()
-    stranger = Peer(host=STRANGER, local_domains=["example.net"])
-    answer = await stranger.say(said)
-    assert codes(answer) == [250, 250, 550]
-    assert b"550 5.7.1 " in answer
-    await stranger.finish()
-    trusted = Peer()
-    assert codes(await trusted.say(said)) == [250, 250, 250]
-    await trusted.finish()
-
-
-async def test_a_source_route_counts_for_nothing() -> None:
-    """RFC 5321 §3.3: the last domain is the one that the mail goes to."""
-    peer = Peer(host=STRANGER, local_domains=["example.net"])
-    said = b"RCPT TO:<@example.net,@x:v@far.example>\r\nRCPT TO:<@far.example:b@example.net>\r\n"
-    assert codes(await peer.say(b"EHLO c\r\n" + MAIL + said)) == [250, 250, 550, 250]
+async def test_mail_of_the_relay_networks_is_signed_for_any_author(people: People) -> None:
+    peer = Peer(people=people, keys=KEYS, signer_of=signer_of, foreign_from="refuse")
+    await peer.say(b"EHLO client.test\r\n")
+    assert await outcome(peer, f"From: {BOB}") == "signed"
     await peer.finish()
 
 
-@pytest.mark.parametrize("written", ["bücher.example", "xn--bcher-kva.example", "BÜCHER.EXAMPLE"])
-async def test_a_domain_is_served_however_it_is_written(written: str) -> None:
-    peer = Peer(host=STRANGER, local_domains=[written])
-    said = "MAIL FROM:<a@b> SMTPUTF8\r\nRCPT TO:<i@bücher.example>\r\nRCPT TO:<i@XN--bcher-kva.example>\r\nDATA\r\n"
-    assert codes(await peer.say(b"EHLO c\r\n" + said.encode())) == [250, 250, 250, 250, 354]
-    assert codes(await peer.say(b"\r\n.\r\n")) == [250]
-    assert peer.accepted[0][0].recipients == ("i@bücher.example",)  # one mailbox, one copy
+@pytest.mark.parametrize("sender", [ANN, ""])
+async def test_a_revoked_login_ends_the_session_at_mail(people: People, sender: str) -> None:
+    peer = await logged_in(people)
+    people.revoked = True
+    assert codes(await peer.say(f"MAIL FROM:<{sender}>\r\nNOOP\r\n".encode())) == [421]
     await peer.finish()
+
+
+async def test_a_transaction_that_was_kept_open_does_not_outlive_the_login(people: People) -> None:
+    peer = await logged_in(people)
+    await begin(peer)
+    people.revoked = True
+    assert await end(peer, f"From: {ANN}") == 421
+    assert not peer.accepted
+    await peer.finish()
+
+
+def test_each_user_is_warned_of_once_in_a_while(caplog: pytest.LogCaptureFixture) -> None:
+    now_s = 0.0
+    warnings = AuthorWarnings(lambda: now_s)
+    counts = []
+    for now_s, user in ((0, ANN), (1, ANN), (2, BOB), (WARN_AGAIN_S, ANN)):  # noqa: B007 - the clock reads it
+        warnings.warn(user, Authorship(foreign="boss@mx.test"), is_refused=False)
+        counts.append(len(caplog.records))
+    assert counts == [1, 1, 2, 3]

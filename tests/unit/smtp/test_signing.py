@@ -35,7 +35,9 @@ class Slow:
     def concerns(self, blocks: Sequence[bytes]) -> bool:
         return True
 
-    def signed(self, trace: bytes, blocks: Sequence[bytes], time_s: float) -> list[bytes]:
+    def signed(
+        self, trace: bytes, blocks: Sequence[bytes], time_s: float, authors: tuple[str, ...] = ()
+    ) -> list[bytes]:
         self.threads.append(threading.current_thread().name)
         assert self.go_on.wait(20)
         if self._fails:

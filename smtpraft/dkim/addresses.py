@@ -1,0 +1,137 @@
+"""Every address that a verifier or a mail reader could take for the author of a message (RFC 5322 §3.6.2, RFC 6854).
+
+    From: "Doe, Jane" <jane@example.org> (at home)       jane@example.org
+    From: Team: jane@example.org, joe@example.org;       both
+    From: joe@example.org <jane@example.org>             both: parsers disagree on an unquoted address in a name
+    From: joe(x)jane@example.org                         unclear
+    no From field, or two of them                        unclear
+
+Rights are checked against the result, so this parser is strict: whatever parsers repair in different ways is unclear.
+That includes unbalanced quotes, comments and brackets, and the obsolete syntax of RFC 5322 §4.4. Display names and
+comments are free text and are not checked.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from typing import Final
+
+from smtpraft.dkim.author import FIELD_BYTES_MAX, HEADER_BYTES_MAX, HEADER_LINES_MAX
+from smtpraft.mailbox import ATOM, LABEL_CHARACTER
+
+AUTHORS_MAX: Final = 10
+ADDRESS_CHARS_MAX: Final = 320
+
+# More than the standard calls a From field: delivery removes a byte order mark, and readers skip blanks before a colon.
+_FROM: Final = re.compile(rb"\n(?:\xef\xbb\xbf)?from[\x00-\x20]*+:")
+_FIELD_END: Final = re.compile(rb"\r\n(?![ \t])|\Z")
+_CONTROL: Final = re.compile(r"[\x00-\x08\x0a-\x1f\x7f]")
+_ENCODED_WORD: Final = re.compile(r"=\?[^?]*+\?[bBqQ]\?[^?]*+\?=")
+
+_QUOTED: Final = r'"(?:[^"\\]|\\.)*+"'
+_SPECIALS: Final = r'"()<>\[\]\\,;:@'
+_WORD: Final = rf"{_QUOTED}|\[[^{_SPECIALS}]*+\]|[^{_SPECIALS} \t]++"
+_TOKEN: Final = re.compile(rf"[ \t]++|[(<>,;:]|(?:{_WORD}|@)++")
+_NAME: Final = re.compile(rf"(?:{_WORD})++")
+_IN_COMMENT: Final = re.compile(r"\\.|[()]|[^\\()]++")
+_ADDRESS: Final = re.compile(
+    rf'(?P<quote>"?)(?P<local_part>(?:{ATOM}+|\.)++)(?P=quote)@{LABEL_CHARACTER}++(?:\.{LABEL_CHARACTER}++)*+\.?'
+)
+
+# The grammar, over one letter for each token: `a` is an address, `w` a word. Programs forget the quotes in `Doe, Jane`.
+_MAILBOX: Final = r"(?:a(?:<a>)?|(?:w[w,]*)?<a>)"
+_GRAMMAR: Final = re.compile(rf"(?:w+:)?{_MAILBOX}(?:,{_MAILBOX})*[,;]?")
+
+
+class UnclearAuthor(ValueError):
+    """The authors cannot be determined with certainty. The text says why, in ASCII, and quotes nothing of the mail."""
+
+
+def authors_of(header: bytes) -> tuple[str, ...]:
+    """Return the addresses in the From field, as written, each once; the first is the one whose domain signs.
+
+    `header` is what `author.header_of` returns.
+
+    Raises:
+        UnclearAuthor: there is not exactly one From field, or it is malformed or beyond the limits.
+    """
+    value = _from_value(header)
+    authors = _addresses(value)
+    if "=?" in value:  # some parsers take an encoded word as a whole, even with a quote or a parenthesis in it
+        authors += _addresses(_ENCODED_WORD.sub("=?", value))
+    distinct = tuple(dict.fromkeys(authors))
+    if len(distinct) > AUTHORS_MAX:
+        raise UnclearAuthor(f"the From: field has more than {AUTHORS_MAX} addresses")
+    return distinct
+
+
+def _from_value(header: bytes) -> str:
+    """Return the unfolded value of the only From field."""
+    if len(header) >= HEADER_BYTES_MAX or header.count(b"\n") > HEADER_LINES_MAX:
+        raise UnclearAuthor("the header is too long")
+    lowered = b"\n" + header.lower()
+    found = _FROM.search(lowered)
+    if found is None:
+        raise UnclearAuthor("the message has no From: field")
+    if _FROM.search(lowered, found.end()):
+        raise UnclearAuthor("the message has more than one From: field")
+    rest = header[found.end() - 1 : found.end() + FIELD_BYTES_MAX + 2]
+    end = _FIELD_END.search(rest)
+    assert end is not None, "the end of the text matches"
+    if end.start() > FIELD_BYTES_MAX:
+        raise UnclearAuthor(f"the From: field is longer than {FIELD_BYTES_MAX} bytes")
+    return rest[: end.start()].replace(b"\r\n", b"").decode("utf-8", "surrogateescape")
+
+
+def _addresses(value: str) -> list[str]:
+    """Return the addresses of a field's value; one that stands where a display name belongs comes last."""
+    kinds: list[str] = []
+    addresses: list[str] = []
+    as_names: list[str] = []
+    for word in _tokens(value):
+        if word in ("<", ">", ",", ";", ":"):
+            if word == "<" and kinds[-1:] == ["a"]:
+                as_names.append(addresses.pop())
+            kinds.append(word)
+        elif _NAME.fullmatch(word):
+            kinds.append("w")
+        elif _is_address(word):
+            kinds.append("a")
+            addresses.append(word)
+        else:
+            raise _malformed()
+    if _CONTROL.search(value) or not _GRAMMAR.fullmatch("".join(kinds)):
+        raise _malformed()
+    return addresses + as_names
+
+
+def _tokens(value: str) -> Iterator[str]:
+    """Yield punctuation, words and addresses; skip white space and comments."""
+    depth = at = 0
+    while at < len(value):
+        found = (_IN_COMMENT if depth else _TOKEN).match(value, at)
+        if found is None:
+            raise _malformed()
+        at, word = found.end(), found[0]
+        if depth or word == "(":
+            depth += (word == "(") - (word == ")")
+        elif word[0] not in " \t":
+            yield word
+    if depth:
+        raise _malformed()
+
+
+def _is_address(word: str) -> bool:
+    """True if `word` is an address that no reader shows as another one.
+
+    Readers decode encoded words even in a local part, and some cut a quoted one at an `@` or a bracket in it.
+    """
+    found = _ADDRESS.fullmatch(word) if len(word) <= ADDRESS_CHARS_MAX else None
+    if found is None or "=?" in word or not found["local_part"].isprintable():
+        return False
+    return not any("\ud800" <= character <= "\udfff" for character in word)  # not UTF-8
+
+
+def _malformed() -> UnclearAuthor:
+    return UnclearAuthor("the From: field is not a valid list of addresses")
