@@ -48,7 +48,11 @@ STARTTLS: Final = "STARTTLS"
 REPLIES_AHEAD_MAX: Final = 1000  # a server that talks without being asked is not buffered without end
 REPLY_LINE_BYTES_MAX: Final = 2048  # RFC 5321 §4.5.3.1.5 asks for 512; of what is longer the beginning counts
 REPLY_BYTES_MAX: Final = 64 * 1024
+REPLY_LINES_MAX: Final = 500
+LINES_AT_ONCE_MAX: Final = 5000  # in one read: 50 for each recipient of a transaction
+UNREAD_CHARS_MAX: Final = 1024 * 1024  # in all replies that wait to be read
 REPLIES_HEARD_MAX: Final = 8
+NAME_CHARS_MAX: Final = 255  # RFC 5321 §4.5.3.1.2
 
 _REPLY_LINE: Final = re.compile(rb"([2-5][0-9][0-9])(?:([ \t-])(.*))?", re.DOTALL)
 
@@ -81,6 +85,8 @@ class OutgoingSession(asyncio.Protocol):
         self._layer: ClientLayer | None = None
         self._parser = ReplyParser()
         self.replies: deque[Reply] = deque()
+        self._uncounted_bytes = 0
+        """Received since the size of `replies` was last checked."""
         self._waiter: asyncio.Future[None] | None = None
         self._wanted = 0
         self._patience_s = 0.0
@@ -162,7 +168,7 @@ class OutgoingSession(asyncio.Protocol):
         reply = await self._hello("connect", b"")
         if reply.code != 220:
             raise self._refused(reply, "connect")
-        self.greeted_by = reply.text.partition(" ")[0]
+        self.greeted_by = reply.text[:NAME_CHARS_MAX].partition("\n")[0].partition(" ")[0]
         await self._say_hello(hostname)
         if demand.use is Use.NEVER or demand.implicit:
             return
@@ -178,7 +184,7 @@ class OutgoingSession(asyncio.Protocol):
         if reply is None:
             raise TlsFailed(f"{self._why} while waiting for the answer to STARTTLS")
         if reply.code != 220:
-            raise TlsFailed(f"it answered STARTTLS with {reply.code} {reply.text}")
+            raise TlsFailed(f"it answered STARTTLS with {reply.code} {reply.text[:TEXT_CHARS_MAX]}")
         await self._secure(tls, demand)
         try:
             await self._say_hello(hostname)  # RFC 3207 §4.2: what it said before does not count
@@ -382,18 +388,27 @@ class OutgoingSession(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         try:
-            self.replies.extend(self._parser.feed(data))
+            replies = self._parser.feed(data)
         except MalformedReply as error:
             self._break(f"protocol error, {error}")
             self.abort()
             return
+        self.replies.extend(replies)
+        self._uncounted_bytes += len(data)
         if len(self.replies) > REPLIES_AHEAD_MAX:
             self._break("protocol error, replies to nothing")
             self.abort()
-        elif self.replies:
-            self._deadline = self._loop.time() + self._patience_s  # of the next one
+        elif self._uncounted_bytes > REPLY_BYTES_MAX and self._count_unread() > UNREAD_CHARS_MAX:
+            self._break(f"protocol error, more than {UNREAD_CHARS_MAX} characters of replies at once")
+            self.abort()
+        elif replies:  # only a complete reply moves the deadline: a trickle of bytes must not hold the session
+            self._deadline = self._loop.time() + self._patience_s
             if self._waiter is None or self._complete():
                 self._wake()
+
+    def _count_unread(self) -> int:
+        self._uncounted_bytes = 0
+        return sum(len(reply.text) for reply in self.replies)
 
     def eof_received(self) -> bool:
         self._break("lost connection")
@@ -495,6 +510,8 @@ class ReplyParser:
         Raises:
             MalformedReply: the connection is of no use any more.
         """
+        if len(data) > LINES_AT_ONCE_MAX and data.count(b"\n") > LINES_AT_ONCE_MAX:
+            raise MalformedReply(f"more than {LINES_AT_ONCE_MAX} reply lines at once")
         if self._rest:
             data = self._rest + data
         replies: list[Reply] = []
@@ -521,11 +538,13 @@ class ReplyParser:
         self._size += len(text) + 4
         if self._size > REPLY_BYTES_MAX:
             raise MalformedReply(f"reply longer than {REPLY_BYTES_MAX} bytes")
+        if len(self._lines) == REPLY_LINES_MAX:
+            raise MalformedReply(f"reply longer than {REPLY_LINES_MAX} lines")
         self._lines.append(text)
         if match[2] == b"-":
             return None
         reply = Reply(int(match[1]), b"\n".join(self._lines).decode("utf-8", "replace"))
-        if len(self._lines) == 1 and len(self._heard) < REPLIES_HEARD_MAX:
+        if len(self._lines) == 1 and len(self._heard) < REPLIES_HEARD_MAX and len(line) <= REPLY_LINE_BYTES_MAX:
             self._heard[line] = reply
         self._lines.clear()
         self._size = 0
