@@ -61,3 +61,5 @@ class Domains:
         internet = internet_of(settings, is_us=is_us, rng=rng, now_ms=now_ms, sites=sites, records=records)
         self.servers: Callable[[str], ServerSet] = lambda domain: DomainServers(domain, internet)
         """Returns the servers of a domain."""
+        self.close = internet.close
+        """Stops the work in the background."""

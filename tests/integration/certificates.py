@@ -38,6 +38,10 @@ class Authority:
         since = until - dt.timedelta(days=30) if until is not None else None
         return self._ca.issue_cert(*names, not_before=since, not_after=until, key_type=kind)
 
+    def issue_by_common_name(self, name: str) -> trustme.LeafCert:
+        """Return a certificate that has `name` as its subject's CN, and no DNS name among its alternative names."""
+        return self._ca.issue_cert("postmaster@example.org", common_name=name, key_type=_EC)
+
     @property
     def pem(self) -> bytes:
         return self._ca.cert_pem.bytes()

@@ -17,6 +17,7 @@ from smtpraft.delivery import laststep
 from smtpraft.delivery.attempt import Abandoned, DestinationFailed, OutgoingMail, Verdict
 from smtpraft.delivery.content.text import MailText
 from smtpraft.delivery.internet.demands import demand_of
+from smtpraft.delivery.internet.exchangers import HostOrder
 from smtpraft.delivery.internet.resolver import Resolver
 from smtpraft.delivery.smtp.client import SmtpConnection
 from smtpraft.delivery.smtp.login import Login
@@ -105,7 +106,7 @@ async def test_a_server_is_asked_for_the_name_that_dns_has_for_it(authority: Aut
         return None
 
     demand = await demand_of(
-        Resolver(), host, 25, domain="example.org", names=(host,), secure=False, policy_of=no_policy
+        Resolver(), host, 25, domain="example.org", order=HostOrder(()), addresses=(), policy_of=no_policy
     )
     async with Sink(tls=serving) as sink:
         connection = await opened(sink, demand)
@@ -454,3 +455,12 @@ async def test_silence_in_the_handshake_is_given_up(authority: Authority, monkey
 def test_on_uvloop_too(check: Callable[[Authority], Coroutine[None, None, None]], authority: Authority) -> None:
     """The product's loop; its transports are not asyncio's."""
     uvloop.run(asyncio.wait_for(check(authority), LIMIT_S))
+
+
+async def test_the_common_name_counts_for_a_smart_host_but_not_under_mta_sts(authority: Authority) -> None:
+    """RFC 8461 §4.2."""
+    async with Sink(tls=context(authority.issue_by_common_name(NAME))) as sink:
+        assert "its certificate is for no name" in await refused(sink, BY_NAME)
+        connection = await opened(sink, TlsDemand(Use.REQUIRED, Check.NAMES, (NAME,), source="route"))
+        assert connection.security == "TLSv1.3 verified"
+        connection.quit()

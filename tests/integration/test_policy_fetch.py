@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import gzip
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
+import trustme
 from aiohttp import web
 
 from smtpraft.delivery.internet.policy import BadPolicy, Mode
@@ -17,6 +19,7 @@ from tests.integration.certificates import Authority, context
 
 TEXT = "version: STSv1\nmode: enforce\nmx: mail.example.com\nmax_age: 604800\n"
 NAME = "mta-sts.example.com"
+GZIPPED_TEXT = {"Content-Type": "text/plain", "Content-Encoding": "gzip"}
 
 
 class Loopback:
@@ -43,7 +46,9 @@ def authority(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Authority:
 
 
 @asynccontextmanager
-async def publishing(answer: web.Response, authority: Authority, *names: str) -> AsyncIterator[PolicyFetcher]:
+async def publishing(
+    answer: web.Response, authority: Authority, *names: str, leaf: trustme.LeafCert | None = None
+) -> AsyncIterator[PolicyFetcher]:
     """Serve `answer`, and yield who asks for it."""
     asked: list[str] = []
 
@@ -55,7 +60,7 @@ async def publishing(answer: web.Response, authority: Authority, *names: str) ->
     app.router.add_get("/{path:.*}", answered)
     runner = web.AppRunner(app)
     await runner.setup()
-    site = web.TCPSite(runner, "127.0.0.1", 0, ssl_context=context(authority.issue(*(names or (NAME,)))))
+    site = web.TCPSite(runner, "127.0.0.1", 0, ssl_context=context(leaf or authority.issue(*(names or (NAME,)))))
     await site.start()
     try:
         yield PolicyFetcher(Loopback(), private_destinations=True, port=runner.addresses[0][1])
@@ -77,6 +82,10 @@ async def test_a_policy_is_a_page_of_plain_text(authority: Authority) -> None:
         (lambda: web.Response(status=301, headers={"Location": "/elsewhere"}), "answers 301"),
         (lambda: web.Response(text=TEXT, content_type="text/html"), "not text/plain"),
         (lambda: web.Response(text=TEXT + "x: y\n" * SIZE_BYTES_MAX), "is longer than"),
+        (lambda: web.Response(body=gzip.compress(bytes(20_000_000), 1), headers=GZIPPED_TEXT), "is longer than"),
+        (lambda: web.Response(text=TEXT, headers={f"X-{number}": "x" for number in range(200)}), "Too many headers"),
+        (lambda: web.Response(text=TEXT, headers={"X": "x" * 10_000}), "more than 8190 bytes"),
+        (lambda: web.Response(body=b"", headers={"Content-Type": "(" * 8000}), "not text/plain"),
         (lambda: web.Response(text="hello"), "a line without a colon"),
     ],
 )
@@ -93,6 +102,12 @@ async def test_a_wrong_certificate_is_no_answer(authority: Authority) -> None:
         async with publishing(web.Response(text=TEXT), issuer, name) as fetcher:
             with pytest.raises(BadPolicy, match="certificate"):
                 await fetcher.fetch("example.com")
+
+
+async def test_the_common_name_of_the_web_server_does_not_count(authority: Authority) -> None:
+    async with publishing(web.Response(text=TEXT), authority, leaf=authority.issue_by_common_name(NAME)) as fetcher:
+        with pytest.raises(BadPolicy, match="certificate"):
+            await fetcher.fetch("example.com")
 
 
 async def test_a_private_address_is_not_asked() -> None:

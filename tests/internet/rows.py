@@ -101,6 +101,7 @@ _TO_PLAIN: Final = "@ MX 10 mx\nmx A 198.51.100.12\n"
 _TO_STRANGER: Final = "@ MX 10 mx\nmx A 198.51.100.13\n"
 _TO_BRITTLE: Final = "@ MX 10 mx\nmx A 198.51.100.14\n"
 _TO_EXIM: Final = "@ MX 10 mx\nmx A 198.51.100.15\n"
+_TO_UNSIGNED_ALIAS: Final = "@ MX 10 mx\nmx CNAME mx.tlsa-unsigned.test.\n"
 _TLSA: Final = "_25._tcp.mx TLSA"
 _WRONG: Final = f"{_TLSA} 3 1 1 {'ab' * 32}\n"
 _UNUSABLE: Final = f"{_TLSA} 0 1 1 {'ab' * 32}\n"
@@ -126,6 +127,8 @@ DANE: Final = [
     Row("tlsa-unusable-without-starttls", f"{_TO_PLAIN}{_UNUSABLE}", Waits()),
     Row("tlsa-unknown-yet", "@ MX 10 mx.tlsa-forged.test.", Waits()),
     Row("tlsa-unknown-then-another", "@ MX 10 mx.tlsa-forged.test.\n@ MX 20 a.exim.test.", EXIM),
+    Row("dane-behind-an-alias", f"{_TO_UNSIGNED_ALIAS}{_TLSA} {{right}}", POSTFIX),
+    Row("dane-wrong-behind-an-alias", f"{_TO_UNSIGNED_ALIAS}{_WRONG}", Waits()),
     Row("tlsa-unsigned", f"{_TO_POSTFIX}{_WRONG}", POSTFIX, Kind.UNSIGNED),
 ]
 
@@ -150,6 +153,12 @@ MTA_STS: Final = [
     Row("sts-none", f"{_STS}@ MX 10 a.stranger.test.", STRANGER, policy=policy("none")),
     Row("sts-hidden", f"{_STS}@ MX 10 a.stranger.test.", Waits(), policy=policy("enforce", "*.stranger.test")),
     Row("sts-without-policy", f"{_STS}@ MX 10 a.stranger.test.", STRANGER),
+    Row(
+        "sts-despite-unusable-tlsa",
+        f"{_STS}{_TO_STRANGER}{_UNUSABLE}",
+        Waits(),
+        policy=policy("enforce", "mx.sts-despite-unusable-tlsa.test"),
+    ),
     Row(
         "dane-before-sts",
         f"{_STS}{_TO_STRANGER}{_TLSA} {{strange}}",

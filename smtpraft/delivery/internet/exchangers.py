@@ -32,9 +32,11 @@ class HostOrder(NamedTuple):
 
     hosts: tuple[Exchanger, ...]
     secure: bool = False
-    """DNSSEC vouches for the list."""
+    """True if the host names cannot be forged: the MX records are signed, or the domain itself is the host."""
     is_literal: bool = False
     """The only host is an address, which stood in the place of a domain."""
+    expanded_domain: str = ""
+    """The name that has the MX records, after all CNAMEs; "" if there are no such records."""
 
 
 async def plan(dns: Dns, domain: str, *, is_us: Callable[[str], bool], rng: random.Random) -> HostOrder:
@@ -59,12 +61,12 @@ async def plan(dns: Dns, domain: str, *, is_us: Callable[[str], bool], rng: rand
         case Kind.NO_NAME:
             raise Undeliverable(failed("5.1.2", f"there is no domain {domain}", COMMAND))
         case Kind.NO_DATA:
-            hosts = [Exchanger(0, domain)]
+            return HostOrder(_without_us(domain, [Exchanger(0, domain)], is_us), secure=True)  # RFC 7672 §2.2.2
         case Kind.FOUND:
             hosts = _in_order(found, rng)
     if not hosts:
         raise Undeliverable(failed("5.1.10", f"{domain} takes no mail", COMMAND))  # RFC 7505
-    return HostOrder(_without_us(domain, hosts, is_us), found.secure)
+    return HostOrder(_without_us(domain, hosts, is_us), found.secure, expanded_domain=found.name)
 
 
 def comes_back(domain: str) -> Undeliverable:

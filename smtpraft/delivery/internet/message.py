@@ -3,8 +3,8 @@
     question    id u16 | flags u16 | counts 4 x u16 | name, type u16, class u16 | OPT: EDNS, 1232 bytes, DO
     answer      the same header | the question | records: name, type u16, class u16, TTL u32, length u16, data
 
-With mail for thousands of domains half of a node's work is DNS, and dnspython takes three times as long for a question.
-What does not come out whole here (a truncated answer, a strange one) is asked again by it.
+With mail for thousands of domains half of a node's work is DNS. dnspython takes three times as long for a question, and
+has no limit on the work for one answer. Here an answer costs a few milliseconds at most, whatever its 64 KiB hold.
 """
 
 from __future__ import annotations
@@ -16,22 +16,30 @@ from typing import Final, NamedTuple
 TYPES: Final = {"A": 1, "CNAME": 5, "SOA": 6, "PTR": 12, "MX": 15, "TXT": 16, "AAAA": 28, "TLSA": 52}
 PAYLOAD_BYTES: Final = 1232  # what passes every network whole
 
+RECORDS_MAX: Final = 256  # in the answer section, CNAMEs and signatures included
+LABELS_MAX: Final = 4096  # labels and compression pointers that are followed in one message
+TEXT_PIECES_MAX: Final = 64  # in one TXT record; a DKIM key of 4096 bits has 4
+
 NO_ERROR: Final = 0
 NO_NAME: Final = 3
 
-_NAME_AT: Final = {TYPES["MX"]: 2, TYPES["PTR"]: 0}
-"""Where a name begins in the data, which may be written in short."""
+_NAME_AT: Final = {TYPES["MX"]: 2, TYPES["PTR"]: 0, TYPES["CNAME"]: 0}
+"""The offset in a record's data of a name that may be compressed."""
 _HEADER: Final = struct.Struct(">HHHHHH")
 _RECORD: Final = struct.Struct(">HHIH")
 _FLAGS: Final = 0x0120  # RD: recurse, AD: we understand it
 _OPT: Final = b"\0" + struct.pack(">HHIH", 41, PAYLOAD_BYTES, 0x8000, 0)  # DO: with signatures
 _IN: Final = 1
 _CHAIN_MAX: Final = 16  # of CNAMEs, as resolvers follow them
-_JUMPS_MAX: Final = 64
+_NAME_CHARS_MAX: Final = 253
 
 
 class Odd(ValueError):
-    """The message is not one that this module reads."""
+    """The message is truncated, malformed, or not an answer to the question."""
+
+
+class TooLarge(ValueError):
+    """The answer exceeds a limit. None of it is used: a part could lack the record that demands TLS."""
 
 
 class DnsAnswer(NamedTuple):
@@ -73,7 +81,8 @@ def read(message: bytes, id: int, name: str, type: str) -> DnsAnswer:
     """Return what `message` answers to that question.
 
     Raises:
-        Odd: it is no answer to it, is truncated, or broken.
+        Odd: it is truncated, malformed, or answers another question.
+        TooLarge: it exceeds `RECORDS_MAX` or `LABELS_MAX`.
     """
     try:
         return _read(message, id, name.removesuffix(".").lower(), TYPES[type])
@@ -84,40 +93,43 @@ def read(message: bytes, id: int, name: str, type: str) -> DnsAnswer:
 def _read(message: bytes, id: int, name: str, type: int) -> DnsAnswer:
     found_id, flags, questions, answers, authorities, _ = _HEADER.unpack_from(message)
     if found_id != id or flags & 0xFA00 != 0x8000 or questions != 1:  # an answer, a plain query, not truncated
-        raise Odd("no whole answer")
-    asked, at = _name(message, _HEADER.size)
+        raise Odd("not a complete answer")
+    names = _Names(message)
+    asked, at = names.read(_HEADER.size)
     if asked != name or struct.unpack_from(">HH", message, at) != (type, _IN):
-        raise Odd("an answer to something else")
+        raise Odd("an answer to another question")
+    if answers > RECORDS_MAX:
+        raise TooLarge(f"the answer has {answers} records; the limit is {RECORDS_MAX}")
     at += 4
     data: dict[str, list[tuple[int, bytes]]] = {}
     aliases: dict[str, tuple[int, str]] = {}
     for _ in range(answers):
-        owner, at = _name(message, at)
+        owner, at = names.read(at)
         kind, class_, ttl_s, length = _RECORD.unpack_from(message, at)
         at += _RECORD.size
-        if class_ == _IN and kind == type:
-            data.setdefault(owner, []).append((ttl_s, _data(message, at, length, type)))
-        elif class_ == _IN and kind == TYPES["CNAME"]:
-            aliases[owner] = ttl_s, _name(message, at)[0]
-        at += length
-        if at > len(message):
+        if at + length > len(message):
             raise Odd("it ends too early")
+        if class_ == _IN and kind == type:
+            data.setdefault(owner, []).append((ttl_s, _data(message, names, at, length, type)))
+        elif class_ == _IN and kind == TYPES["CNAME"]:
+            aliases[owner] = ttl_s, names.read(at)[0]
+        at += length
     ttls = [1 << 31]
-    for _ in range(_CHAIN_MAX):
-        if name not in aliases or name in data:
-            break
+    while name in aliases and name not in data:
+        if len(ttls) > _CHAIN_MAX:
+            raise Odd(f"more than {_CHAIN_MAX} CNAMEs in a row")
         ttl_s, name = aliases[name]
         ttls.append(ttl_s)
     code, authentic = flags & 15, bool(flags & 0x20)
     if name in data:
         ttls += [ttl_s for ttl_s, _ in data[name]]
         return DnsAnswer(code, authentic, name, tuple(content for _, content in data[name]), min(ttls))
-    return DnsAnswer(code, authentic, name, (), _denied_s(message, at, authorities))
+    return DnsAnswer(code, authentic, name, (), _denied_s(message, names, at, authorities))
 
 
-def _denied_s(message: bytes, at: int, authorities: int) -> int:
-    for _ in range(authorities):
-        _, at = _name(message, at)
+def _denied_s(message: bytes, names: _Names, at: int, authorities: int) -> int:
+    for _ in range(min(authorities, RECORDS_MAX)):
+        _, at = names.read(at)
         kind, _, ttl_s, length = _RECORD.unpack_from(message, at)
         at += _RECORD.size
         if kind == TYPES["SOA"]:
@@ -127,38 +139,59 @@ def _denied_s(message: bytes, at: int, authorities: int) -> int:
     return -1
 
 
-def _data(message: bytes, at: int, length: int, type: int) -> bytes:
-    """Return a record's data, with a whole name in it."""
-    content = message[at : at + length]
-    if len(content) != length:
-        raise Odd("it ends too early")
+def _data(message: bytes, names: _Names, at: int, length: int, type: int) -> bytes:
+    """Return a record's data, with any name in it uncompressed."""
     if type not in _NAME_AT:
-        return content
-    before = _NAME_AT[type]
-    return content[:before] + wire_name(_name(message, at + before)[0])
+        return message[at : at + length]
+    name, end = names.read(at + _NAME_AT[type])
+    if end != at + length:
+        raise Odd("a name that does not fill its record")
+    return message[at : at + _NAME_AT[type]] + wire_name(name)
 
 
-def _name(message: bytes, at: int) -> tuple[str, int]:
-    """Return a name in lower case, and where it ends; a part of it may stand elsewhere in the message."""
-    labels: list[str] = []
-    end = 0
-    for _ in range(_JUMPS_MAX + 128):
-        length = message[at]
-        if length >= 0xC0:
-            end = end or at + 2
-            at = (length & 0x3F) << 8 | message[at + 1]
-            continue
-        if length > 63:
-            raise Odd("a label of an unknown kind")
-        at += 1
-        if not length:
-            return ".".join(labels), end or at
-        label = message[at : at + length].decode("ascii").lower()
-        if "." in label or len(label) != length or not label.isprintable():
-            raise Odd("a strange name")
-        labels.append(label)
-        at += length
-    raise Odd("a name without end")
+class _Names:
+    """Reads the names of one message, with one budget of work for all of them (RFC 1035 §4.1.4)."""
+
+    __slots__ = ("_known", "_message", "_steps_left")
+
+    def __init__(self, message: bytes) -> None:
+        self._message = message
+        self._known: dict[int, str] = {}
+        """Names by offset: most owner names are one pointer to a name that was read before."""
+        self._steps_left = min(len(message), LABELS_MAX)
+
+    def read(self, at: int) -> tuple[str, int]:
+        """Return the name at an offset in lower case, and the offset after it."""
+        message = self._message
+        labels: list[str] = []
+        start = earliest = at
+        end = 0
+        while length := message[at]:
+            self._steps_left -= 1
+            if self._steps_left < 0:
+                raise TooLarge("the names in the answer have too many labels")
+            if length >= 0xC0:
+                end = end or at + 2
+                at = (length & 0x3F) << 8 | message[at + 1]
+                if at >= earliest:
+                    raise Odd("a compression pointer that does not point back")
+                earliest = at
+                if not labels:
+                    start = at  # the whole name is at the target: remember it there
+                if known := self._known.get(at):
+                    labels.append(known)
+                    break
+                continue
+            label = message[at + 1 : at + 1 + length].decode("ascii").lower()
+            if length > 63 or "." in label or len(label) != length or not label.isprintable():
+                raise Odd("a label that no host name has")
+            labels.append(label)
+            at += 1 + length
+        name = ".".join(labels)
+        if len(name) > _NAME_CHARS_MAX:
+            raise Odd("a name that is too long")
+        self._known[start] = name
+        return name, end or at + 1
 
 
 # --- Data of records
@@ -166,12 +199,19 @@ def _name(message: bytes, at: int) -> tuple[str, int]:
 
 def exchanger(data: bytes) -> tuple[int, str]:
     """Return (preference, host) of an MX record; "" is the root."""
-    return int.from_bytes(data[:2], "big"), _name(data, 2)[0]
+    return int.from_bytes(data[:2], "big"), _Names(data).read(2)[0]
 
 
 def pointer(data: bytes) -> str:
-    """Return the name in a PTR record."""
-    return _name(data, 0)[0]
+    """Return the name in a PTR or CNAME record."""
+    return _Names(data).read(0)[0]
+
+
+def association(data: bytes) -> tuple[int, int, int, bytes]:
+    """Return (usage, selector, matching type, data) of a TLSA record."""
+    if len(data) < 3:
+        raise Odd("a TLSA record that is too short")
+    return data[0], data[1], data[2], data[3:]
 
 
 def address(data: bytes) -> str:
@@ -183,9 +223,11 @@ def address(data: bytes) -> str:
 
 def text(data: bytes) -> str:
     """Return the text of a TXT record, its pieces joined."""
-    pieces = []
+    pieces: list[bytes] = []
     at = 0
     while at < len(data):
+        if len(pieces) == TEXT_PIECES_MAX:
+            raise TooLarge(f"a TXT record has more than {TEXT_PIECES_MAX} strings")
         pieces.append(data[at + 1 : at + 1 + data[at]])
         at += 1 + data[at]
     return b"".join(pieces).decode("utf-8", "replace")

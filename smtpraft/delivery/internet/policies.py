@@ -1,57 +1,52 @@
-"""MTA-STS policies of domains (RFC 8461), kept for as long as they say.
+"""MTA-STS policies of domains (RFC 8461): fetched, cached for their `max_age`, and renewed before they expire.
 
-    in DNS                        known    then
-    an id, the known one          yes      it; once a day it is fetched anew meanwhile
-    another id                    yes/no   it is fetched; if that fails: the known one, or none for 5 minutes
-    nothing, or nobody can say    yes      the known one: who hides the record must not do away with it
-    nothing, or nobody can say    no       none
+    in DNS                        cached   then
+    an id, the cached one         yes      the cached policy
+    another id                    yes/no   it is fetched; if that fails: the cached one, or none for 5 minutes
+    nothing, or no answer         yes      the cached one: hiding the record must not remove the policy
+    nothing, or no answer         no       none
 
-What one node knows all know, and still know when it is gone: enforced policies are records of the cluster. Such a
-record is MessagePack, an array: id, "enforce", "testing" or "none", the patterns, `max_age` in seconds, when it was
-fetched in ms of the cluster's time.
+A policy is renewed in the background after a day or half of its life, whichever is shorter, also while its TXT record
+is hidden (§3.3, §10.2). Otherwise one blocked request at its expiry would remove it. A domain that gets no mail is
+renewed `IDLE_RENEWALS_MAX` times.
+
+Enforced policies are also records of the cluster (`policy_records`), and so outlive this node and its cache.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import sys
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeVar
+from dataclasses import dataclass
+from typing import Final
 
-import msgspec
-
+from smtpraft.delivery.internet.cache import ByteCache
 from smtpraft.delivery.internet.policy import BadPolicy, Mode, Policy, policy_id
-from smtpraft.delivery.internet.resolver import Dns
+from smtpraft.delivery.internet.policy_records import Known, PolicyRecords
+from smtpraft.delivery.internet.resolver import Dns, Found, Kind
 from smtpraft.delivery.remembered import Remembered
-from smtpraft.errors import SmtpRaftError
-from smtpraft.spool.records import Space
 
 log = logging.getLogger(__name__)
 
-KNOWN_MAX: Final = 10_000
+CACHE_BYTES_MAX: Final = 8 * 1024 * 1024  # some 7,000 ordinary policies
+NOTES_BYTES_MAX: Final = 2 * 1024 * 1024  # for failed requests, and as much for warnings that were logged
 REFRESH_MS: Final = 86_400_000
-FAILURE_KEPT_MS: Final = 300_000
+FAILURE_KEPT_MS: Final = 300_000  # §3.3
+IDLE_RENEWALS_MAX: Final = 30
+RENEWERS_MAX: Final = 4
+RENEWAL_PAUSE_S: Final = 1.0  # of each renewer: strangers choose how many policies there are, and how short they live
+_ENTRY_BYTES: Final = 250  # the objects of a cache entry, without its strings
+_RENEWAL_BYTES: Final = 600
 
-Value = TypeVar("Value")
 
+@dataclass(slots=True)
+class _Renewal:
+    """The background renewal of one cached policy."""
 
-class Known(msgspec.Struct, array_like=True, frozen=True):
-    """A policy, and when it was fetched."""
-
-    id: str
-    mode: Mode
-    patterns: tuple[str, ...]
-    max_age_s: int
-    fetched_ms: int
-
-    @property
-    def policy(self) -> Policy:
-        return Policy(self.mode, self.patterns, self.max_age_s)
-
-    @property
-    def until_ms(self) -> int:
-        """When it has expired."""
-        return self.fetched_ms + self.max_age_s * 1000
+    attempts_left: int = IDLE_RENEWALS_MAX
+    timer: asyncio.TimerHandle | None = None
 
 
 class Policies:
@@ -68,92 +63,182 @@ class Policies:
         self._dns = dns
         self._fetch = fetch
         self._now_ms = now_ms
-        self._records = records
-        self._recorded = records.of(Space.POLICIES) if records is not None else {}
-        self._known: dict[str, Known] = {}
-        self._failed_ms: dict[str, int] = {}
+        self._records = PolicyRecords(records, now_ms) if records is not None else None
+        self._cache: ByteCache[str, Known] = ByteCache(CACHE_BYTES_MAX)
+        self._retry_ms: ByteCache[str, int] = ByteCache(NOTES_BYTES_MAX)
+        """After a failed request: when the next one may be made."""
+        self._logged_expiry_ms: ByteCache[str, int] = ByteCache(NOTES_BYTES_MAX)
         self._fetching: dict[str, asyncio.Task[Policy | None]] = {}
-        self._writing: set[asyncio.Task[None]] = set()
+        self._renewals: dict[str, _Renewal] = {}
+        """Invariant: only of domains in `_cache`, which bounds this table and `_due`."""
+        self._due: dict[str, None] = {}
+        self._renewers: set[asyncio.Task[None]] = set()
 
     async def policy(self, domain: str) -> Policy | None:
-        """Return the policy that mail for `domain` must obey; None if there is none, or it is only being tested."""
+        """Return the policy that mail for `domain` must obey; None if there is none, or it is not enforced."""
         found = await self._policy(domain)
-        return found if found is not None and found.mode is Mode.ENFORCE else None
+        if found is None:
+            self._log_expiry(domain)
+        if found is None or found.mode is not Mode.ENFORCE:
+            return None
+        self._keep_renewed(domain)
+        return found
+
+    async def close(self) -> None:
+        """Stop all requests and renewals."""
+        for domain in list(self._renewals):
+            self._stop_renewing(domain)
+        tasks = [*self._fetching.values(), *self._renewers]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        if self._records is not None:
+            await self._records.close()
 
     async def _policy(self, domain: str) -> Policy | None:
-        id = policy_id((await self._dns.texts(f"_mta-sts.{domain}")).records)
-        known = self._find(domain)
-        current = known.policy if known is not None else None
-        if not id:
-            return current
-        if known is not None and known.id == id:
-            if self._now_ms() >= known.fetched_ms + REFRESH_MS:
+        texts = await self._dns.texts(f"_mta-sts.{domain}")
+        id = policy_id(texts.records)
+        known = self._current(domain)
+        if known is not None and id in ("", known.id):
+            if self._now_ms() >= _renewal_ms(known) and (id := _id_to_renew(known, texts)):
                 self._begin(domain, id)
-            return current
-        return await asyncio.shield(self._begin(domain, id)) or current
+            return known.policy
+        if not id:
+            if texts.kind is Kind.FAILED:
+                log.info("MTA-STS is not applied: DNS does not say whether there is a policy domain=%s", domain)
+            return None
+        return await asyncio.shield(self._begin(domain, id)) or (known.policy if known is not None else None)
 
-    def _find(self, domain: str) -> Known | None:
-        """Return what this node or the cluster knows, whichever is newer, unless it has expired."""
-        found = [known for known in (self._known.get(domain), self._record_of(domain)) if known is not None]
-        newest = max(found, key=lambda known: known.fetched_ms, default=None)
+    def _newest(self, domain: str) -> Known | None:
+        """Return this node's policy or the cluster's, whichever was fetched later, even if it has expired."""
+        recorded = self._records.get(domain) if self._records is not None else None
+        found = [known for known in (self._cache.get(domain), recorded) if known is not None]
+        return max(found, key=lambda known: known.fetched_ms, default=None)
+
+    def _current(self, domain: str) -> Known | None:
+        newest = self._newest(domain)
         return newest if newest is not None and self._now_ms() < newest.until_ms else None
 
-    def _record_of(self, domain: str) -> Known | None:
-        record = self._recorded.get(domain)
-        if record is None:
-            return None
-        try:
-            return msgspec.msgpack.decode(record, type=Known)
-        except msgspec.DecodeError:
-            return None  # of a newer release; it is fetched anew
+    def _store(self, domain: str, known: Known) -> None:
+        size_bytes = (
+            _ENTRY_BYTES + _RENEWAL_BYTES + len(domain) + sum(sys.getsizeof(each) + 8 for each in known.patterns)
+        )
+        for evicted in self._cache.put(domain, known, size_bytes):
+            self._stop_renewing(evicted)
+
+    def _log_expiry(self, domain: str) -> None:
+        """Warn, once, if mail now goes without a policy that was enforced."""
+        known = self._newest(domain)
+        if known is not None and known.mode is Mode.ENFORCE and self._logged_expiry_ms.get(domain) != known.until_ms:
+            self._logged_expiry_ms.put(domain, known.until_ms, _ENTRY_BYTES + len(domain))
+            log.warning("MTA-STS policy has expired and was not renewed: TLS is no longer required domain=%s", domain)
+
+    # --- Requests
 
     def _begin(self, domain: str, id: str) -> asyncio.Task[Policy | None]:
-        """Return the task that fetches a domain's policy: one for all who ask."""
+        """Return the task that fetches a domain's policy; concurrent callers share it."""
         task = self._fetching.get(domain)
         if task is None:
             task = self._fetching[domain] = asyncio.create_task(self._fetched(domain, id), name=f"mta-sts {domain}")
         return task
 
     async def _fetched(self, domain: str, id: str) -> Policy | None:
-        """Return a domain's policy, and keep it; None if it cannot be had now."""
+        """Fetch a domain's policy and store it; return None if it cannot be had now."""
         try:
-            failed_ms = self._failed_ms.get(domain)
-            if failed_ms is not None and self._now_ms() < failed_ms + FAILURE_KEPT_MS:
+            if self._now_ms() < (self._retry_ms.get(domain) or 0):
                 return None
             policy = await self._fetch(domain)
         except BadPolicy as error:
-            log.warning("no MTA-STS policy domain=%s reason=%r", domain, str(error)[:300])
-            _keep(self._failed_ms, domain, self._now_ms())
+            self._failed(domain, str(error)[:300])
             return None
         finally:
             del self._fetching[domain]
-        self._failed_ms.pop(domain, None)
-        known = Known(id, policy.mode, policy.patterns, policy.max_age_s, self._now_ms())
-        _keep(self._known, domain, known)
-        if self._records is not None and self._is_news(domain, known):
-            task = asyncio.create_task(self._record(self._records, domain, known), name=f"mta-sts record {domain}")
-            self._writing.add(task)
-            task.add_done_callback(self._writing.discard)
+        self._retry_ms.remove(domain)
+        before = self._current(domain)
+        if policy.mode is not Mode.ENFORCE and (before is None or before.mode is not policy.mode):
+            log.info("MTA-STS policy does not require TLS domain=%s mode=%s", domain, policy.mode.value)
+        patterns = policy.patterns if policy.mode is Mode.ENFORCE else ()
+        known = Known(id, policy.mode, patterns, policy.max_age_s, self._now_ms())
+        self._store(domain, known)
+        if self._records is not None:
+            self._records.offer(domain, known)
         return policy
 
-    def _is_news(self, domain: str, known: Known) -> bool:
-        """Return whether the cluster should know: of another policy, or that one half over still stands."""
-        recorded = self._record_of(domain)
-        if recorded is None:
-            return known.mode is Mode.ENFORCE or domain in self._recorded
-        half_ms = recorded.fetched_ms + recorded.max_age_s * 500
-        return (recorded.id, recorded.policy) != (known.id, known.policy) or known.fetched_ms >= half_ms
+    def _failed(self, domain: str, reason: str) -> None:
+        now_ms = self._now_ms()
+        known = self._current(domain)
+        if known is None:
+            wait_ms = FAILURE_KEPT_MS
+            log.warning("no MTA-STS policy domain=%s reason=%r", domain, reason)
+        else:
+            left_ms = known.until_ms - now_ms
+            wait_ms = min(FAILURE_KEPT_MS, left_ms // 4)  # a short life needs several attempts too
+            level = logging.INFO if known.mode is Mode.NONE else logging.WARNING  # §3.3
+            log.log(
+                level, "MTA-STS policy not renewed domain=%s expires_s=%d reason=%r", domain, left_ms // 1000, reason
+            )
+        self._retry_ms.put(domain, now_ms + wait_ms, _ENTRY_BYTES + len(domain))
 
-    async def _record(self, records: Remembered, domain: str, known: Known) -> None:
+    # --- Renewal while there is no mail
+
+    def _keep_renewed(self, domain: str) -> None:
+        """Start or prolong the renewal of a policy that mail has just used."""
+        if renewal := self._renewals.get(domain):
+            renewal.attempts_left = IDLE_RENEWALS_MAX
+            if renewal.timer is not None:
+                self._schedule(domain)  # the policy may have been replaced by one with a shorter life
+        elif known := self._current(domain):
+            self._renewals[domain] = _Renewal()
+            self._store(domain, known)
+            self._schedule(domain)
+
+    def _schedule(self, domain: str) -> None:
+        renewal, known = self._renewals.get(domain), self._current(domain)
+        if renewal is None or known is None or known.mode is not Mode.ENFORCE or not renewal.attempts_left:
+            self._stop_renewing(domain)
+            return
+        now_ms = self._now_ms()
+        wait_ms = _renewal_ms(known) - now_ms
+        if wait_ms <= 0:  # it is overdue: an attempt has failed, or is under way
+            wait_ms = min(REFRESH_MS, (known.until_ms - now_ms) // 2)
+        if renewal.timer is not None:
+            renewal.timer.cancel()
+        renewal.timer = asyncio.get_running_loop().call_later(wait_ms / 1000, self._on_due, domain)
+
+    def _stop_renewing(self, domain: str) -> None:
+        self._due.pop(domain, None)
+        renewal = self._renewals.pop(domain, None)
+        if renewal is not None and renewal.timer is not None:
+            renewal.timer.cancel()
+
+    def _on_due(self, domain: str) -> None:
+        self._renewals[domain].timer = None
+        self._due[domain] = None
+        if len(self._renewers) < RENEWERS_MAX:
+            self._renewers.add(asyncio.create_task(self._renew_due(), name="mta-sts renewal"))
+
+    async def _renew_due(self) -> None:
         try:
-            await records.write(Space.POLICIES, domain, msgspec.msgpack.encode(known))
-        except (SmtpRaftError, ValueError) as error:
-            log.info("MTA-STS policy is known to this node alone domain=%s reason=%r", domain, str(error))
+            while self._due:
+                domain = next(iter(self._due))
+                del self._due[domain]
+                known = self._current(domain)
+                if known is not None and self._now_ms() >= _renewal_ms(known):  # else another node has renewed it
+                    self._renewals[domain].attempts_left -= 1
+                    id = _id_to_renew(known, await self._dns.texts(f"_mta-sts.{domain}"))
+                    if id:
+                        await self._begin(domain, id)
+                self._schedule(domain)
+                await asyncio.sleep(RENEWAL_PAUSE_S)
+        finally:
+            self._renewers.discard(asyncio.current_task())
 
 
-def _keep(table: dict[str, Value], domain: str, value: Value) -> None:
-    """Put `value` into a table that strangers fill; the oldest goes if it is full."""
-    table.pop(domain, None)
-    if len(table) >= KNOWN_MAX:
-        del table[next(iter(table))]
-    table[domain] = value
+def _renewal_ms(known: Known) -> int:
+    """Return when a policy is due for renewal."""
+    return known.fetched_ms + min(REFRESH_MS, known.max_age_s * 500)
+
+
+def _id_to_renew(known: Known, texts: Found[str]) -> str:
+    """Return the id to renew a policy under; "" if it may expire: DNSSEC proves that its TXT record is gone."""
+    return policy_id(texts.records) or (known.id if known.mode is Mode.ENFORCE and not texts.secure else "")

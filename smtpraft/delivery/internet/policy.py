@@ -19,12 +19,15 @@ from typing import Final
 
 MAX_AGE_S_MAX: Final = 31_557_600  # §3.2: a year
 PATTERNS_MAX: Final = 1000
+LINES_MAX: Final = 5000
+RECORD_CHARS_MAX: Final = 512  # that are read of the TXT record
+_PATTERN: Final = re.compile(r"[a-z0-9_.*-]{1,253}")
 _RECORD: Final = re.compile(r"v=STSv1[ \t]*;(.*)", re.DOTALL)
 _ID: Final = re.compile(r"[A-Za-z0-9]{1,32}")
 
 
 class BadPolicy(ValueError):
-    """The text is no policy; what it says does not count."""
+    """The text is not a valid policy, or could not be fetched."""
 
 
 class Mode(enum.Enum):
@@ -51,14 +54,17 @@ class Policy:
 
 
 def parse_policy(text: str) -> Policy:
-    """Return the policy that `text` is; of a field that may stand once the first counts, an unknown one does not.
+    """Parse a policy. Of a repeated field the first counts; unknown fields, and patterns that no host has, are dropped.
 
     Raises:
-        BadPolicy: it is none.
+        BadPolicy: it is not valid.
     """
     fields: dict[str, str] = {}
     patterns: list[str] = []
-    for line in text.splitlines():
+    lines = text.splitlines()
+    if len(lines) > LINES_MAX:
+        raise BadPolicy(f"it has more than {LINES_MAX} lines")
+    for line in lines:
         key, colon, value = line.partition(":")
         key, value = key.strip(), value.strip()
         if not colon:
@@ -78,12 +84,13 @@ def parse_policy(text: str) -> Policy:
         raise BadPolicy("it has no max_age in seconds")
     if mode is not Mode.NONE and not any(patterns):
         raise BadPolicy("it names no mail server")
-    return Policy(mode, tuple(patterns[:PATTERNS_MAX]), min(int(fields["max_age"]), MAX_AGE_S_MAX))
+    hosts = tuple(dict.fromkeys(filter(_PATTERN.fullmatch, patterns)))
+    return Policy(mode, hosts[:PATTERNS_MAX], min(int(fields["max_age"]), MAX_AGE_S_MAX))
 
 
 def policy_id(texts: Iterable[str]) -> str:
     """Return the id in the TXT records of `_mta-sts.DOMAIN`; "": the domain has no policy (§3.1)."""
-    records = [found[1] for text in texts if (found := _RECORD.match(text))]
+    records = [found[1] for text in texts if (found := _RECORD.match(text, 0, RECORD_CHARS_MAX))]
     if len(records) != 1:
         return ""
     for field in records[0].split(";"):

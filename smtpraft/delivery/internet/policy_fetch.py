@@ -22,6 +22,9 @@ from smtpraft.delivery.tls.client import trusting_context
 
 TIMEOUT_S: Final = 60.0  # RFC 8461 §3.3
 SIZE_BYTES_MAX: Final = 64 * 1024
+HEADERS_MAX: Final = 100
+HEADER_BYTES_MAX: Final = 8190
+ADDRESSES_MAX: Final = 5  # that are tried, in each family
 CONTEXT_KEPT_S: Final = 86_400.0
 HTTPS_PORT: Final = 443
 
@@ -57,13 +60,17 @@ class PolicyFetcher:
                     cookie_jar=aiohttp.DummyCookieJar(),
                     timeout=aiohttp.ClientTimeout(total=TIMEOUT_S),
                     trust_env=False,
+                    max_headers=HEADERS_MAX,
+                    max_field_size=HEADER_BYTES_MAX,
                 ) as session,
                 session.get(url, allow_redirects=False) as answer,
             ):
                 if answer.status != 200:
                     raise BadPolicy(f"{url} answers {answer.status}")
-                if answer.content_type != "text/plain":
-                    raise BadPolicy(f"{url} is {answer.content_type[:80]!a}, not text/plain")
+                # Not `answer.content_type`: the parser of the email package is slow on hostile parameters.
+                media_type = answer.headers.get("Content-Type", "").partition(";")[0].strip().lower()
+                if media_type != "text/plain":
+                    raise BadPolicy(f"{url} is {media_type[:80]!a}, not text/plain")
                 content = bytearray()
                 async for piece in answer.content.iter_any():
                     content += piece
@@ -88,6 +95,7 @@ class PolicyFetcher:
 def _https_context() -> ssl.SSLContext:
     context = trusting_context()
     context.check_hostname = True
+    context.hostname_checks_common_name = False  # RFC 8461 §3.3 asks for a DNS-ID
     return context
 
 
@@ -107,7 +115,7 @@ class _Resolver(AbstractResolver):
             OSError: there is none that may be dialled.
         """
         answers = await asyncio.gather(*(self._dns.addresses(host, ipv6=ipv6) for ipv6 in (False, True)))
-        found = [address for answer in answers for address in answer.records]
+        found = [address for answer in answers for address in answer.records[:ADDRESSES_MAX]]
         allowed = [address for address in found if self._private_destinations or not is_reserved(address)]
         if not allowed:
             raise OSError(errno.EHOSTUNREACH, f"{host} has {'only private addresses' if found else 'no address'}")

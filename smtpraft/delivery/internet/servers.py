@@ -41,11 +41,16 @@ log = logging.getLogger(__name__)
 
 SMTP_PORT: Final = 25
 ADDRESSES_MAX: Final = 5  # as Postfix: smtp_mx_address_limit
+HOST_ADDRESSES_MAX: Final = 32  # that are looked at, of one host in one family
 SESSIONS_MAX: Final = 2  # smtp_mx_session_limit
 
 
 async def _no_policy(domain: str) -> StrictPolicy | None:
     return None
+
+
+async def _nothing_to_close() -> None:
+    pass
 
 
 FAMILIES: Final = {"any": (True, False), "ipv4": (False,), "ipv6": (True,)}
@@ -66,6 +71,8 @@ class Internet:
     families: tuple[bool, ...] = FAMILIES["any"]
     port: int = SMTP_PORT
     sites: Sites = field(default_factory=lambda: Sites(lambda: 1))
+    close: Callable[[], Awaitable[None]] = _nothing_to_close
+    """Stops the renewal of policies."""
 
 
 def internet_of(
@@ -78,16 +85,18 @@ def internet_of(
     records: Remembered | None = None,
 ) -> Internet:
     """Return what `[delivery]` says of it; `now_ms` is the cluster's time, `records` are its own."""
-    resolver = Resolver(settings.nameservers, dnssec=settings.dnssec)
+    resolver = Resolver(settings.nameservers, dnssec=settings.dnssec, for_dane=True)
     fetcher = PolicyFetcher(resolver, private_destinations=settings.private_destinations)
+    policies = Policies(resolver, fetcher.fetch, now_ms, records)
     return Internet(
         resolver,
         rng,
         is_us,
-        Policies(resolver, fetcher.fetch, now_ms, records).policy,
+        policies.policy,
         private_destinations=settings.private_destinations,
         families=FAMILIES[settings.inet],
         sites=sites,
+        close=policies.close,
     )
 
 
@@ -176,9 +185,7 @@ class DomainServers:
             host = hosts.pop(0)
             self._hosts_left = len(hosts)
             try:
-                addresses, names, secure = (
-                    ([host.host], (), False) if found.is_literal else await self._addresses(host.host)
-                )
+                addresses, answers = ([host.host], []) if found.is_literal else await self._addresses(host.host)
                 if any(map(self._internet.is_us, addresses)):
                     if not self._known and not refusals:
                         raise comes_back(self._domain)
@@ -188,7 +195,7 @@ class DomainServers:
                 if not open_to_us:
                     reserved += addresses
                     continue
-                demand = IF_OFFERED if found.is_literal else await self._demand(found, host.host, names, secure=secure)
+                demand = IF_OFFERED if found.is_literal else await self._demand(found, host.host, answers)
             except DestinationFailed as error:
                 log.info("host is left out domain=%s reason=%r", self._domain, error.answer.text)
                 refusals.append(error)
@@ -211,14 +218,14 @@ class DomainServers:
         if not tried:
             raise self._nobody(refusals, reserved)
 
-    async def _demand(self, found: HostOrder, host: str, names: tuple[str, ...], *, secure: bool) -> TlsDemand:
+    async def _demand(self, found: HostOrder, host: str, addresses: Sequence[Found[str]]) -> TlsDemand:
         return await demand_of(
             self._internet.dns,
             host,
             self._internet.port,
             domain=self._domain,
-            names=names,
-            secure=secure and found.secure,
+            order=found,
+            addresses=addresses,
             policy_of=self._internet.policy,
         )
 
@@ -239,8 +246,8 @@ class DomainServers:
         text = f"the mail servers of {self._domain} have no address"
         return Undeliverable(failed("5.4.4", text, COMMAND))
 
-    async def _addresses(self, host: str) -> tuple[list[str], tuple[str, ...], bool]:
-        """Return a host's addresses, the families in turn, the names that they stand under, and whether all is signed.
+    async def _addresses(self, host: str) -> tuple[list[str], list[Found[str]]]:
+        """Return a host's addresses, the families in turn, and the answers that had any.
 
         Raises:
             DestinationFailed: a look-up failed, and the others brought nothing.
@@ -249,11 +256,11 @@ class DomainServers:
         answers: list[Found[str]] = await asyncio.gather(
             *(dns.addresses(host, ipv6=ipv6) for ipv6 in self._internet.families)
         )
-        in_turn = itertools.chain.from_iterable(itertools.zip_longest(*(answer.records for answer in answers)))
+        families = (answer.records[:HOST_ADDRESSES_MAX] for answer in answers)
+        in_turn = itertools.chain.from_iterable(itertools.zip_longest(*families))
         addresses = [address for address in in_turn if address is not None]
         failure = next((answer for answer in answers if answer.kind is Kind.FAILED), None)
         if not addresses and failure is not None:
             text = f"cannot find the address of {host}: {failure.reason}"
             raise DestinationFailed(deferred(LOOKUP_STATUS, text, COMMAND))
-        found = [answer for answer in answers if answer.kind is Kind.FOUND]
-        return addresses, (*(answer.name for answer in found), host), bool(found) and all(a.secure for a in found)
+        return addresses, [answer for answer in answers if answer.kind is Kind.FOUND]

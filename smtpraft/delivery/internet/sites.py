@@ -10,6 +10,7 @@ A destination that finds no room waits, and is called in its turn.
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import logging
 from collections.abc import Callable, Hashable
 from typing import Final
@@ -118,15 +119,16 @@ class Sites:
 
     def __init__(self, nodes: Callable[[], int], first: int = FIRST, most: int = MOST) -> None:
         self._make: Callable[[], Site] = lambda: Site(nodes, first, most)
-        self._sites: dict[frozenset[str], Site] = {}
+        self._sites: dict[bytes, Site] = {}
         self._sweep_at = 1000
 
     def of(self, hosts: frozenset[str]) -> Site:
         """Return the site of these hosts."""
-        site = self._sites.get(hosts)
+        digest = hashlib.sha256("\n".join(sorted(hosts)).encode()).digest()  # the names may take 25 KB
+        site = self._sites.get(digest)
         if site is None:
             if len(self._sites) >= self._sweep_at:  # strangers choose how many there are
                 self._sites = {key: site for key, site in self._sites.items() if not site.is_idle}
                 self._sweep_at = max(1000, 2 * len(self._sites))
-            site = self._sites[hosts] = self._make()
+            site = self._sites[digest] = self._make()
         return site

@@ -6,8 +6,10 @@ No certificate of ours is shown: servers ask for none, and know nothing by it.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import datetime as dt
 import logging
+import os
 import re
 import ssl
 import time
@@ -28,6 +30,7 @@ FAILED_MAX: Final = 10_000
 HANDSHAKE_THREADS: Final = 2
 TRUST_KEPT_S: Final = 86_400.0  # the system's list of authorities changes with its updates
 SUCCESS: Final = "success"
+_HASHED_NAME: Final = re.compile(r"[0-9a-f]{8}\.[0-9]+")  # of a certificate in a directory, see openssl-rehash(1)
 _SERVER_NAME: Final = re.compile(r"(?=.{1,253}\Z)[\w-]{1,63}(\.[\w-]{1,63})*", re.ASCII)
 
 
@@ -91,10 +94,12 @@ class TlsClient:
             case Check.DANE:
                 from smtpraft.delivery.tls import dane  # `Domains` has loaded it: it takes a tenth of a second
 
-                now = dt.datetime.now(dt.UTC)
-                dane.check(demand.tlsa, layer.chain, demand.names, now)
+                # In a thread: the server chooses the keys, and one signature may take milliseconds to verify.
+                await asyncio.get_running_loop().run_in_executor(
+                    self._threads, dane.check, demand.tlsa, layer.chain, demand.names, dt.datetime.now(dt.UTC)
+                )
             case Check.NAMES:
-                certified = layer.names
+                certified = layer.names(with_common_name=demand.accepts_common_name)
                 if not is_for(certified, demand.names):
                     raise other_name(certified, demand.names)
             case Check.NOTHING:
@@ -123,8 +128,20 @@ def trusting_context() -> ssl.SSLContext:
     That takes some 50 ms: call it in a thread.
     """
     context = _bare_context()
+    context.minimum_version = max(context.minimum_version, ssl.TLSVersion.TLSv1_2)  # RFC 8461 §7.2
     context.load_default_certs(ssl.Purpose.SERVER_AUTH)
     return context
+
+
+def has_trusted_roots() -> bool:
+    """Return whether this system trusts any certificate authority. May take as long as `trusting_context`."""
+    # OpenSSL reads its directories only when it needs an issuer, so their certificates are not counted in a context.
+    paths = ssl.get_default_verify_paths()
+    for directory in os.environ.get(paths.openssl_capath_env, paths.openssl_capath).split(os.pathsep):
+        with contextlib.suppress(OSError):
+            if any(_HASHED_NAME.fullmatch(name) for name in os.listdir(directory)):
+                return True
+    return trusting_context().cert_store_stats()["x509"] > 0
 
 
 def _bare_context() -> ssl.SSLContext:

@@ -18,13 +18,23 @@ from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from smtpraft.delivery.tls.demand import Tlsa
-from smtpraft.delivery.tls.failure import EXPIRED, TlsFailed, other_name
+from smtpraft.delivery.tls.demand import NAMES_MAX, Tlsa
+from smtpraft.delivery.tls.failure import EXPIRED, NOT_TRUSTED, TlsFailed, other_name
 from smtpraft.tls.certificate import is_for, names_of, public_key
 
 EE: Final = 3
 TA: Final = 2
-CHAIN_MAX: Final = 10  # signatures that a stranger may have us check
+CHAIN_MAX: Final = 10  # certificates that are read of the server's chain, and as many of its TLSA records
+SIGNATURES_MAX: Final = 20  # that are verified for one chain
+
+_UNREADABLE: Final = (
+    ValueError,
+    TypeError,
+    UnsupportedAlgorithm,
+    x509.DuplicateExtension,
+    x509.InvalidVersion,
+    x509.UnsupportedGeneralNameType,
+)
 
 _FORMS: Final[dict[int, Callable[[bytes], bytes]]] = {
     0: lambda data: data,
@@ -42,35 +52,46 @@ def check(records: Sequence[Tlsa], chain: Sequence[bytes], names: Sequence[str],
     if not chain:
         raise TlsFailed("it sent no certificate")
     try:
-        if any(record.usage == EE and _matches(record, chain[0]) for record in records):
+        if _matches([record for record in records if record.usage == EE], chain[0]):
             return
         _check_chain([record for record in records if record.usage == TA], chain, names, now)
-    except (ValueError, UnsupportedAlgorithm) as error:
-        raise TlsFailed(f"its certificate cannot be read: {error}") from None
+    except _UNREADABLE as error:
+        raise TlsFailed(f"its certificate cannot be read: {str(error)[:200]}") from None
 
 
-def _matches(record: Tlsa, certificate: bytes) -> bool:
-    return _FORMS[record.matching](public_key(certificate) if record.selector else certificate) == record.data
+def _matches(records: Sequence[Tlsa], certificate: bytes) -> bool:
+    """Return whether one of `records` matches. Each form of the certificate is computed once."""
+    forms = {
+        (selector, matching): _FORMS[matching](public_key(certificate) if selector else certificate)
+        for selector, matching in {(record.selector, record.matching) for record in records}
+    }
+    return any(forms[record.selector, record.matching] == record.data for record in records)
 
 
 def _check_chain(records: Sequence[Tlsa], chain: Sequence[bytes], names: Sequence[str], now: dt.datetime) -> None:
-    """Go from the server's certificate to those that vouch for it, and for them, until a record matches one."""
+    """Go from the server's certificate to its issuers, and to theirs, until a record matches one."""
     # An authority may be in DNS as a whole, and then the server need not send it.
     published = [record.data for record in records if (record.selector, record.matching) == (0, 0)]
-    others = [*chain[1:CHAIN_MAX], *published] if records else []
+    others = [*chain[1:CHAIN_MAX], *published[:CHAIN_MAX]] if records else []
     unused = [x509.load_der_x509_certificate(data) for data in dict.fromkeys(others)]
-    reached = [(x509.load_der_x509_certificate(chain[0]), 0)]
-    for subject, below in reached:  # grows meanwhile
-        for issuer in [other for other in unused if _vouches(other, subject, below)]:
+    paths = [[x509.load_der_x509_certificate(chain[0])]]
+    signatures = 0
+    for path in paths:  # grows meanwhile
+        issuer_name = path[-1].issuer
+        for issuer in [other for other in unused if other.subject == issuer_name]:
+            signatures += 1
+            if signatures > SIGNATURES_MAX:
+                raise TlsFailed(f"its certificate chain takes more than {SIGNATURES_MAX} signatures to check")
+            if not _vouches(issuer, path[-1], len(path) - 1):
+                continue
             unused.remove(issuer)
-            reached.append((issuer, below + 1))
-            if any(_matches(record, issuer.public_bytes(Encoding.DER)) for record in records):
-                _check_own(reached[0][0], names, now)
+            if _matches(records, issuer.public_bytes(Encoding.DER)):
+                _check_own(path[0], [*path[1:], issuer], names, now)
                 if not _is_in_date(issuer, now):
                     raise TlsFailed("the authority in its TLSA records has expired, or is not valid yet", EXPIRED)
                 return
-            if not _is_in_date(issuer, now):
-                reached.pop()
+            if _is_in_date(issuer, now):
+                paths.append([*path, issuer])
     raise TlsFailed("its certificate matches none of the TLSA records")
 
 
@@ -86,12 +107,35 @@ def _vouches(issuer: x509.Certificate, subject: x509.Certificate, below: int) ->
     return True
 
 
-def _check_own(certificate: x509.Certificate, names: Sequence[str], now: dt.datetime) -> None:
+def _check_own(
+    certificate: x509.Certificate, issuers: Sequence[x509.Certificate], names: Sequence[str], now: dt.datetime
+) -> None:
     if not _is_in_date(certificate, now):
         raise TlsFailed("its certificate has expired, or is not valid yet", EXPIRED)
-    certified = names_of(certificate)
-    if not is_for(certified, names):
+    certified = names_of(certificate)[:NAMES_MAX]
+    matching = [name for name in names if is_for(certified, [name])]
+    if not matching:
         raise other_name(certified, names)
+    if not any(all(_may_certify(issuer, name) for issuer in issuers) for name in matching):
+        raise TlsFailed(f"the authority of its certificate may not issue for {matching[0]}", NOT_TRUSTED)
+
+
+def _may_certify(issuer: x509.Certificate, name: str) -> bool:
+    """Return whether the name constraints of `issuer`, if it has any, allow `name` (RFC 5280 §4.2.1.10)."""
+    try:
+        constraints = issuer.extensions.get_extension_for_class(x509.NameConstraints).value
+    except x509.ExtensionNotFound:
+        return True
+    permitted, excluded = (
+        [_is_within(name, tree.value) for tree in trees or () if isinstance(tree, x509.DNSName)]
+        for trees in (constraints.permitted_subtrees, constraints.excluded_subtrees)
+    )
+    return (any(permitted) or not permitted) and not any(excluded)
+
+
+def _is_within(name: str, tree: str) -> bool:
+    name, tree = name.lower(), tree.lower()
+    return name.endswith(tree) if tree[:1] in ("", ".") else f".{name}".endswith(f".{tree}")
 
 
 def _is_in_date(certificate: x509.Certificate, now: dt.datetime) -> bool:

@@ -9,6 +9,7 @@ from concurrent.futures import Executor
 from functools import partial
 from typing import Any, Final, cast
 
+from smtpraft.delivery.tls.demand import NAMES_MAX
 from smtpraft.tls.layer import RECORD_BYTES_MAX, TlsLayer
 
 _DER: Final = 2  # _ssl.ENCODING_DER
@@ -54,13 +55,14 @@ class ClientLayer(TlsLayer):
         chain = inner._sslobj.get_unverified_chain()  # what 3.13 made public
         return [certificate.public_bytes(_DER) for certificate in chain or ()]
 
-    @property
-    def names(self) -> list[str]:
-        """The names that the server's certificate is for, once an authority's word for it was checked."""
+    def names(self, *, with_common_name: bool) -> list[str]:
+        """Return the alternative names of the verified certificate; `with_common_name`: its CN if it has none."""
         found = cast("dict[str, Any]", self.connection.getpeercert() or {})
         names = [name for kind, name in found.get("subjectAltName", ()) if kind in ("DNS", "IP Address")]
+        if names or not with_common_name:
+            return names[:NAMES_MAX]
         subject = [field for part in found.get("subject", ()) for field in part]
-        return names or [name for kind, name in subject if kind == "commonName"]
+        return [name for kind, name in subject if kind == "commonName"][:NAMES_MAX]
 
     def seal(self, data: bytes) -> bytes:
         """Return `data` as one record, which the caller writes to the socket; nothing else leaves until `unseal`.

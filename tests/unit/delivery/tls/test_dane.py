@@ -15,7 +15,7 @@ from cryptography.x509.oid import NameOID
 
 from smtpraft.delivery.tls import dane
 from smtpraft.delivery.tls.demand import Tlsa, usable
-from smtpraft.delivery.tls.failure import EXPIRED, OTHER, OTHER_NAME, TlsFailed
+from smtpraft.delivery.tls.failure import EXPIRED, NOT_TRUSTED, OTHER, OTHER_NAME, TlsFailed
 from smtpraft.tls.certificate import is_for, public_key
 
 NOW = dt.datetime(2026, 6, 1, tzinfo=dt.UTC)
@@ -36,6 +36,7 @@ class Party:
         names: Sequence[str] = (),
         days: int = 30,
         key: Key | None = None,
+        constraints: x509.NameConstraints | None = None,
     ) -> None:
         self.key: Key = key or ec.generate_private_key(ec.SECP256R1())
         self.name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
@@ -53,6 +54,8 @@ class Party:
         )
         if names:
             builder = builder.add_extension(x509.SubjectAlternativeName([*map(x509.DNSName, names)]), critical=False)
+        if constraints is not None:
+            builder = builder.add_extension(constraints, critical=True)
         self.certificate = builder.sign(by_key, hashes.SHA256())
         self.der = self.certificate.public_bytes(Encoding.DER)
 
@@ -204,3 +207,37 @@ def test_records_that_cannot_be_checked_are_not_usable() -> None:
 def test_a_certificate_is_for_its_names(certified: list[str], wanted: list[str], fits: bool) -> None:
     """RFC 6125 §6.4.3."""
     assert is_for(certified, wanted) is fits
+
+
+@pytest.mark.parametrize(
+    ("permitted", "excluded", "result"),
+    [
+        ("example.org", "", ""),
+        (".example.org", "other.example.org", ""),
+        ("ample.org", "", NOT_TRUSTED),
+        ("", "example.org", NOT_TRUSTED),
+    ],
+)
+def test_an_authority_vouches_only_for_names_within_its_constraints(
+    root: Party, permitted: str, excluded: str, result: str
+) -> None:
+    """RFC 5280 §4.2.1.10."""
+    trees = ([x509.DNSName(name)] if name else None for name in (permitted, excluded))
+    limited = Party("limited", root, constraints=x509.NameConstraints(*trees))
+    assert failure([root.tlsa(2)], Party("x", limited, ca=False, names=[NAME]), limited, root) == result
+
+
+def test_a_chain_costs_a_bounded_number_of_signatures() -> None:
+    """All authorities have one name, so each might have signed each of the others."""
+    chain = [Party("same")]
+    for _ in range(dane.CHAIN_MAX - 1):
+        chain.insert(0, Party("same", chain[0]))
+    records = [Party("same").tlsa(2, 0, 0) for _ in range(50)]
+    with pytest.raises(TlsFailed, match="more than 20 signatures"):
+        dane.check(records, [party.der for party in chain], [NAME], NOW)
+
+
+def test_a_certificate_of_an_unknown_version_is_a_failure_of_tls(leaf: Party, middle: Party) -> None:
+    broken = leaf.der.replace(b"\xa0\x03\x02\x01\x02", b"\xa0\x03\x02\x01\x07", 1)
+    with pytest.raises(TlsFailed, match="cannot be read"):
+        dane.check([middle.tlsa(2)], [broken, middle.der], [NAME], NOW)

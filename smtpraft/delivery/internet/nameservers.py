@@ -1,0 +1,153 @@
+"""The name servers of a node: which they are, whether their DNSSEC validation is trusted, and how they are asked.
+
+A question goes to each server in turn by UDP, in rounds of growing patience. If the answer is truncated or malformed,
+the same server is asked by TCP.
+
+The AD bit has no signature. It counts only if nobody on the way can have set it (RFC 7672 §2.1.1, RFC 4035 §4.9.3): a
+forged TLSA record would override the domain's MTA-STS policy.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import secrets
+import socket
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final
+
+import dns.rcode
+import dns.resolver
+
+from smtpraft.cluster.network.addresses import is_loopback
+from smtpraft.delivery.internet import message
+
+LIFETIME_S: Final = 10.0  # for an answer, all servers and repetitions together
+PATIENCE_S: Final = (1.0, 2.0, 4.0)  # for an answer by UDP, in each round
+TCP_TIMEOUT_S: Final = 3.0
+RESOLV_CONF: Final = "/etc/resolv.conf"
+DNS_PORT: Final = 53
+
+FORWARDERS: Final = {"127.0.0.11": "Docker's forwarder", "127.0.0.54": "the proxy of systemd-resolved"}
+"""Loopback addresses that pass on answers from the network, AD bit included, without validating them."""
+
+
+@dataclass(frozen=True, slots=True)
+class NameServers:
+    """The servers to ask, in order."""
+
+    addresses: tuple[tuple[str, int], ...]
+    distrust: str
+    """Why their AD bit does not count; "" if it does."""
+
+    @classmethod
+    def of(cls, configured: Sequence[tuple[str, int]], dnssec: str) -> NameServers:
+        """Return the `configured` servers, or those of /etc/resolv.conf; `dnssec` is `delivery.dnssec`.
+
+        Raises:
+            OSError: there are none.
+        """
+        addresses = tuple(configured) or _of_system()
+        return cls(addresses, _distrust([host for host, _ in addresses], dnssec))
+
+    async def ask(self, name: str, type: str, turn: asyncio.Lock) -> message.DnsAnswer:
+        """Return the first answer that has records or denies them. Large answers are parsed one at a time, by `turn`.
+
+        Raises:
+            message.TooLarge: the answer exceeds a limit.
+            OSError: no server has such an answer; the text says what each did.
+        """
+        failures: dict[tuple[str, int], str] = {}
+        try:
+            async with asyncio.timeout(LIFETIME_S):
+                for patience_s in PATIENCE_S:
+                    for server in self.addresses:
+                        if server in failures:
+                            continue
+                        try:
+                            return await _ask_one(server, name, type, patience_s, turn)
+                        except TimeoutError:
+                            pass  # questions get lost, and name servers drop them when there are many
+                        except OSError as error:
+                            failures[server] = str(error)
+        except TimeoutError:
+            pass
+        raise OSError("; ".join(f"{each[0]} {failures.get(each, 'does not answer')}" for each in self.addresses))
+
+
+def configuration_stamp() -> tuple[int, int] | None:
+    """Return a value that changes when /etc/resolv.conf does."""
+    try:
+        found = os.stat(RESOLV_CONF)
+    except OSError:
+        return None
+    return found.st_mtime_ns, found.st_ino
+
+
+def _of_system() -> tuple[tuple[str, int], ...]:
+    try:
+        return tuple((str(host), DNS_PORT) for host in dns.resolver.Resolver(RESOLV_CONF).nameservers)
+    except (dns.resolver.NoResolverConfiguration, ValueError):
+        raise OSError(f"{RESOLV_CONF} has no usable name server; add one, or set delivery.nameservers") from None
+
+
+def _distrust(hosts: Sequence[str], dnssec: str) -> str:
+    if dnssec != "auto":
+        return "" if dnssec == "on" else 'delivery.dnssec is "off"'
+    for host in hosts:
+        if host in FORWARDERS:
+            return f"the name server {host} is {FORWARDERS[host]}, which does not validate DNSSEC"
+        if not is_loopback(host):
+            return f"the name server {host} is not on this machine"
+    return ""
+
+
+async def _ask_one(
+    server: tuple[str, int], name: str, type: str, patience_s: float, turn: asyncio.Lock
+) -> message.DnsAnswer:
+    """Return the answer of one server. The text of an OSError continues a sentence that begins with its address."""
+    id = secrets.randbelow(1 << 16)
+    question = message.question(id, name, type)
+    try:
+        try:
+            async with asyncio.timeout(patience_s):
+                answer = message.read(await _by_udp(server, question), id, name, type)
+        except message.Odd:
+            async with asyncio.timeout(TCP_TIMEOUT_S):
+                data = await _by_tcp(server, question)
+            async with turn:
+                await asyncio.sleep(0)  # many large answers may arrive together: the loop gets a turn between them
+                answer = message.read(data, id, name, type)
+    except TimeoutError:
+        raise
+    except message.Odd as error:
+        raise OSError(f"sends an invalid answer: {error}") from None
+    except (OSError, EOFError) as error:
+        raise OSError(f"cannot be asked: {error}") from None
+    if answer.code not in (message.NO_ERROR, message.NO_NAME):
+        raise OSError(f"answers {dns.rcode.to_text(dns.rcode.Rcode(answer.code))}")
+    return answer
+
+
+async def _by_udp(server: tuple[str, int], question: bytes) -> bytes:
+    """Ask from a new, random port (RFC 5452)."""
+    loop = asyncio.get_running_loop()
+    with socket.socket(socket.AF_INET6 if ":" in server[0] else socket.AF_INET, socket.SOCK_DGRAM) as link:
+        link.setblocking(False)
+        link.connect(server)  # only it can answer
+        link.send(question)
+        while True:
+            data = await loop.sock_recv(link, message.PAYLOAD_BYTES)
+            if data[:2] == question[:2]:
+                return data
+            await asyncio.sleep(0)  # `sock_recv` does not yield while datagrams are waiting
+
+
+async def _by_tcp(server: tuple[str, int], question: bytes) -> bytes:
+    reader, writer = await asyncio.open_connection(*server)
+    try:
+        writer.write(len(question).to_bytes(2, "big") + question)
+        return await reader.readexactly(int.from_bytes(await reader.readexactly(2), "big"))
+    finally:
+        writer.transport.abort()

@@ -1,0 +1,175 @@
+"""Enforced MTA-STS policies as records of the cluster: what one node has fetched protects the mail of all.
+
+A record is MessagePack, an array: id | "enforce", "testing" or "none" | the patterns | `max_age` in seconds | when it
+was fetched, in ms of the cluster's time.
+
+Strangers choose the domains, so records are bounded in size and number. The database would evict its oldest record when
+the space is full, which is just what a stranger with many domains wants. So a new domain is only added below
+`RECORDED_MAX`, or in the place of one of these records:
+
+    1. one that has expired, or that no node has renewed for `UNUSED_MS`
+    2. one of more than `FAMILY_SIZE_SAFE` under the same registered domain: subdomains cost nothing
+
+A policy that gets no record still applies on the node that fetched it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import Counter, deque
+from collections.abc import Callable
+from typing import Final
+
+import msgspec
+
+from smtpraft.delivery.internet.policy import Mode, Policy
+from smtpraft.delivery.remembered import Remembered
+from smtpraft.errors import SmtpRaftError
+from smtpraft.spool.records import RECORDS_MAX, Space
+
+log = logging.getLogger(__name__)
+
+RECORD_BYTES_MAX: Final = 2048  # some 70 host names
+RECORDED_MAX: Final = RECORDS_MAX - 100  # the margin is for nodes that add a domain at the same moment
+REWRITE_MS: Final = 7 * 86_400_000
+UNUSED_MS: Final = 5 * REWRITE_MS
+FAMILY_SIZE_SAFE: Final = 100
+SURVEY_EVERY_MS: Final = 600_000
+WAITING_MAX: Final = 1000  # records that wait to be written
+_SURVEYED_AT_ONCE: Final = 20
+_PUBLIC_SECOND_LEVELS: Final = frozenset({"ac", "co", "com", "edu", "go", "gov", "ne", "net", "or", "org"})
+
+
+class Known(msgspec.Struct, array_like=True, frozen=True):
+    """A policy, and when it was fetched."""
+
+    id: str
+    mode: Mode
+    patterns: tuple[str, ...]
+    max_age_s: int
+    fetched_ms: int
+
+    @property
+    def policy(self) -> Policy:
+        return Policy(self.mode, self.patterns, self.max_age_s)
+
+    @property
+    def until_ms(self) -> int:
+        """When it expires."""
+        return self.fetched_ms + self.max_age_s * 1000
+
+
+class PolicyRecords:
+    """One for a node; loop thread only."""
+
+    def __init__(self, records: Remembered, now_ms: Callable[[], int]) -> None:
+        self._records = records
+        self._recorded = records.of(Space.POLICIES)
+        self._now_ms = now_ms
+        self._waiting: dict[str, bytes] = {}
+        self._writer: asyncio.Task[None] | None = None
+        self._surveyed_ms: int | None = None
+        self._dispensable: deque[tuple[str, bytes]] = deque()
+        """(domain, record) that may be replaced, as of the last survey."""
+        self._crowded: frozenset[str] = frozenset()
+        """Registered domains with more than `FAMILY_SIZE_SAFE` records, as of the last survey."""
+
+    def get(self, domain: str) -> Known | None:
+        """Return the recorded policy of `domain`, even if it has expired."""
+        record = self._recorded.get(domain)
+        return None if record is None else _decoded(record)
+
+    def offer(self, domain: str, known: Known) -> None:
+        """Record a policy that was just fetched, in the background, if the cluster needs it."""
+        if not self._is_news(domain, known):
+            return
+        record = msgspec.msgpack.encode(known)
+        if len(record) > RECORD_BYTES_MAX:
+            _log_unrecorded(domain, f"it takes {len(record)} bytes; the limit is {RECORD_BYTES_MAX}")
+        elif len(self._waiting) >= WAITING_MAX:
+            _log_unrecorded(domain, f"{WAITING_MAX} others wait to be written")
+        else:
+            self._waiting[domain] = record
+            if self._writer is None:
+                self._writer = asyncio.create_task(self._write_all(), name="mta-sts records")
+
+    async def close(self) -> None:
+        """Stop writing."""
+        if self._writer is not None:
+            self._writer.cancel()
+            await asyncio.gather(self._writer, return_exceptions=True)
+
+    def _is_news(self, domain: str, known: Known) -> bool:
+        """True if the policy differs from its record, or the record is getting old. Each write is a log entry."""
+        recorded = self.get(domain)
+        if recorded is None:
+            return known.mode is Mode.ENFORCE or domain in self._recorded
+        # A little less than half of its life, so that the renewal at half of it always counts.
+        is_old = known.fetched_ms - recorded.fetched_ms >= min(recorded.max_age_s * 450, REWRITE_MS)
+        return (recorded.id, recorded.policy) != (known.id, known.policy) or is_old
+
+    async def _write_all(self) -> None:
+        """Write one record at a time, so that each sees how full the space is."""
+        try:
+            while self._waiting:
+                domain = next(iter(self._waiting))
+                record = self._waiting.pop(domain)
+                try:
+                    if domain in self._recorded or len(self._recorded) < RECORDED_MAX or await self._make_room(domain):
+                        await self._records.write(Space.POLICIES, domain, record)
+                    else:
+                        _log_unrecorded(domain, f"the cluster has {len(self._recorded)} policies")
+                except (SmtpRaftError, ValueError) as error:
+                    _log_unrecorded(domain, str(error))
+        finally:
+            self._writer = None
+
+    async def _make_room(self, domain: str) -> bool:
+        """Delete a record for the sake of `domain`; return False if none may go."""
+        if self._surveyed_ms is None or self._now_ms() >= self._surveyed_ms + SURVEY_EVERY_MS:
+            await self._survey()
+        if _family(domain) in self._crowded:
+            return False
+        while self._dispensable:
+            other, record = self._dispensable.popleft()
+            if self._recorded.get(other) == record:  # else it was renewed or deleted since the survey
+                await self._records.write(Space.POLICIES, other, None)
+                return True
+        return False
+
+    async def _survey(self) -> None:
+        now_ms = self._surveyed_ms = self._now_ms()
+        unused, surplus = [], []
+        sizes: Counter[str] = Counter()
+        for count, (domain, record) in enumerate(list(self._recorded.items())):
+            if count % _SURVEYED_AT_ONCE == 0:
+                await asyncio.sleep(0)
+            known = _decoded(record)
+            if known is not None and now_ms >= min(known.until_ms, known.fetched_ms + UNUSED_MS):
+                unused.append((domain, record))
+                continue
+            family = _family(domain)
+            sizes[family] += 1
+            if sizes[family] > FAMILY_SIZE_SAFE:
+                surplus.append((domain, record))
+        self._dispensable = deque((*unused, *surplus))
+        self._crowded = frozenset(family for family, size in sizes.items() if size > FAMILY_SIZE_SAFE)
+
+
+def _decoded(record: bytes) -> Known | None:
+    try:
+        return msgspec.msgpack.decode(record, type=Known)
+    except msgspec.DecodeError:
+        return None  # written by a newer release; the policy is fetched again
+
+
+def _family(domain: str) -> str:
+    """Return the registered domain that `domain` is under. A guess: it only decides what a full space keeps."""
+    labels = domain.split(".")
+    has_public_second_level = len(labels) > 2 and len(labels[-1]) == 2 and labels[-2] in _PUBLIC_SECOND_LEVELS
+    return ".".join(labels[-3 if has_public_second_level else -2 :])
+
+
+def _log_unrecorded(domain: str, reason: str) -> None:
+    log.warning("MTA-STS policy is known to this node alone domain=%s reason=%r", domain, reason)

@@ -1,0 +1,183 @@
+"""Name servers: whose validation counts, how they are asked, and what their answers may cost."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import socket
+import struct
+from collections.abc import AsyncIterator, Callable, Sequence
+from pathlib import Path
+
+import pytest
+
+from smtpraft.delivery.internet import message, nameservers, resolver
+from smtpraft.delivery.internet.nameservers import NameServers
+from smtpraft.delivery.internet.resolver import Kind, Resolver
+
+pytestmark = pytest.mark.virtual_time
+
+ASKED_NAME = b"\xc0\x0c"
+PLAIN, AUTHENTIC, TRUNCATED, SERVFAIL = 0x8180, 0x81A0, 0x8380, 0x8182
+
+
+def record(type: str, data: bytes, owner: bytes = ASKED_NAME) -> bytes:
+    return owner + struct.pack(">HHIH", message.TYPES[type], 1, 600, len(data)) + data
+
+
+def answer(question: bytes, records: Sequence[bytes], flags: int = PLAIN) -> bytes:
+    end = question.index(b"\0", 12) + 5
+    return question[:2] + struct.pack(">5H", flags, 1, len(records), 0, 0) + question[12:end] + b"".join(records)
+
+
+def exchangers(count: int) -> list[bytes]:
+    return [record("MX", struct.pack(">H", number) + b"\x02mx" + ASKED_NAME) for number in range(count)]
+
+
+@contextlib.asynccontextmanager
+async def serving(respond: Callable[[bytes], bytes | None]) -> AsyncIterator[str]:
+    """Run a name server on UDP and TCP; yield its address."""
+
+    async def by_tcp(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        data = respond(await reader.readexactly(int.from_bytes(await reader.readexactly(2), "big"))) or b""
+        writer.write(len(data).to_bytes(2, "big") + data)
+        writer.close()
+
+    def by_udp() -> None:
+        question, client = link.recvfrom(2000)
+        if (data := respond(question)) is not None:
+            link.sendto(data if len(data) <= message.PAYLOAD_BYTES else answer(question, [], TRUNCATED), client)
+
+    while True:
+        async with await asyncio.start_server(by_tcp, "127.0.0.1", 0) as server:
+            with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as link:
+                try:
+                    link.bind(server.sockets[0].getsockname())
+                except OSError as error:
+                    if error.errno != errno.EADDRINUSE:
+                        raise
+                    continue
+                asyncio.get_running_loop().add_reader(link, by_udp)
+                try:
+                    yield f"127.0.0.1:{link.getsockname()[1]}"
+                finally:
+                    asyncio.get_running_loop().remove_reader(link)
+                return
+
+
+@pytest.mark.parametrize(
+    ("hosts", "dnssec", "is_trusted"),
+    [
+        (["127.0.0.1", "::1"], "auto", True),
+        (["127.0.0.53"], "auto", True),
+        (["127.0.0.11"], "auto", False),
+        (["127.0.0.54"], "auto", False),
+        (["127.0.0.1", "192.0.2.1"], "auto", False),
+        (["127.0.0.11"], "on", True),
+        (["127.0.0.1"], "off", False),
+    ],
+)
+async def test_a_forwarder_on_loopback_is_not_trusted_to_validate(
+    hosts: list[str], dnssec: str, is_trusted: bool
+) -> None:
+    """RFC 7672 §2.1.1."""
+    assert (not NameServers.of([(host, 53) for host in hosts], dnssec).distrust) is is_trusted
+
+
+async def test_the_log_says_at_the_start_why_dane_is_off(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    conf = tmp_path / "resolv.conf"
+    monkeypatch.setattr(nameservers, "RESOLV_CONF", str(conf))
+    conf.write_text("nameserver 127.0.0.11\noptions edns0 trust-ad\n")
+    Resolver(for_dane=True)
+    assert "DANE is off: the name server 127.0.0.11 is Docker's forwarder" in caplog.text
+    conf.write_text("")
+    Resolver(for_dane=True)
+    assert "has no usable name server" in caplog.text
+
+
+@pytest.mark.parametrize("validates", [True, False])
+async def test_the_log_says_if_a_trusted_server_does_not_validate(
+    validates: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    def respond(question: bytes) -> bytes:
+        if question[12] == 0:  # the root
+            return answer(question, [record("SOA", bytes(22), b"\0")], AUTHENTIC if validates else PLAIN)
+        return answer(question, exchangers(1))
+
+    async with serving(respond) as server:
+        dns = Resolver([server], for_dane=True)
+        for name in ("a.example", "b.example"):
+            await dns.exchangers(name)
+        await asyncio.sleep(1)
+    assert caplog.text.count("DANE is off: the name servers do not validate") == (0 if validates else 1)
+
+
+async def test_the_next_server_is_asked_and_a_long_answer_comes_by_tcp() -> None:
+    async with (
+        serving(lambda question: None) as silent,
+        serving(lambda question: answer(question, [], SERVFAIL)) as failing,
+        serving(lambda question: answer(question, exchangers(message.RECORDS_MAX), AUTHENTIC)) as working,
+    ):
+        found = await Resolver([silent, failing, working]).exchangers("example.org")
+        assert (len(found.records), found.secure) == (message.RECORDS_MAX, True)
+        assert found.records[-1] == (message.RECORDS_MAX - 1, "mx.example.org")
+        found = await Resolver([silent, failing]).exchangers("example.org")
+        assert found.reason == "127.0.0.1 does not answer; 127.0.0.1 answers SERVFAIL"
+
+
+FIRST_RECORD = 12 + len(b"\x07example\x03org\0") + 4
+
+
+@pytest.mark.parametrize(
+    ("lookup", "records", "reason"),
+    [
+        ("exchangers", exchangers(3000), "3000 records"),
+        ("exchangers", [record("MX", b"\0\0" + b"\x01a" * 120 + b"\0")] * 200, "too many labels"),
+        ("exchangers", [record("MX", bytes(3), struct.pack(">H", 0xC000 + FIRST_RECORD))], "does not point back"),
+        ("exchangers", [record("MX", bytes(3), b"\x01a" + struct.pack(">H", 0xC000 + FIRST_RECORD))], "point back"),
+        ("exchangers", [record("MX", b"\0\0" + (b"\x3f" + b"a" * 63) * 5 + b"\0")], "too long"),
+        ("exchangers", [record("CNAME", ASKED_NAME)], "CNAMEs in a row"),
+        ("texts", [record("TXT", bytes(60_000))], "more than 64 strings"),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+async def test_an_answer_beyond_a_limit_is_a_failure_and_never_a_denial(
+    lookup: str, records: list[bytes], reason: str
+) -> None:
+    async with serving(lambda question: answer(question, records)) as server:
+        found = await getattr(Resolver([server]), lookup)("example.org")
+    assert found.kind is Kind.FAILED
+    assert reason in found.reason
+
+
+async def test_a_tlsa_record_without_its_fields_is_a_failure() -> None:
+    async with serving(lambda question: answer(question, [record("TLSA", b"\3")])) as server:
+        assert (await Resolver([server]).tlsa("example.org", 25)).kind is Kind.FAILED
+
+
+async def test_the_cache_is_bounded_in_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(resolver, "CACHE_BYTES_MAX", 100_000)
+    asked: list[bytes] = []
+
+    def respond(question: bytes) -> bytes:
+        asked.append(question)
+        piece = b"\xff" + b"x" * 255
+        return answer(question, [record("TXT", piece * 40)] * (5 if b"huge" in question else 1))
+
+    async def is_cached(name: str) -> bool:
+        asked.clear()
+        assert (await dns.texts(name)).kind is Kind.FOUND
+        return not asked
+
+    async with serving(respond) as server:
+        dns = Resolver([server])
+        await dns.texts("busy.example")
+        for number in range(12):
+            assert not await is_cached(f"{number}.example")
+            assert await is_cached("busy.example")
+        assert [await is_cached("huge.example") for _ in range(2)] == [False, False]
+        assert await is_cached("8.example")
+        assert not await is_cached("0.example")
