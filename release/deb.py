@@ -66,7 +66,7 @@ Version: {version}
 Architecture: {architecture}
 Maintainer: The authors of smtpraft <smtpraft@localhost.localdomain>
 Installed-Size: {size_kib}
-Depends: python3 (>= {python}), python3 (<< {next_python}), libc6 (>= 2.28)
+Depends: python3 (>= {python}), python3 (<< {next_python}), libc6 (>= 2.28), ca-certificates
 Recommends: openssl
 Suggests: haproxy, prometheus
 Section: mail

@@ -9,6 +9,9 @@ RUN python -m venv /opt/smtpraft \
     && SMTPRAFT_REQUIRE_EXTENSIONS=1 /opt/smtpraft/bin/python -m pip install --no-cache-dir .
 
 FROM python:3.13-slim-bookworm
+# Without trusted roots there is no MTA-STS, and no login at a smart host.
+# hadolint ignore=DL3008
+RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates && rm -rf /var/lib/apt/lists/*
 COPY --from=build /opt/smtpraft /opt/smtpraft
 RUN useradd --system --uid 2525 --user-group --no-create-home --home-dir /var/lib/smtpraft smtpraft \
     && install -d -o smtpraft -g smtpraft -m 0700 /var/lib/smtpraft

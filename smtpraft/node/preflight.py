@@ -1,4 +1,4 @@
-"""Looked at before a node starts: a clock and a disk with which it would do harm or no good.
+"""Looked at before a node starts: its clock, its disk, and the certificate authorities that it trusts.
 
 The clock dates what people read: trace lines, notifications, the log. The disk decides whether a leader can be kept: if
 a sync takes longer than the election timeout, the others elect a new one before the old one has written a line.
@@ -13,6 +13,11 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
+
+from smtpraft.config import ConfigError, DeliverySettings
+from smtpraft.delivery.routes import Routes
+from smtpraft.delivery.tls.client import has_trusted_roots
+from smtpraft.delivery.tls.demand import Check
 
 CLOCK_MIN: Final = dt.datetime(2026, 1, 1, tzinfo=dt.UTC).timestamp()
 """No release is older."""
@@ -55,6 +60,25 @@ def _written_at(data_dir: Path) -> Iterator[float]:
 
 def _date(seconds: float) -> str:
     return dt.datetime.fromtimestamp(seconds, dt.UTC).strftime("%Y-%m-%d %H:%M")
+
+
+def trust_doubt(settings: DeliverySettings) -> str | None:
+    """Return a warning if a route needs certificate authorities and this machine trusts none; else None."""
+    try:
+        destinations = Routes(settings.routes).destinations
+    except ConfigError:
+        return None  # reported when delivery starts
+    effects = []
+    if any(destination.mx for destination in destinations):
+        effects.append("no MTA-STS policy can be fetched, and mail to domains with a known one waits")
+    if any(destination.demand.check is Check.NAMES for destination in destinations):
+        effects.append("mail for smtps:// routes and routes with a login waits")
+    if not effects or has_trusted_roots():
+        return None
+    return (
+        f"this machine trusts no certificate authority: {'; '.join(effects)}. Install the package ca-certificates, "
+        "or set SSL_CERT_FILE, and restart the node"
+    )
 
 
 def measure_syncs_s(data_dir: Path, sync: Callable[[int], None] = os.fdatasync) -> list[float]:

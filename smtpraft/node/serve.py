@@ -18,7 +18,7 @@ from smtpraft.client.exits import CommandError, Exit
 from smtpraft.cluster.threads import started_pool
 from smtpraft.config import Config, ConfigError
 from smtpraft.dkim.keys import read_keys
-from smtpraft.node import compiled_parts, logs
+from smtpraft.node import compiled_parts, logs, preflight
 from smtpraft.node.configuration import load_or_fail, read_secrets
 from smtpraft.node.daemon import Daemon
 from smtpraft.node.loops import loop_factory
@@ -69,6 +69,8 @@ def serve(path: str | None, join: str | None = None) -> int:
         )
     for warning in (*loaded.warnings, *warnings, *doubts(certificates, time.time())):
         log.warning("%s", warning)
+    if (doubt := preflight.trust_doubt(loaded.config.delivery)) is not None:
+        log.warning("%s", doubt)
     config = _with_files_for_all(loaded.config)
     if config is not loaded.config:
         log.warning(

@@ -8,8 +8,10 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+import trustme
 
-from smtpraft.node.preflight import CLOCK_MIN, clock_doubt, clock_problem, judge_disk, measure_syncs_s
+from smtpraft.config import DeliverySettings, RouteSettings
+from smtpraft.node.preflight import CLOCK_MIN, clock_doubt, clock_problem, judge_disk, measure_syncs_s, trust_doubt
 
 
 def test_a_clock_before_the_release_is_refused() -> None:
@@ -62,3 +64,20 @@ def test_a_disk_that_is_slow_at_times_is_only_spoken_of() -> None:
     assert warning is not None
     assert "20 ms" in warning
     assert judge_disk([0.001] * 4 + [0.9], 150) == (None, None)
+
+
+@pytest.mark.parametrize(("to", "effect"), [("mx:", "no MTA-STS policy"), ("smtps://relay.example", "smtps://")])
+def test_a_node_that_needs_trusted_roots_and_has_none_says_so(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, to: str, effect: str
+) -> None:
+    monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "roots.pem"))
+    monkeypatch.setenv("SSL_CERT_DIR", str(tmp_path))
+    settings = DeliverySettings(routes=[RouteSettings("*", to)])
+    warning = trust_doubt(settings) or ""
+    assert effect in warning
+    assert "ca-certificates" in warning
+    assert trust_doubt(DeliverySettings(routes=[RouteSettings("*", "smtp://relay.example")])) is None
+    trustme.CA().cert_pem.write_to_path(tmp_path / "roots.pem")
+    assert trust_doubt(settings) is None
+    (tmp_path / "roots.pem").rename(tmp_path / "0123abcd.0")
+    assert trust_doubt(settings) is None
