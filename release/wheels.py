@@ -7,8 +7,8 @@
     smtpraft-V.cdx.json                 what an installation consists of (CycloneDX)
 
 Reproducible: SOURCE_DATE_EPOCH (the last commit's time, unless set) is the only date in a file; --twice proves it.
---quick leaves the unit tests out; --lists compiles nothing, and takes seconds: see `check_lists`. Whatever is not as it
-should be ends the run with a sentence.
+--quick leaves the unit tests out; --lists compiles nothing, and takes seconds: see `check_lists`. The tests also run
+with every dependency at its declared minimum; --minimums does only that. Any fault ends the run with a sentence.
 """
 
 from __future__ import annotations
@@ -29,6 +29,7 @@ import sysconfig
 import tarfile
 import tempfile
 import time
+import tomllib
 import zipfile
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -42,6 +43,13 @@ DIST: Final = ROOT / "dist"
 WANTED: Final = ("3.11", "3.12", "3.13")
 ABI3_SINCE: Final = (3, 12)
 GLIBC_MAX: Final = (2, 28)
+MINIMUMS_TESTS: Final = (
+    "tests/unit/test_dependencies.py",
+    "tests/unit/delivery",
+    "tests/integration/test_delivery_tls.py",
+    "tests/integration/test_policy_fetch.py",
+)
+"""Run with the oldest dependencies, in addition to a round trip through a node."""
 TOOLS: Final = Path(sysconfig.get_path("scripts"))
 
 
@@ -271,8 +279,10 @@ def check_all(files: Sequence[Path]) -> None:
 
 
 @contextlib.contextmanager
-def installed(work: Path, wheel: Path, python: Python, *groups: str) -> Iterator[tuple[Path, Path]]:
-    """Install a wheel into a fresh environment; yield its `bin` and an empty directory to work in."""
+def installed(
+    work: Path, wheel: Path, python: Python, *groups: str, pins: Sequence[str] = ()
+) -> Iterator[tuple[Path, Path]]:
+    """Install a wheel into a fresh environment, with `pins`; yield its `bin` and an empty directory to work in."""
     with tempfile.TemporaryDirectory(dir=work) as name:
         place = Path(name)
         run(python.path, "-m", "venv", place / "venv")
@@ -287,6 +297,8 @@ def installed(work: Path, wheel: Path, python: Python, *groups: str) -> Iterator
             "--no-warn-script-location",
         ]
         run(*pip, "--upgrade", "pip>=25.1")
+        (place / "pins.txt").write_text("\n".join(pins))
+        pip += ["--constraint", place / "pins.txt"]
         run(*pip, "--only-binary", ":all:", wheel)
         for group in groups:
             run(*pip, "--group", f"{ROOT / 'pyproject.toml'}:{group}")
@@ -316,14 +328,45 @@ def try_wheel(work: Path, wheel: Path, python: Python, *, quick: bool) -> tuple[
         round_trip(binaries, here)
         tested = "not run"
         if not quick:
-            for name in ("tests", "benches", "docs", "deploy"):
-                shutil.copytree(ROOT / name, here / name, ignore=shutil.ignore_patterns("__pycache__"))
-            shutil.copyfile(ROOT / "pyproject.toml", here / "pyproject.toml")
             # The map of the source tree is no matter of an installation.
-            chosen = ("--ignore=tests/unit/test_map.py", "tests/unit", "tests/fuzz")
-            command = ("-m", "pytest", "-q", "-p", "no:cacheprovider", *chosen)
-            tested = run(binaries / "python", *command, cwd=here).strip().splitlines()[-1]
+            tested = run_tests(binaries, here, "--ignore=tests/unit/test_map.py", "tests/unit", "tests/fuzz")
         return said, min(took) * 1000, tested
+
+
+def run_tests(binaries: Path, here: Path, *chosen: str) -> str:
+    """Run tests against an installation; return pytest's last line."""
+    for name in ("tests", "benches", "docs", "deploy"):
+        shutil.copytree(ROOT / name, here / name, ignore=shutil.ignore_patterns("__pycache__"))
+    shutil.copyfile(ROOT / "pyproject.toml", here / "pyproject.toml")
+    command = ("-m", "pytest", "-q", "-p", "no:cacheprovider", *chosen)
+    return run(binaries / "python", *command, cwd=here).strip().splitlines()[-1]
+
+
+def minimum_pins() -> list[str]:
+    """Return each dependency pinned to its declared minimum: `idna==3.20`.
+
+    Raises:
+        Wrong: one declares none.
+    """
+    pins = []
+    for requirement in tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]["dependencies"]:
+        found = re.match(r"([\w.-]+)>=([\w.]+)", requirement)
+        if found is None:
+            raise Wrong(f"wheels: the dependency {requirement!r} needs a minimum version: NAME>=VERSION")
+        pins.append(f"{found[1]}=={found[2]}")
+    return pins
+
+
+def try_minimums(work: Path, wheel: Path, python: Python) -> None:
+    """Try a wheel with the oldest dependencies that it allows.
+
+    Raises:
+        Wrong: they cannot be installed together, or a test fails.
+    """
+    pins = minimum_pins()
+    with installed(work, wheel, python, "test", pins=pins) as (binaries, here):
+        round_trip(binaries, here)
+        say(f"with {' '.join(pins)}: mail; {run_tests(binaries, here, *MINIMUMS_TESTS)}")
 
 
 def round_trip(binaries: Path, here: Path) -> None:
@@ -414,6 +457,7 @@ def main() -> int:
     parser.add_argument("--quick", action="store_true", help="do not run the unit tests on each")
     parser.add_argument("--twice", action="store_true", help="build all a second time: every file must be the same")
     parser.add_argument("--lists", action="store_true", help="compile nothing: check what a release is made of")
+    parser.add_argument("--minimums", action="store_true", help="compile nothing: try the oldest allowed dependencies")
     arguments = parser.parse_args()
     began = time.monotonic()
     epoch = os.environ.get("SOURCE_DATE_EPOCH") or run("git", "log", "-1", "--format=%ct").strip()
@@ -427,6 +471,10 @@ def main() -> int:
     say(f"for {', '.join(f'{python.name} ({python.path})' for python in found)}; dated {epoch}")
     with tempfile.TemporaryDirectory(prefix="smtpraft-wheels-") as name:
         work = Path(name)
+        if arguments.minimums:
+            sdist = make_sdist(work, epoch)
+            try_minimums(work, make_wheel(work, sdist, found[0], epoch, SMTPRAFT_NO_EXTENSIONS="1"), found[0])
+            return 0
         made = make_all(work, found, epoch)
         files = sorted((work / "out").iterdir())
         check_all(files)
@@ -436,6 +484,8 @@ def main() -> int:
                 said, import_ms, tested = try_wheel(work, wheel, python, quick=arguments.quick)
                 size_kb = wheel.stat().st_size // 1024
                 say(f"{wheel.name} {size_kb} KiB, on {python.name}: {said}; import {import_ms:.0f} ms; mail; {tested}")
+        if not arguments.quick:
+            try_minimums(work, next(iter(made)), found[0])
         if arguments.twice:
             again = work / "again"
             again.mkdir()

@@ -1,0 +1,35 @@
+"""Behaviour that we need of our dependencies. `make wheels` also runs this with their declared minimum versions."""
+
+from __future__ import annotations
+
+import sys
+import threading
+
+from cryptography.hazmat.primitives.kdf.argon2 import Argon2id
+
+
+def test_argon2_releases_the_interpreter_lock() -> None:
+    """Or each password check would stop the event loop, although it runs in a thread."""
+    is_hashing = is_observed = False
+
+    def hash_until_observed() -> None:
+        nonlocal is_hashing
+        for _ in range(200):
+            function = Argon2id(salt=bytes(16), length=32, iterations=2, lanes=1, memory_cost=19 * 1024)
+            is_hashing = True
+            function.derive(b"password")
+            is_hashing = False
+            if is_observed:
+                return
+
+    interval_s = sys.getswitchinterval()
+    sys.setswitchinterval(1000.0)  # this thread now runs only when the other one releases the lock
+    try:
+        thread = threading.Thread(target=hash_until_observed)
+        thread.start()
+        while thread.is_alive():
+            is_observed = is_observed or is_hashing
+            thread.join(0.001)
+    finally:
+        sys.setswitchinterval(interval_s)
+    assert is_observed
