@@ -34,6 +34,8 @@ _XTEXT: Final = re.compile(rf"(?:[!-*,-<>-~]|{_HEX})+")  # RFC 3461 §4
 _ORIGINAL: Final = re.compile(  # RFC 6533 §3 has addresses of the type utf-8, in UTF-8 or as \x{FC}
     rf"[A-Za-z0-9-]+;(?:{or_beyond_ascii('[!-*,-<>-~]')}|{_HEX})+"
 )
+_NOT_XTEXT: Final = re.compile(r"[\x00-\x20+=\x7f]")
+_NOT_UNITEXT: Final = re.compile(r"[\x00-\x20+=\\\x7f]")
 _NOTIFY: Final = re.compile(r"NEVER|(?:SUCCESS|FAILURE|DELAY)(?:,(?:SUCCESS|FAILURE|DELAY))*")
 
 
@@ -137,9 +139,15 @@ def parse_rcpt(
 
 
 def original_recipient(address: str) -> str:
-    """Return the value of ORCPT for an address (RFC 3461 §4.2, RFC 6533 §3)."""
-    text = "".join(each if "!" <= each <= "~" and each not in "+=" else f"+{ord(each):02X}" for each in address)
-    return f"rfc822;{text}" if address.isascii() else f"utf-8;{address}"
+    """Return the value of ORCPT for an address; "" if it would be longer than the next server must accept.
+
+    An ASCII address becomes xtext (RFC 3461 §4.2), any other utf-8-addr-unitext (RFC 6533 §3).
+    """
+    if address.isascii():
+        value = "rfc822;" + _NOT_XTEXT.sub(lambda found: f"+{ord(found[0]):02X}", address)
+    else:
+        value = "utf-8;" + _NOT_UNITEXT.sub(lambda found: rf"\x{{{ord(found[0]):02X}}}", address)
+    return value if len(value.encode()) <= ORIGINAL_CHARS_MAX else ""
 
 
 def parse_bdat(argument: str) -> tuple[int, bool]:

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smtpraft.smtp.command import CommandRefused, parse_mail, parse_rcpt
+from smtpraft.smtp.command import CommandRefused, original_recipient, parse_mail, parse_rcpt
 from smtpraft.smtp.scan.faults import COMMAND_BYTES_MAX_EXTENDED, LineFault
 
 
@@ -267,3 +267,21 @@ def test_an_argument_is_read_or_refused_with_a_reply(start: str, argument: str, 
         assert reply[:3].isdigit()
         assert reply.isascii()
         assert reply.isprintable()
+
+
+@pytest.mark.parametrize(
+    ("address", "value"),
+    [
+        ("a@b", "rfc822;a@b"),
+        ('"a+b= \\\\"@c', 'rfc822;"a+2Bb+3D+20\\\\"@c'),
+        ("büro+x@b", r"utf-8;büro\x{2B}x@b"),
+        (r'"é NOTIFY=NEVER \""@b', r'utf-8;"é\x{20}NOTIFY\x{3D}NEVER\x{20}\x{5C}""@b'),
+        ("+" * 200 + "@b", ""),
+        ("é" + "=" * 100 + "@b", ""),
+    ],
+)
+def test_the_orcpt_that_we_add_is_one_parameter_that_we_would_take(address: str, value: str) -> None:
+    """RFC 3461 §4.2, RFC 6533 §3."""
+    assert original_recipient(address) == value
+    if value:
+        assert parse_rcpt(f"TO:<a@b> ORCPT={value}", True, takes_dsn=lambda: True)[1] == ("", value)
