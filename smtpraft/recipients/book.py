@@ -21,6 +21,7 @@ It does not decide who may relay, and is asked for domains that are served here 
 from __future__ import annotations
 
 import logging
+import sys
 from collections.abc import Callable
 from typing import Final
 
@@ -47,7 +48,8 @@ NOTIFICATIONS_ONLY: Final = RecipientAnswer("550 5.7.1 Error: this address takes
 NO_ROUTE: Final = "451 4.3.5 Error: mail for this domain cannot be delivered yet, try again later"
 NOT_REWRITTEN: Final = RecipientAnswer("451 4.3.0 Error: the mail cannot be forwarded now, try again later")
 TOO_LATE: Final = RecipientAnswer("550 5.1.1 Error: this address is not in use any more")
-EXPANSIONS_MAX: Final = 10_000
+EXPANSIONS_BYTES_MAX: Final = 16 * 1024 * 1024  # of the cache: some two hundred of the largest lists
+_CACHE_ENTRY_BYTES: Final = 200  # besides the text
 
 
 class AddressBook:
@@ -61,8 +63,9 @@ class AddressBook:
         self._now_ms = now_ms
         self._key = ClusterKey(records)
         self._users = records.of(Space.USERS)
-        self._reached: dict[str, tuple[tuple[str, ...], bool]] = {}
-        """By alias: whom it reaches, and whether somebody of them is elsewhere."""
+        self._reached: dict[str, tuple[tuple[str, ...], bool] | None] = {}
+        """Cache of `_reached_by`."""
+        self._reached_bytes = 0
         self._inhabited: dict[Space, frozenset[str]] = {}
         self.aliases = Aliases(records, serves=self.serves)
         self.grants = Grants(records)
@@ -79,7 +82,7 @@ class AddressBook:
         self._home = settings.hostname
         self._recipients = settings.recipients
         self._has_certificate = bool(config.tls.cert_file)
-        self._reached.clear()
+        self._forget_expansions()
 
     def serves(self, domain: str) -> bool:
         """True if mail for a domain is taken here."""
@@ -88,7 +91,11 @@ class AddressBook:
     def _on_records(self, space: Space) -> None:
         if space in (Space.USERS, Space.ALIASES):
             self._inhabited.pop(space, None)
-            self._reached.clear()
+            self._forget_expansions()
+
+    def _forget_expansions(self) -> None:
+        self._reached.clear()
+        self._reached_bytes = 0
 
     # --- Whom mail is for
 
@@ -231,23 +238,31 @@ class AddressBook:
         return next((domain for domain in (self._home, *self._listed) if self._store.keeper(domain)), self._home)
 
     def _to_alias(self, name: str, sender: str, found: Callable[[RecipientAnswer], None]) -> None:
+        reached = self._reached_by(name)
+        if reached is None:
+            found(ENDLESS)
+        else:
+            self._forward(*reached, name.rpartition("@")[2], sender, found)
+
+    def _reached_by(self, name: str) -> tuple[tuple[str, ...], bool] | None:
+        """Return the addresses that an alias reaches, and whether any is outside our domains; None: it is `Endless`.
+
+        Failures are cached too: they cost the most, and a stranger can repeat them.
+        """
+        if name in self._reached:
+            return self._reached[name]
         try:
-            addresses, leaves = self._reached_by(name)
+            found = expanded(name, self.aliases.__contains__, self.aliases.targets, self.serves)
         except Endless as error:
             log.warning("mail refused for an alias name=%r reason=%r", name, str(error))
-            found(ENDLESS)
-            return
-        self._forward(addresses, leaves, name.rpartition("@")[2], sender, found)
-
-    def _reached_by(self, name: str) -> tuple[tuple[str, ...], bool]:
-        reached = self._reached.get(name)
-        if reached is None:
-            if len(self._reached) >= EXPANSIONS_MAX:
-                self._reached.clear()
-            found = expanded(name, self.aliases.__contains__, self.aliases.targets, self.serves)
-            addresses = tuple(dict.fromkeys(map(self._as_delivered, found)))
-            leaves = not all(self.serves(split(address)[1]) for address in addresses)
-            reached = self._reached[name] = addresses, leaves
+            found = ()
+        addresses = tuple(dict.fromkeys(map(self._as_delivered, found)))
+        leaves = not all(self.serves(split(address)[1]) for address in addresses)
+        size_bytes = _CACHE_ENTRY_BYTES + sum(map(sys.getsizeof, (name, addresses, *addresses)))
+        if self._reached_bytes + size_bytes > EXPANSIONS_BYTES_MAX:
+            self._forget_expansions()
+        self._reached_bytes += size_bytes
+        reached = self._reached[name] = (addresses, leaves) if addresses else None
         return reached
 
     def _as_delivered(self, address: str) -> str:
@@ -360,11 +375,9 @@ class AddressBook:
         """True if `user`, in his canonical form, is among those whom `alias` reaches."""
         if alias not in self.aliases:
             return False  # it is another user
-        try:
-            reached = map(canonical_address, self._reached_by(alias)[0])
-        except Endless:
-            return False
-        return any(user in (key, self._named(key) or without_tag(key)) for key in reached)
+        reached = self._reached_by(alias)
+        keys = map(canonical_address, reached[0] if reached else ())
+        return any(user in (key, self._named(key) or without_tag(key)) for key in keys)
 
 
 def _is_always_there(key: str) -> bool:

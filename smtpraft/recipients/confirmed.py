@@ -22,6 +22,7 @@ from smtpraft.spool.recordclient import Records
 
 log = logging.getLogger(__name__)
 
+ANSWERS_PER_PASS: Final = 32  # each is looked up again, and a thousand sessions may wait for one round
 UNCERTAIN: Final = RecipientAnswer("451 4.3.0 Error: the address cannot be looked up, try again later")
 
 
@@ -108,6 +109,9 @@ class ConfirmedBook:
                 try:
                     await self._records.catch_up()
                     is_current = True
+                    while len(asked) > ANSWERS_PER_PASS:
+                        self._answer([asked.pop() for _ in range(ANSWERS_PER_PASS)], is_current=True)
+                        await asyncio.sleep(0)
                 except SmtpRaftError as error:
                     log.info("addresses not confirmed reason=%r", error)
                 finally:
