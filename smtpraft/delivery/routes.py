@@ -13,9 +13,11 @@ its mail is deferred, said loudly, and never bounced for it.
 from __future__ import annotations
 
 import re
+import sys
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum
+from functools import cached_property
 from typing import Final
 from urllib.parse import quote, urlsplit
 
@@ -27,7 +29,8 @@ from smtpraft.delivery.tls.demand import PLAIN, Check, TlsDemand, Use
 SMTP_PORT: Final = 25
 SMTPS_PORT: Final = 465
 LMTP_PORT: Final = 24
-_ROUTES_CACHED_MAX: Final = 10_000
+_CACHED_BYTES_MAX: Final = 8 * 1024 * 1024
+_CACHE_ENTRY_BYTES: Final = 400  # besides the text: a row of the dictionary, and for `mx:` a destination
 _SCHEMES: Final = "smtp://, smtps://, lmtp://, lmtp+unix:///, maildir:///, mx:, discard:"
 _PLACEHOLDER: Final = re.compile(r"\{([^{}]*)\}")
 _PLACEHOLDERS: Final = frozenset({"domain", "local_part"})
@@ -200,8 +203,10 @@ class Routes:
         self._local = frozenset(map(canonical_domain, local_domains))
         self._exact: dict[str, tuple[int, Destination]] = {}
         self._below: dict[str, tuple[int, Destination]] = {}
+        self._below_chars_max = 0
         self._any: tuple[int, Destination] | None = None
         self._found: dict[str, Destination | None] = {}
+        self._found_bytes = 0
         for order, route in enumerate(settings):
             self._add(order, route)
         if not settings and default is not None:
@@ -221,8 +226,10 @@ class Routes:
         if name in table:
             raise ConfigError(f"route for {route.domain!r} appears twice; only the first would be used")
         table[name] = (order, destination)
+        if table is self._below:
+            self._below_chars_max = max(self._below_chars_max, len(name))
 
-    @property
+    @cached_property
     def destinations(self) -> list[Destination]:
         """Every destination of the table, in its order, once."""
         rows = [*self._exact.values(), *self._below.values()]
@@ -231,6 +238,10 @@ class Routes:
         rows.sort(key=lambda row: row[0])
         return list(dict.fromkeys(destination for _, destination in rows))
 
+    @cached_property
+    def _by_name(self) -> dict[str, Destination]:
+        return {destination.name: destination for destination in self.destinations}
+
     def named(self, name: str) -> Destination:
         """Return the destination that is called `name` in logs and tables; of a domain that is taken by `mx:`, too.
 
@@ -238,11 +249,11 @@ class Routes:
             ValueError: none is; the text says which there are.
         """
         domain = name.removeprefix("mx:")
-        if MX in self.destinations and domain and not re.search(r"[\s@*/{}:]", domain):
+        known = self._by_name
+        if MX.name in known and domain and not re.search(r"[\s@*/{}:]", domain):
             found = self.find(f"postmaster@{domain}")
             if found is not None and found.mx:
                 return found
-        known = {str(destination): destination for destination in self.destinations}
         if name not in known or known[name] is MX:
             listed = ", ".join("DOMAIN" if found is MX else text for text, found in known.items())
             raise ValueError(f"no destination is called {name!r}; there are: {listed}")
@@ -255,8 +266,11 @@ class Routes:
             return self._found[domain]
         except KeyError:
             pass
-        if len(self._found) >= _ROUTES_CACHED_MAX:
+        size_bytes = _CACHE_ENTRY_BYTES + 3 * sys.getsizeof(domain)  # as the key, and in a destination's host and name
+        self._found_bytes += size_bytes
+        if self._found_bytes > _CACHED_BYTES_MAX:
             self._found.clear()  # a stranger's million domains must not stay in our memory
+            self._found_bytes = size_bytes
         found = self._found[domain] = self._find(canonical_domain(domain))
         return found
 
@@ -264,7 +278,7 @@ class Routes:
         rows = []
         if domain in self._exact:
             rows.append(self._exact[domain])
-        below = domain
+        below = domain[-self._below_chars_max - 1 :]  # no longer suffix has a route
         while "." in below:
             below = below.partition(".")[2]
             if below in self._below:

@@ -286,3 +286,12 @@ def test_a_domain_is_downgraded_and_a_local_part_is_not() -> None:
     assert downgraded("a@bücher.example") == "a@xn--bcher-kva.example"
     assert downgraded("jürgen@example.org") is None
     assert canonical_domain("a_b.Example") == "a_b.example"
+
+
+def test_a_look_up_does_not_depend_on_the_number_of_labels_and_its_cache_is_bounded() -> None:
+    table = routes((".b.example", "discard:"), ("*", "mx:"))
+    assert table.find("x@" + "a." * 2_000_000 + "b.example") is DISCARD  # hours, if each suffix were tried
+    assert table.find("x@ab.example") is not DISCARD
+    for number in range(8000):
+        table.find(f"x@{number}.{'long.' * 48}example")
+    assert len(table._found) < 7000
