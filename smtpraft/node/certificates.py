@@ -1,6 +1,6 @@
 """The certificates of `[tls]` while a node runs: read again by SIGHUP, and once a minute, for renewal tools forget it.
 
-What cannot be used changes nothing: clients are shown what they were shown before, and an operator hears of it from the
+What cannot be used changes nothing: clients are shown what they were shown before, and the problem appears in the
 log, the metrics and `smtpraft check cert`.
 """
 
@@ -14,6 +14,7 @@ from collections.abc import Callable
 from typing import Final
 
 from smtpraft.config import ConfigError, TlsSettings
+from smtpraft.node.reload import off_the_loop
 from smtpraft.tls.certificate import name_for_people
 from smtpraft.tls.certificates import Certificates, doubts, read_certificates
 
@@ -31,6 +32,7 @@ class ShownCertificates:
 
     def __init__(self, settings: TlsSettings, now: Certificates | None) -> None:
         self._settings = settings
+        self._reading = asyncio.Lock()  # or an older reading could replace a newer one
         self.now = now
         self.problem = ""
         """Why the files cannot be used as they are."""
@@ -60,29 +62,28 @@ class ShownCertificates:
             told.append(fact)
         return {"certificates": told, "problem": self.problem[:PROBLEM_MAX]}
 
-    def reread(self, settings: TlsSettings) -> None:
-        """Take the files that `settings` name.
+    async def reread(self, settings: TlsSettings) -> None:
+        """Take the files that `settings` name. They are read on a thread.
 
         Raises:
             ConfigError: they cannot be used; nothing has changed.
         """
-        self._take(settings, self._read(settings))
+        async with self._reading:
+            self._take(settings, await off_the_loop(self._read, settings))
 
     async def keep(self, changed: Callable[[], None]) -> None:
         """Look at the files now and then, for ever; `changed` is called when clients are to be shown others."""
         while True:
             await asyncio.sleep(AGAIN_S if self.problem else LOOK_S)
-            settings, before, problem = self._settings, self.now, self.problem
-            try:
-                found = await asyncio.to_thread(self._read, settings)
-            except ConfigError:
-                if self.problem != problem:
-                    log.error("clients are shown the certificates of before: %s", self.problem)
-                continue
-            if settings is self._settings:  # else SIGHUP was quicker
-                self._take(settings, found)
-                if found != before:
-                    changed()
+            async with self._reading:
+                before, problem = self.now, self.problem
+                try:
+                    self._take(self._settings, await off_the_loop(self._read, self._settings))
+                except ConfigError:
+                    if self.problem != problem:
+                        log.error("clients are shown the certificates of before: %s", self.problem)
+            if self.now != before:
+                changed()
 
     def _read(self, settings: TlsSettings) -> Certificates | None:
         try:

@@ -61,7 +61,7 @@ from smtpraft.node.metrics import (
 )
 from smtpraft.node.monitoring import Monitoring
 from smtpraft.node.ourselves import Ourselves
-from smtpraft.node.reload import compare
+from smtpraft.node.reload import Change, Reloads, compare, off_the_loop
 from smtpraft.node.signing import public_records, signer_of
 from smtpraft.node.systemd import START_STEP_S, ServiceManager
 from smtpraft.smtp import SmtpServer, SmtpWorkers
@@ -146,6 +146,7 @@ class Daemon:
         self._keys = list(keys)
         self._shown = ShownCertificates(config.tls, certificates)
         self._reread = reread
+        self._reloads = Reloads()
         self._secret = secret
         self._token = token
         self._stop = asyncio.Event()
@@ -173,7 +174,7 @@ class Daemon:
         self._workers_error = loop.create_future()
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, self._signalled, number)
-        loop.add_signal_handler(signal.SIGHUP, self._reload)
+        loop.add_signal_handler(signal.SIGHUP, self._ask_for_reload)
         self._build()
         try:
             async with contextlib.AsyncExitStack() as parts:
@@ -223,6 +224,7 @@ class Daemon:
                 tasks.create_task(self._tell_status(), name="status"),
                 tasks.create_task(self.identities.keep(), name="identities"),
                 tasks.create_task(self._shown.keep(self._configure_smtp), name="certificates"),
+                tasks.create_task(self._reloads.serve(self._reload), name="reload"),
                 tasks.create_task(garbage.collect_now_and_then(self._leads_others, self._hand_over), name="garbage"),
             ]
             watchdog = None
@@ -516,22 +518,35 @@ class Daemon:
                 self._starting.cancel()  # it has not touched its directory yet: it waits for members to answer
         self._stop.set()
 
-    def _reload(self) -> None:
-        """Blocks the loop for a moment: a few small files are read."""
+    def _ask_for_reload(self) -> None:
         if self._reread is None or not self._serving or self._stop.is_set():
             log.warning("signal=SIGHUP: nothing is reloaded while the node starts or stops")
             return
         self._manager.reloading()
+        self._reloads.request()
+
+    def _read_again(self) -> tuple[Change, bytes, list[DkimKey], list[str]]:
+        """Return the new settings, the admin token, the DKIM keys and warnings about them. Runs on a thread.
+
+        Raises:
+            ConfigError: something cannot be used.
+        """
+        assert self._reread is not None
+        change = compare(self.config, self._reread())
+        _, token = read_secrets(change.merged)
+        keys, doubts = read_keys(change.merged.dkim.keys, known=self._keys)
+        return change, token, keys, doubts
+
+    async def _reload(self) -> None:
+        """Read everything first, then change everything in one pass of the loop."""
         try:
-            change = compare(self.config, self._reread())
-            _, token = read_secrets(change.merged)
-            keys, doubts = read_keys(change.merged.dkim.keys, known=self._keys)
+            change, token, keys, doubts = await off_the_loop(self._read_again)
             shown = self._shown.now
-            self._shown.reread(change.merged.tls)
+            await self._shown.reread(change.merged.tls)
         except ConfigError as error:
             for problem in error.problems:
                 log.error("not reloaded: %s", problem)
-            self._manager.ready()
+            self._reloaded()
             self._manager.status("the settings cannot be used and were not reloaded; see the log")
             return
         self.config = change.merged
@@ -549,7 +564,11 @@ class Daemon:
             log.warning("%s", doubt)
         if change.waiting:
             log.warning("these settings wait for a restart: %s", ", ".join(change.waiting))
-        self._manager.ready()
+        self._reloaded()
+
+    def _reloaded(self) -> None:
+        if not (self._reloads.is_wanted or self._stop.is_set()):  # `systemctl reload` waits for the last one
+            self._manager.ready()
 
     def _configure_smtp(self) -> None:
         self.smtp.configure(self.config.smtp, self._keys, self._shown.now)

@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
+import sys
+import threading
+
 import msgspec
+import pytest
 
 from smtpraft.config import Config, LogSettings, SmtpSettings
-from smtpraft.node.reload import LIVE, compare
+from smtpraft.node.reload import LIVE, SWITCH_S, Reloads, compare, off_the_loop
 from smtpraft.node.settings import SECTIONS
 
 
@@ -20,3 +25,41 @@ def test_a_change_is_split_into_what_is_live_and_what_waits() -> None:
 
 def test_the_live_settings_exist() -> None:
     assert {f"{name}.{key}" for name, kind in SECTIONS.items() for key in kind.__struct_fields__} >= LIVE
+
+
+async def test_requests_during_a_reload_are_served_by_one_that_begins_after_it() -> None:
+    reloads = Reloads()
+    began: asyncio.Queue[asyncio.Event] = asyncio.Queue()
+
+    async def reload() -> None:
+        may_end = asyncio.Event()
+        began.put_nowait(may_end)
+        await may_end.wait()
+
+    async def nothing_begins() -> bool:
+        for _ in range(5):
+            await asyncio.sleep(0)
+        return began.empty()
+
+    serving = asyncio.create_task(reloads.serve(reload))
+    reloads.request()
+    first = await began.get()
+    reloads.request()
+    reloads.request()
+    assert await nothing_begins()
+    assert reloads.is_wanted
+    first.set()
+    (await began.get()).set()
+    assert await nothing_begins()
+    assert not reloads.is_wanted
+    serving.cancel()
+
+
+async def test_the_loop_gets_the_interpreter_back_quickly_while_settings_are_read() -> None:
+    before_s = sys.getswitchinterval()
+    thread, interval_s = await off_the_loop(lambda: (threading.current_thread(), sys.getswitchinterval()))
+    assert thread is not threading.current_thread()
+    assert interval_s == pytest.approx(SWITCH_S, rel=0.1)
+    with pytest.raises(ValueError, match="invalid literal"):
+        await off_the_loop(int, "x")
+    assert sys.getswitchinterval() == pytest.approx(before_s)
