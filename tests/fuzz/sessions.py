@@ -72,6 +72,8 @@ _BETWEEN: Final = (
     b"DATA",
     b"BDAT 3\r\nabc",
 )
+_FAULTS: Final = (b"NOOP x\n", b"RSET\0", b"\rx", b"NOOP " + b"z" * 3000)
+"""Starts of lines that are refused before their end. What follows up to the next CRLF is no command."""
 _CONTENT: Final = (
     b"Subject: x",
     b"Received: from x",
@@ -92,8 +94,12 @@ def words(random: Random) -> bytes:
     """Return what a client might say: mostly mail, and what comes in between."""
     said = bytearray(random.choice((b"EHLO c\r\n", b"EHLO [127.0.0.1]\r\n", b"HELO c_d\r\n", b"ehlo a.b\r\n", b"")))
     for _ in range(random.randint(1, 4)):
+        if random.random() < 0.1:
+            said += random.choice(_FAULTS)
         said += random.choice(_MAIL if random.random() < 0.3 else _MAIL[:7]) + b"\r\n"
         for _ in range(random.choice((1, 1, 1, 1, 2, 3))):
+            if random.random() < 0.02:
+                said += random.choice(_FAULTS)
             said += random.choice(_RCPT if random.random() < 0.1 else _RCPT[:6]) + b"\r\n"
         if random.random() < 0.15:
             said += random.choice(_BETWEEN) + b"\r\n"
@@ -132,7 +138,7 @@ def chunked(random: Random, data: bytes) -> list[bytes]:
     return [data[start:end] for start, end in itertools.pairwise([0, *cuts, len(data)])]
 
 
-_WAITS: Final = re.compile(rb"(DATA\r\n|(?=MAIL FROM)|\r\n\.\r\n|(?:EHLO|ehlo|HELO) [^ ]{1,20}\r\n)")
+_WAITS: Final = re.compile(rb"(DATA\r\n|(?=MAIL FROM|QUIT)|\r\n\.\r\n|(?:EHLO|ehlo|HELO) [^ ]{1,20}\r\n)")
 
 
 def groups(random: Random, data: bytes) -> list[bytes]:

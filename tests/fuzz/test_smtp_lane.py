@@ -12,7 +12,7 @@ from smtpraft.cluster.commands import envelope, lane
 from smtpraft.errors import Fatal
 from smtpraft.types import NodeId
 
-from .sessions import ME, SESSION, Directory, Side
+from .sessions import ME, SESSION, Directory, Side, compare
 
 pytestmark = pytest.mark.skipif(not lane.COMPILED, reason="the lane is not built, or not asked for")
 
@@ -254,6 +254,14 @@ async def test_the_rest_of_a_faulty_line_is_no_command(side: Callable[..., Side]
     assert b"\r\n500 5.5.2 " in await peer.hear(CONTENT * behind_mail + start)
     assert say(peer, rest) == b""
     assert say(peer, WORDS[1]) == b"250 2.1.0 Ok\r\n"
+
+
+@pytest.mark.parametrize("fault", [b"NOOP x\n", b"\0", b"NOOP " + b"x" * 3000], ids=["bare LF", "NUL", "too long"])
+@pytest.mark.parametrize("place", range(6))
+async def test_the_front_and_the_rules_agree_wherever_a_faulty_line_begins(fault: bytes, place: int) -> None:
+    said = [*WORDS, CONTENT, b"QUIT\r\n"]
+    said.insert(place, fault)
+    await compare(said, said, "127.0.0.1", relay_networks=["127.0.0.0/8"])
 
 
 @pytest.mark.parametrize(("address", "in_lane", "reached"), [(b"c@d", 1, b"c@d"), (b"f@D", 0, b"far@away.example")])
