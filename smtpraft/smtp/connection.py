@@ -6,6 +6,7 @@ command, and cancel whatever runs when the client hangs up.
 - Replies are collected and leave in one write, when all that the client has said is answered (RFC 2920 §3.2).
 - Nobody cancels a session when its client leaves: a message that was handed over is waited for, and its result logged.
 - While a session is busy its client is not read from; what it says meanwhile waits in the kernel.
+- Sessions share the loop by time (`turns`): every step of a session's task is metered.
 - No timer is set per command: the server looks at every session now and then.
 - After a last reply the connection is half closed and read on for a moment; a close with unread input would be a reset,
   and a reset makes the client's kernel throw our reply away.
@@ -65,6 +66,7 @@ class AiosmtpdConnection(SMTP):
         self._host = host
         self._settings = host.settings
         self._statistics = host.statistics
+        self._turns = host.turns
         self._received = b""
         self._replies: list[bytes] = []
         self._waiter: asyncio.Future[None] | None = None
@@ -81,7 +83,7 @@ class AiosmtpdConnection(SMTP):
         self._content_since = 0.0
         self._loan = host.memory.loan()
         self._handler_coroutine: asyncio.Task[None] | None = None
-        self._hears: Callable[[Any, bytes | None], Any] | None = None  # what takes the next line, which is no command
+        self._hears: Callable[[Any, bytes | None], Any] | None = None  # takes the next line of an AUTH exchange
         self._conversation: Conversation | None = None
 
     # What the transport calls.
@@ -98,7 +100,10 @@ class AiosmtpdConnection(SMTP):
             return
         self.session = admitted
         self.envelope = Transaction()
-        self._handler_coroutine = self.loop.create_task(self._handle_client(), name="smtp-session")
+        self._handler_coroutine = self.loop.create_task(self._serve(), name="smtp-session")
+
+    async def _serve(self) -> None:
+        await self._turns.metered(self._handle_client())
 
     def data_received(self, data: bytes) -> None:
         if self._closing or self._lost:
@@ -260,7 +265,7 @@ class AiosmtpdConnection(SMTP):
     async def _ask(
         self, question: Callable[[Callable[[_T], None]], None], go_on: Callable[[_T], Any], verb: bytes
     ) -> None:
-        """Have `question` find out something that a command needs, and `go_on` hear it."""
+        """Wait for a look-up that a command needs, and call `go_on` with the answer."""
         answered: asyncio.Future[_T] = self.loop.create_future()
         question(lambda answer: None if answered.done() else answered.set_result(answer))
         if not answered.done():

@@ -15,6 +15,8 @@ cdef class FastConnection:
     cdef public object _statistics
     cdef public MemoryBudget _memory
     cdef public object _buffer
+    cdef public object _turns
+    cdef public bytes _unread
     cdef public object _lines
     cdef public list _replies
     cdef public object _content
@@ -43,11 +45,14 @@ cdef class FastConnection:
     cdef public double _wait_max_stressed_s
 
     cdef _run(self, Py_ssize_t received=*, object go_on=*, object answer=*)
+    cdef _take_input(self, Py_ssize_t nbytes)
     cdef _go_on(self)
+    cdef bint _gives_way(self, Py_ssize_t commands_done) except -1
     cpdef _carry_out(self, bytes verb, object method, object argument)
     cdef _take_content(self, Py_ssize_t count)
     cdef _idle(self)
     cdef _pause_reading(self)
+    cdef _resume_reading(self)
     cdef _start_wait(self, double wait_max_s)
     cdef _wait_for_command(self)
     cdef _flush(self)

@@ -6,6 +6,7 @@ dot is written by the call that brings the commit. The rules are those of `conne
 - Replies are collected and leave in one write, when all that the client has said is answered (RFC 2920 §3.2).
 - A client that leaves undoes nothing: a message that was handed over is waited for, and its result logged.
 - While a session is busy its client is not read from; what it says meanwhile waits in the kernel.
+- Sessions share the loop by time (`turns`). Input that arrives when a pass has no time left is kept unread.
 - No timer is set per command: the server looks at every session now and then.
 - After a last reply the connection is half closed and read on for a moment; a close with unread input would be a reset,
   and a reset makes the client's kernel throw our reply away.
@@ -64,6 +65,8 @@ class FastConnection:
         self._statistics = host.statistics
         self._memory = host.memory
         self._buffer = host.buffer
+        self._turns = host.turns
+        self._unread = b""  # received, and waiting for a turn; the transport is paused meanwhile
         self._lines = CommandLines()
         self._replies: list[bytes] = []
         self._content: ContentReader | Chunks | None = None  # while it is received
@@ -81,9 +84,7 @@ class FastConnection:
         self._admitted = False
         self._loan = host.memory.loan()
         self._request: Request | None = None  # for more memory, while it is waited for
-        self._hears: Callable[[Any, bytes | None], object] | None = (
-            None  # what takes the next line, which is no command
-        )
+        self._hears: Callable[[Any, bytes | None], object] | None = None  # takes the next line of an AUTH exchange
         self._conversation: Conversation | None = None
         self._request_timer: asyncio.TimerHandle | None = None
         self._command_s = host.settings.command_timeout_s
@@ -115,6 +116,26 @@ class FastConnection:
     def buffer_updated(self, nbytes: int) -> None:
         if self._closing or self._lost:
             return  # read only so that the last reply arrives
+        if self._unread or (self._turns.is_spent and not self._busy):
+            if not self._unread:
+                self._turns.wait(self._take_unread)
+            self._unread += self.get_buffer(-1)[:nbytes]
+            self._pause_reading()
+        else:
+            self._take_input(nbytes)
+
+    def _take_unread(self) -> None:
+        """Process the input that waited for a turn, as if the transport had just received it."""
+        while self._unread and not (self._closing or self._lost):
+            room = self.get_buffer(-1)
+            count = min(len(room), len(self._unread))
+            room[:count] = self._unread[:count]
+            self._unread = self._unread[count:]
+            if not self._unread:
+                self._resume_reading()
+            self._take_input(count)
+
+    def _take_input(self, nbytes: int) -> None:
         content = self._content
         if content is not None and not self._busy:
             self._run(nbytes)
@@ -126,6 +147,7 @@ class FastConnection:
             self._run()
 
     def eof_received(self) -> bool:
+        self._take_unread()
         self._eof = True
         if self._closing:
             if self.transport is not None:
@@ -163,7 +185,7 @@ class FastConnection:
     @property
     def waits(self) -> bool:
         """True if the session waits for its client alone."""
-        return not self._busy
+        return not (self._busy or self._unread)
 
     @property
     def over(self) -> bool:
@@ -195,6 +217,8 @@ class FastConnection:
 
     def check_time(self, now: float, stressed: bool) -> None:
         """Act if the client has taken too long. Called now and then for every session: no timer is set per command."""
+        if self._unread:
+            return  # the client waits for us
         overdue = now - self._waiting_since > (self._wait_max_stressed_s if stressed else self._wait_max_s)
         content = self._content or self.envelope.chunks
         if content is not None and not overdue:
@@ -220,10 +244,11 @@ class FastConnection:
     def _run(self, received: int = -1, go_on: Callable[[Any], object] | None = None, answer: Any = None) -> None:
         """Carry out what the client has said, and answer it. Nothing escapes but the session's end.
 
-        First take so many bytes of content, if any were received; or let `go_on` hear the answer that was waited for.
+        First take `received` bytes of content, if any; or call `go_on` with the answer that was waited for.
         """
         if self._closing:
             return
+        self._turns.begin()
         try:
             if received >= 0:
                 self._take_content(received)
@@ -238,8 +263,23 @@ class FastConnection:
             # Of a message that was handed over nothing may be said but what the cluster says.
             unknown = self.envelope.handed_over
             self._finish("" if unknown else f"421 4.3.0 {self.hostname} Error: internal error", False)
+        self._turns.end()
 
     def _go_on(self) -> None:
+        raise NotImplementedError
+
+    def _gives_way(self, commands_done: int) -> bool:
+        """True if the next command must wait for another turn. The session is then busy until `_after_others`."""
+        turns = self._turns
+        if not (self._lines.waiting_bytes and (turns.is_spent or (commands_done and turns.is_over()))):
+            return False
+        if commands_done:
+            self._wait_for_command()
+        self._busy = True
+        turns.wait(self._after_others, commands_done > 0)
+        return True
+
+    def _after_others(self) -> None:
         raise NotImplementedError
 
     def _take_content(self, count: int) -> None:
@@ -258,11 +298,15 @@ class FastConnection:
                 raise SessionOver(reason="connection lost")
         if self._eof:
             raise SessionOver(reason="end of input")
-        if self._reading_paused and self.transport is not None:
-            self._reading_paused = False
-            self.transport.resume_reading()
+        if self._reading_paused and not self._unread:
+            self._resume_reading()
         if self._replies:
             self._flush()
+
+    def _resume_reading(self) -> None:
+        if self._reading_paused and self.transport is not None and not self.transport.is_closing():
+            self._reading_paused = False
+            self.transport.resume_reading()
 
     def _pause_reading(self) -> None:
         if not self._reading_paused and self.transport is not None and not self.transport.is_closing():
@@ -290,7 +334,7 @@ class FastConnection:
         self._replies.append(reply.encode() + b"\r\n")
 
     def _wait_for_room(self, size_bytes: int, go_on: Callable[[bool], None]) -> None:
-        """Wait, busy, for memory that is not to be had now; `go_on` hears whether it came."""
+        """Wait, busy, for memory that is not to be had now; `go_on` is told whether it came."""
         memory = self._memory
         wait_s = CONTENT_WAIT_S if self._loan.size_bytes else MEMORY_WAIT_S
         self._busy = True
@@ -318,9 +362,9 @@ class FastConnection:
         timer = self._request_timer = self.loop.call_later(wait_s, over, True)
 
     def _ask(self, question: Callable[[Callable[[_T], None]], None], go_on: Callable[[_T], object], verb: bytes) -> Any:
-        """Have `question` find out something that a command needs; the client is not read from until `go_on` hears it.
+        """Start a look-up that a command needs; the client is not read from until `go_on` is called with the answer.
 
-        Whoever is asked answers once, in his own time, which is bounded; or at once. `verb` is for the log.
+        `question` calls back once, at once or within a bounded time. `verb` is for the log.
         """
         at_once: list[_T] = []
         asking = True
@@ -328,6 +372,8 @@ class FastConnection:
         def answered(answer: _T) -> None:
             if asking:
                 at_once.append(answer)
+            elif self._turns.is_spent:  # one round of the cluster may answer a thousand sessions
+                self._turns.wait(partial(answered, answer))
             else:
                 self._busy = False
                 self._run(-1, partial(self._carry_out, verb, lambda _, answer: go_on(answer)), answer)
@@ -360,6 +406,7 @@ class FastConnection:
             self._reply(last_reply)
         self._content = None
         self._lines = CommandLines()
+        self._unread = b""
         self._closing = True
         if self._conversation is not None:
             self._conversation.end()
@@ -378,9 +425,7 @@ class FastConnection:
             return
         self._start_wait(LINGER_S)
         self.transport.write_eof()
-        if self._reading_paused:
-            self._reading_paused = False
-            self.transport.resume_reading()
+        self._resume_reading()
 
 
 def shared_buffer() -> memoryview:

@@ -25,6 +25,7 @@ from typing import Any, Final, cast
 from smtpraft.cluster.commands.lane import COMPILED as LANE_COMPILED
 from smtpraft.cluster.commands.lane import Lane
 from smtpraft.cluster.commands.proposals import ASK_AFTER_S
+from smtpraft.cluster.network.turns import LoopBudget
 from smtpraft.config import ENGINE_AIOSMTPD, Address, ListenerRole, SmtpSettings, parse_listener
 from smtpraft.dkim.keys import DkimKey
 from smtpraft.logins.conversation import Logins
@@ -93,6 +94,7 @@ class SmtpServer:
         for text in self._names or settings.listen:
             self.statistics.connections_by_listener[text] = self.statistics.received_by_listener[text] = 0
         self.memory = MemoryBudget(settings.max_inflight_bytes)
+        self.turns = LoopBudget()
         self.draining = False
         self._submit = submit
         self._ready = ready
@@ -200,6 +202,7 @@ class SmtpServer:
             OSError: an address cannot be bound; none is then.
         """
         self._loop = loop = asyncio.get_running_loop()
+        self.turns.start(loop)
         try:
             for name, listening in zip(self._names, self._sockets, strict=True):
                 met = partial(self._meet, name)
@@ -286,7 +289,7 @@ class SmtpServer:
         """Return TLS for a session; None: there is no certificate."""
         if self._tls is None:
             return None
-        return self._tls.layer(cast(asyncio.BaseProtocol, session), partial(self._agreed, session))
+        return self._tls.layer(cast(asyncio.BaseProtocol, session), partial(self._agreed, session), self.turns)
 
     def _agreed(self, session: AnySession, layer: ServerLayer, error: Exception | None) -> None:
         """A handshake has ended."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import ipaddress
 from collections.abc import Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Final
@@ -54,10 +55,10 @@ def name_for_people(certified: Iterable[str], hostname: str) -> str:
 
 
 def _canonical(name: str) -> str:
-    try:
-        return str(ipaddress.ip_address(name))
-    except ValueError:
-        return name.lower().removesuffix(".")
+    if _is_address(name):
+        with contextlib.suppress(ValueError):
+            return str(ipaddress.ip_address(name))
+    return name.lower().removesuffix(".")
 
 
 def _is_address(name: str) -> bool:

@@ -6,7 +6,9 @@
 `loop.start_tls` is not used: uvloop's transport for TLS cannot close one direction, bytes that come before its task
 runs are lost, and neither loop lets its user hand a record to the kernel himself.
 
-Text for a session that has paused stays in here, and the socket is not read from meanwhile: that is 64 KiB at most.
+Every step of a handshake runs on a thread: the other end decides by its segments, its version and its key shares which
+step is the one that signs. The socket is not read from during a step, while the session has paused, or while the layer
+waits for a turn; what was received by then stays in here, 64 KiB at most.
 """
 
 from __future__ import annotations
@@ -19,10 +21,11 @@ from concurrent.futures import Executor
 from typing import Any, Final
 
 from smtpraft.cluster.network import sockets
+from smtpraft.cluster.network.turns import LoopBudget
 
 RECORD_BYTES_MAX: Final = 16_384  # RFC 8446 §5.1: of text in one record
 RECEIVED_BYTES_MAX: Final = 64 * 1024
-HANDSHAKE_BYTES_MAX: Final = 256 * 1024  # that come while a step of the handshake is under way; some KiB are usual
+SLICE_BYTES: Final = 8 * 1024  # given to OpenSSL at a time: as many bytes of key updates take it some milliseconds
 
 OLD_CIPHERS: Final = "DEFAULT:!kDHE:!kDHEPSK:!aDSS:@SECLEVEL=0"
 """For protocols before TLS 1.2, whose signatures OpenSSL refuses otherwise. Not the groups that old programs have for
@@ -42,7 +45,7 @@ def reason_of(error: Exception) -> str:
 
 
 class TlsLayer(asyncio.Transport, asyncio.BufferedProtocol):
-    """One end of one TLS connection. `begin` first; then the session writes and hears as before."""
+    """One end of one TLS connection. `begin` first; then the session writes and reads as before."""
 
     def __init__(
         self,
@@ -50,8 +53,11 @@ class TlsLayer(asyncio.Transport, asyncio.BufferedProtocol):
         session: asyncio.BaseProtocol,
         connection: Callable[[ssl.MemoryBIO, ssl.MemoryBIO], ssl.SSLObject],
         buffer: memoryview,
+        turns: LoopBudget | None = None,
     ) -> None:
+        """Decryption is charged to `turns`; None: it is not limited."""
         super().__init__()
+        self._turns = turns or LoopBudget()
         self._loop = loop
         self._session: Any = session
         self._is_buffered = isinstance(session, asyncio.BufferedProtocol)
@@ -63,16 +69,15 @@ class TlsLayer(asyncio.Transport, asyncio.BufferedProtocol):
         self._fd = -1
         self._threads: Executor
         self._agreed: Agreed | None = None
-        self._held = b""
-        """What came while a thread works on the handshake."""
+        self._unread = b""
+        """Records that were received and that OpenSSL has not been given yet."""
         self._early: list[bytes] = []
         """What the session wrote before the end of the handshake."""
         self._has_heard = False
         self._is_working = False
         self._is_secure = False
         self._is_paused = False
-        self._is_heavy = True
-        """True if the next step of the handshake is slow."""
+        self._waits_for_turn = False
         self._has_ended = False
         """True if this end has said that nothing follows."""
 
@@ -82,7 +87,7 @@ class TlsLayer(asyncio.Transport, asyncio.BufferedProtocol):
         """Take the connection over from its protocol, and agree on keys with the other end.
 
         The arithmetic takes milliseconds: in `threads`, which have the interpreter's lock only for moments of it.
-        `agreed` hears None, or why there is no TLS: ssl.SSLError, ConnectionError.
+        `agreed` is called with None, or with the reason for failure: ssl.SSLError, ConnectionError.
         """
         self._transport = transport
         self._fd = sockets.descriptor(transport)
@@ -96,11 +101,17 @@ class TlsLayer(asyncio.Transport, asyncio.BufferedProtocol):
             self._work()
 
     def _work(self) -> None:
-        """Take the next step, which nobody waits for."""
+        """Start the next step on a thread."""
         self._is_working = True
-        self._threads.submit(self._step)
+        self._transport.pause_reading()
+        try:
+            self._threads.submit(self._step)
+        except RuntimeError:  # the threads were shut down
+            self._transport.abort()
 
     def _step(self) -> None:
+        if self._agreed is None:
+            return  # the connection ended while the step was queued
         error: Exception | None = None
         try:
             self.connection.do_handshake()
@@ -117,18 +128,19 @@ class TlsLayer(asyncio.Transport, asyncio.BufferedProtocol):
         self._flush()  # also an alert: the other end's log should say why we left
         if error is None:
             self._is_secure = True
+            self._unread = self._incoming.read() + self._unread  # what came with the end of the handshake
             early, self._early = self._early, []
             self._say_agreed(None)
             if early:
                 self.write(b"".join(early))
-            held, self._held = self._held, b""
-            self._incoming.write(held)
-            self._read_text()  # what came with the end of the handshake, and since
+            self._read_on()
         elif not isinstance(error, ssl.SSLWantReadError):
             self._say_agreed(error)
-        elif self._held:
-            held, self._held = self._held, b""
-            self._take_records(held)
+        elif self._unread:
+            unread, self._unread = self._unread, b""
+            self._take_handshake(unread)
+        elif not self._transport.is_closing():
+            self._transport.resume_reading()
 
     def _say_agreed(self, error: Exception | None) -> None:
         agreed, self._agreed = self._agreed, None
@@ -215,34 +227,47 @@ class TlsLayer(asyncio.Transport, asyncio.BufferedProtocol):
         return self._transport.is_closing()
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
-        """Return what is known of the connection; `ssl_object`: nobody may write past this layer."""
-        return self.connection if name == "ssl_object" else self._transport.get_extra_info(name, default)
+        """As asyncio's TLS transport. `ssl_object` also tells `sockets` not to write past this layer."""
+        if name == "ssl_object":
+            return self.connection
+        if name == "sslcontext" and self._is_secure:
+            return self.connection.context
+        if name == "peercert" and self._is_secure:
+            return self.connection.getpeercert()
+        return self._transport.get_extra_info(name, default)
 
     def get_write_buffer_size(self) -> int:
         """Return how many bytes the kernel has not taken yet."""
         return self._transport.get_write_buffer_size()
 
     def pause_reading(self) -> None:
-        """Let the session hear nothing until `resume_reading`."""
+        """Pass nothing to the session until `resume_reading`."""
         if not self._is_paused:
             self._is_paused = True
             self._transport.pause_reading()
 
     def resume_reading(self) -> None:
-        """Let the session hear what has come, in a later turn of the loop, and what comes."""
+        """Pass text to the session again, beginning in the next pass of the loop."""
         if self._is_paused:
             self._is_paused = False
             self._loop.call_soon(self._read_on)
 
     def _read_on(self) -> None:
-        """What stays inside wakes nobody: it comes first."""
-        if self._listens():
-            self._read_text()
+        """Pass on what is buffered here, for which no event will come; then read from the socket again."""
+        if self._is_secure and self._listens():
+            unread, self._unread = self._unread, b""
+            if self._incoming.pending or self.connection.pending():
+                self._read_text()
+            self._take_records(memoryview(unread))
             if self._listens():
                 self._transport.resume_reading()
 
+    def _take_turn(self) -> None:
+        self._waits_for_turn = False
+        self._read_on()
+
     def _listens(self) -> bool:
-        return not (self._is_paused or self._transport.is_closing())
+        return not (self._is_paused or self._waits_for_turn or self._transport.is_closing())
 
     # --- The protocol of the socket's transport
 
@@ -252,57 +277,65 @@ class TlsLayer(asyncio.Transport, asyncio.BufferedProtocol):
 
     def buffer_updated(self, nbytes: int) -> None:
         """Records came, or parts of them."""
-        if self._is_secure:
-            # A MemoryBIO keeps the size that it once had, for as long as the connection lasts.
-            for begin in range(0, nbytes, RECORD_BYTES_MAX):
-                if not self._has_ended:
-                    self._incoming.write(self._buffer[begin : min(begin + RECORD_BYTES_MAX, nbytes)])
-                    self._read_text()
-        elif self._is_working:
-            self._held += self._buffer[:nbytes]
-            if len(self._held) > HANDSHAKE_BYTES_MAX:
-                self._transport.abort()
-        elif self._agreed is not None:
+        if self._unread or self._is_working:
+            self._unread += self._buffer[:nbytes]
+        elif self._is_secure:
             self._take_records(self._buffer[:nbytes])
+        elif self._agreed is not None:
+            self._take_handshake(self._buffer[:nbytes])
 
-    def _take_records(self, data: bytes | memoryview) -> None:
-        """Go on with the handshake."""
+    def _take_handshake(self, data: bytes | memoryview) -> None:
         self._has_heard = True
         self._incoming.write(data)
-        if self._is_heavy:
-            self._work()
-            return
-        error: Exception | None = None
-        try:
-            self.connection.do_handshake()
-        except ssl.SSLError as raised:
-            error = raised
-        self._stepped(error)
+        self._work()
+
+    def _take_records(self, data: memoryview) -> None:
+        """Decrypt `data` in slices, until the session pauses or the pass has no time left; keep the rest.
+
+        Slices also keep the MemoryBIO small, which never shrinks.
+        """
+        for begin in range(0, len(data), SLICE_BYTES):
+            if self._has_ended or self._transport.is_closing():
+                return
+            if self._turns.is_spent and self._listens():
+                self._waits_for_turn = True
+                self._transport.pause_reading()
+                self._turns.wait(self._take_turn, begin > 0)
+            if self._is_paused or self._waits_for_turn:
+                self._unread = bytes(data[begin:])
+                return
+            self._incoming.write(data[begin : begin + SLICE_BYTES])
+            self._read_text()
 
     def _read_text(self) -> None:
-        """Let the session hear all that has come, until it pauses."""
+        """Pass all complete records to the session, until it pauses."""
+        turns = self._turns
         connection, incoming, session = self.connection, self._incoming, self._session
         is_over = False
         try:
             while not (self._is_paused or self._has_ended):
+                turns.begin()
                 if self._is_buffered:
                     room = session.get_buffer(-1)
                     count = connection.read(len(room), room)
                     if not count:
                         is_over = True
                         break
+                    turns.end()
                     session.buffer_updated(count)
                 else:
                     text = connection.read(RECORD_BYTES_MAX)
                     if not text:
                         is_over = True
                         break
+                    turns.end()
                     session.data_received(text)
                 if not incoming.pending and not connection.pending():
                     break  # an error less for nearly all that comes
         except ssl.SSLWantReadError:
-            pass
+            turns.end()  # records without text cost time, too
         except ssl.SSLError:
+            turns.end()
             self._flush()  # an alert
             self._transport.abort()
         self._flush()  # answers to what the protocol itself asks, as new keys

@@ -1,8 +1,8 @@
 """TLS with clients: which certificate each is shown, and the handshake.
 
 A client names the host that it wants (SNI). It is shown a certificate for that name: one with an EC key or one with an
-RSA key, whichever it can check. Who names no host, or one that we do not know, gets the first: other mail servers send
-what they like, and an alert would cost their mail.
+RSA key, whichever it can check. A client that names no host, or an unknown one, gets the first: other mail servers
+send what they like, and an alert would cost their mail.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from concurrent.futures import Executor, ThreadPoolExecutor
 from functools import partial
 from typing import Final, cast
 
+from smtpraft.cluster.network.turns import LoopBudget
 from smtpraft.tls.certificate import is_for
 from smtpraft.tls.certificates import Certificates, Shown, load_pem
 from smtpraft.tls.layer import OLD_CIPHERS, TlsLayer, shared_buffer
@@ -30,6 +31,7 @@ VERSIONS: Final = {
 OLD: Final = ("1.0", "1.1")
 
 Agreed = Callable[["ServerLayer", Exception | None], None]
+_Choice = tuple[tuple[Shown, ...], str]  # what a context is made of: certificates, lowest version
 
 
 class TlsServer:
@@ -43,38 +45,53 @@ class TlsServer:
         """
         self._threads = ThreadPoolExecutor(HANDSHAKE_THREADS, thread_name_prefix="smtp-tls")  # begun when needed
         self._buffer = shared_buffer()
+        self._contexts: dict[_Choice, ssl.SSLContext] = {}
         self.use(certificates)
 
     def use(self, certificates: Certificates) -> None:
-        """Show these from now on.
+        """Show these from now on. Takes time linear in their names.
+
+        Loading a key takes milliseconds, so only the default context is made here. The others are made on a handshake
+        thread when a client first asks for them; `read_certificates` has tried each one.
 
         Raises:
-            ssl.SSLError: one cannot be used; nothing has changed.
+            ssl.SSLError: the first cannot be used; nothing has changed.
         """
-        shown = certificates.shown
-        made: dict[tuple[Shown, ...], ssl.SSLContext] = {}
+        shown, min_version = certificates.shown, certificates.min_version
+        places: dict[str, list[int]] = {}
+        for place, each in enumerate(shown):
+            for name in each.names:
+                places.setdefault(name.lower(), []).append(place)
+        current = set(shown)
+        contexts = {key: made for key, made in self._contexts.copy().items() if current.issuperset(key[0])}
 
         def context_for(names: Sequence[str]) -> ssl.SSLContext:
-            fitting = _for_all(shown, names)
-            if fitting not in made:
-                made[fitting] = _make_context(fitting, certificates.min_version)
-            return made[fitting]
+            first = names[0].lower()
+            candidates = sorted({*places.get(first, ()), *places.get(_wildcard(first), ())})
+            key = (_for_all([shown[place] for place in candidates], names) or (shown[0],), min_version)
+            if key not in contexts:
+                contexts[key] = _make_context(*key)
+            return contexts[key]
 
         default = context_for(shown[0].names or [""])
-        contexts = {name.lower(): context_for([name]) for each in shown for name in each.names}
+        by_name: dict[str, ssl.SSLContext] = {}  # only names of our certificates: clients cannot make it grow
 
-        def choose(connection: ssl.SSLObject, name: str | None, _: ssl.SSLContext) -> None:
-            wanted = (name or "").lower()
-            found = contexts.get(wanted) or contexts.get(f"*.{wanted.partition('.')[2]}")
-            if found is not None and found is not default:
-                connection.context = found
+        def choose(connection: ssl.SSLObject, asked: str | None, _: ssl.SSLContext) -> None:
+            name = (asked or "").lower()
+            if name not in places:
+                name = _wildcard(name)
+            if name in places:
+                if name not in by_name:
+                    by_name[name] = context_for([name])
+                if by_name[name] is not connection.context:
+                    connection.context = by_name[name]
 
         default.sni_callback = choose
-        self._context = default
+        self._context, self._contexts = default, contexts
 
-    def layer(self, session: asyncio.BaseProtocol, agreed: Agreed) -> ServerLayer:
-        """Return TLS for `session`. `agreed` hears how the handshake ends, unless we close the connection ourselves."""
-        return ServerLayer(session, self._context, self._buffer, self._threads, agreed)
+    def layer(self, session: asyncio.BaseProtocol, agreed: Agreed, turns: LoopBudget) -> ServerLayer:
+        """Return TLS for `session`. `agreed` is called when the handshake ends, unless we close the connection."""
+        return ServerLayer(session, self._context, self._buffer, self._threads, agreed, turns)
 
     def close(self) -> None:
         """No handshake begins any more."""
@@ -87,13 +104,17 @@ def _for_all(shown: Sequence[Shown], names: Sequence[str]) -> tuple[Shown, ...]:
     for each in shown:
         if all(is_for(each.names, [name]) for name in names):
             found.setdefault(each.kind, each)
-    return tuple(found.values()) or (shown[0],)
+    return tuple(found.values())
+
+
+def _wildcard(name: str) -> str:
+    return f"*.{name.partition('.')[2]}"
 
 
 def _make_context(shown: Sequence[Shown], min_version: str) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore", DeprecationWarning)  # who sets an old version knows that it is one
+        warnings.simplefilter("ignore", DeprecationWarning)  # the operator asked for the old version
         context.minimum_version = VERSIONS[min_version]
     if min_version in OLD:
         context.set_ciphers(OLD_CIPHERS)
@@ -114,11 +135,12 @@ class ServerLayer(TlsLayer):
         buffer: memoryview,
         threads: Executor,
         agreed: Agreed,
+        turns: LoopBudget,
     ) -> None:
         wrap = partial(context.wrap_bio, server_side=True)
-        super().__init__(asyncio.get_running_loop(), session, wrap, buffer)
+        super().__init__(asyncio.get_running_loop(), session, wrap, buffer, turns)
         self._threads = threads
-        self._hears = agreed
+        self._on_agreed = agreed
         self._timer: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -129,20 +151,16 @@ class ServerLayer(TlsLayer):
     def take_over(self, transport: asyncio.Transport) -> None:
         """The client's next byte is the first of a handshake."""
         self._timer = self._loop.call_later(HANDSHAKE_S, self._too_late)
-        self.begin(transport, self._threads, self._heard)
+        self.begin(transport, self._threads, self._handshake_ended)
 
-    def _heard(self, error: Exception | None) -> None:
+    def _handshake_ended(self, error: Exception | None) -> None:
         self._stop_timer()
-        self._hears(self, error)
+        self._on_agreed(self, error)
         if error is not None:
-            self._transport.close()  # what says why has left
+            self._transport.close()  # the alert has been written
 
     def _too_late(self) -> None:
         self._say_agreed(TimeoutError("no handshake in time"))
-
-    def _stepped(self, error: Exception | None) -> None:
-        self._is_heavy = False  # it has signed: what is left takes less than the way to a thread
-        super()._stepped(error)
 
     def close(self) -> None:
         self._stop_timer()

@@ -81,7 +81,7 @@ cdef enum:
     ACCEPT_VERSION = 1
     FLAG_8BITMIME = 2
     LINE_BYTES_MAX = 500
-    LINES_MAX = 32  # of one read, then the rules go on: they let other sessions have their turn
+    LINES_MAX = 32  # of one read: short ASCII lines, far less than a turn. The rules take the rest, by the clock.
     REPLIES_BYTES = 1024
     RECIPIENTS_MAX = 100
     CONTENT_BYTES_MAX = 900000  # a longer one hardly fits one entry
@@ -129,15 +129,16 @@ cdef class FrontSession(CommandSession):
 
     # What the transport and the server call.
 
-    def buffer_updated(self, Py_ssize_t nbytes):
+    cdef _take_input(self, Py_ssize_t nbytes):
         """See `FastConnection`."""
         cdef const uint8_t *at = self._front._buffer
         cdef Py_ssize_t done
         if self._content is not None or self._closing or self._lost or self._busy:
             self._knows_client = False
             self._has_errors = True
-            CommandSession.buffer_updated(self, nbytes)
+            CommandSession._take_input(self, nbytes)
             return
+        self._turns.begin()
         try:
             done = 0
             if not (
@@ -151,10 +152,12 @@ cdef class FrontSession(CommandSession):
                 or self._host.draining
             ):
                 if self._stage == IDLE and nbytes <= LINE_BYTES_MAX and self._greeting(at, nbytes):
-                    return
-                done = self._usual(at, nbytes)
+                    done = nbytes
+                else:
+                    done = self._usual(at, nbytes)
                 if self._stage == BETWEEN_CHUNKS and 0 < done < nbytes and not self._replies:
                     done += self._usual(at + done, nbytes - done)  # once more; many small chunks are for the rules
+            self._turns.end()
             if done < nbytes:
                 self._leave_to_rules((<const char *>at)[done:nbytes])
         except Exception:
@@ -163,6 +166,7 @@ cdef class FrontSession(CommandSession):
 
     def eof_received(self):
         """See `FastConnection`."""
+        self._take_unread()
         if self._stage != IDLE:
             self._leave_to_rules(b"")
         return CommandSession.eof_received(self)
@@ -176,7 +180,7 @@ cdef class FrontSession(CommandSession):
     def check_time(self, double now, bint stressed):
         """See `FastConnection`."""
         cdef double since = self._waiting_since
-        if self._stage >= BETWEEN_CHUNKS and now - self._content_since > CONTENT_S:
+        if self._stage >= BETWEEN_CHUNKS and now - self._content_since > CONTENT_S and not self._unread:
             self._leave_to_rules(b"")
             self._waiting_since = since
         CommandSession.check_time(self, now, stressed)

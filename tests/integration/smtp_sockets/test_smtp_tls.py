@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
+import itertools
 import socket
 import ssl
+import threading
 from base64 import b64encode
 from pathlib import Path
 from typing import Any
@@ -12,9 +15,11 @@ from typing import Any
 import pytest
 import trustme
 
+from smtpraft.cluster.network.turns import PASS_S
 from smtpraft.config import ENGINES
 from smtpraft.smtp import COMPILED, server
 from smtpraft.tls import server as tls_server
+from smtpraft.tls.certificates import load_pem
 from smtpraft.tls.layer import OLD_CIPHERS
 from tests.integration.certificates import Shop
 from tests.integration.clock import HOUR_S, Clock
@@ -230,6 +235,78 @@ async def test_a_slow_handshake_in_pieces(room: Room, shop: Shop) -> None:
             async with asyncio.timeout(LIMIT_S):
                 incoming.write(await client.reader.read(65536))
     assert greeting.startswith(b"220 mx.test ")
+
+
+@pytest.mark.parametrize("kind", ["TLS 1.3", "TLS 1.2", "a second hello"])
+async def test_no_step_of_a_handshake_runs_on_the_loop(start_room: StartRoom, shop: Shop, kind: str) -> None:
+    """The client decides which step signs: by its segments, its version, and a key share that we do not take."""
+    room = await start_room(certificates=shop.read(shop.files(NAME)), listen=["submissions=127.0.0.1:0"])
+    threads: list[threading.Thread] = []
+
+    class Watched(ssl.SSLObject):
+        def do_handshake(self) -> None:
+            threads.append(threading.current_thread())
+            super().do_handshake()
+
+    assert room.server._tls is not None
+    room.server._tls._context.sslobject_class = Watched
+    context = shop.client()
+    if kind == "TLS 1.2":
+        context.maximum_version = ssl.TLSVersion.TLSv1_2
+    elif kind == "a second hello":
+        room.server._tls._context.set_ecdh_curve("secp521r1")
+    incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+    tls = context.wrap_bio(incoming, outgoing, server_hostname=NAME)
+    client = await room.connect()
+    greeting = b""
+    while not greeting:
+        try:
+            greeting = tls.read(1000)
+        except ssl.SSLWantReadError:
+            if flight := outgoing.read():
+                steps = len(threads)
+                await client.say(flight[:10])
+                await until(lambda steps=steps: len(threads) > steps)
+                await client.say(flight[10:])
+            async with asyncio.timeout(LIMIT_S):
+                incoming.write(await client.reader.read(65536))
+    assert len(threads) >= (6 if kind == "a second hello" else 4)
+    assert threading.current_thread() not in threads
+
+
+async def test_mail_over_tls_is_whole_when_every_step_uses_up_the_pass(room: Room, shop: Shop) -> None:
+    ticks = itertools.count()
+    room.server.turns.start(asyncio.get_running_loop(), lambda: next(ticks) * PASS_S)
+    client = await room.connect()
+    await client.greet()
+    await client.say(b"NOOP\r\nSTARTTLS\r\nEHLO evil.example\r\n")
+    assert [(await client.hear())[:3] for _ in range(2)] == [b"250", b"220"]
+    await client.writer.start_tls(shop.client(), server_hostname=NAME)
+    assert await client.ask(b"MAIL FROM:<a@b>") == 503
+    assert await client.ask(b"EHLO client.example") == 250
+    content = b"Subject: x\r\n\r\n" + b"".join(b"line %d\r\n" % number for number in range(30_000))
+    await send(client, content)
+    assert room.accepted[0][1].endswith(content)
+    assert await client.ask(b"QUIT") == 221
+
+
+async def test_a_renewal_loads_no_certificate_but_the_one_that_is_asked_for(
+    start_room: StartRoom, shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    files = [shop.files(f"mail{number}.test") for number in range(10)]
+    room = await start_room(certificates=shop.read(*files), listen=["submissions=127.0.0.1:0"])
+    await room.connect(ssl=shop.client(), server_hostname="mail3.test")
+    files[7] = shop.files("mail7.test")
+    renewed = shop.read(*files)
+    loaded = []
+    monkeypatch.setattr(tls_server, "load_pem", lambda context, pem: loaded.append(pem) or load_pem(context, pem))
+    room.server.configure(room.settings, certificates=renewed)
+    assert loaded == []
+    for number in (0, 3, 7, 7):
+        client = await room.connect(ssl=shop.client(), server_hostname=f"mail{number}.test")
+        shown = client.writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
+        assert hashlib.sha256(shown).hexdigest() == renewed.shown[number].fingerprint
+    assert loaded == [renewed.shown[7].pem]
 
 
 async def test_clients_in_the_handshake_count_and_may_leave(room: Room) -> None:
