@@ -71,6 +71,7 @@ def server_context(settings: AdminSettings) -> ssl.SSLContext | None:
         return None
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
+    context.options |= ssl.OP_NO_RENEGOTIATION  # it would sign on the loop, as often as the client likes
     try:
         context.load_cert_chain(settings.tls_cert_file, settings.tls_key_file or None)
     except (OSError, ssl.SSLError) as error:

@@ -1,19 +1,31 @@
-"""Stands before the HTTP server: connections that say nothing are closed, and there are only so many of them.
+"""Connections to the admin port: how many there may be, how long a request may take to arrive, and their loop time.
 
-Each connection takes a file descriptor, and a node that has none left can take no mail. A request is handed on from its
-first bytes on; from then on the HTTP server watches over the connection.
+    socket ── TLS, if configured ── Gate ── aiohttp
+
+Each connection takes a file descriptor, and a node that has none left can take no mail. So the port has a fixed number
+of slots, and a new connection always gets one: the oldest connection of the address that holds the most is closed for
+it. Only a connection on which an authorized request is being answered is exempt. So clients without credentials cannot
+lock out a probe or an operator, whatever they send or withhold. The Unix socket does not pass through here.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
 import resource
-from collections.abc import Callable
-from typing import Final, cast
+from collections.abc import Callable, Iterable
+from typing import Any, Final, cast
 
-SILENT_S: Final = 10.0
+from smtpraft.cluster.network.turns import LoopBudget
+
+log = logging.getLogger(__name__)
+
+REQUEST_S: Final = 10.0  # from the connect, or from the first byte of a later request, to the end of the body
 CONNECTIONS_MAX: Final = 256
 SHARE: Final = 8  # of all file descriptors at most this part is for the admin port
+EXEMPT_PERCENT: Final = 75  # of the slots; the others remain for probes
+SLICE_BYTES: Final = 8 * 1024  # parsed at a time: as many bytes of tiny chunks take some milliseconds
+LOG_EVERY_S: Final = 60.0
 
 
 def connections_max() -> int:
@@ -22,49 +34,250 @@ def connections_max() -> int:
     return CONNECTIONS_MAX if soft == resource.RLIM_INFINITY else min(CONNECTIONS_MAX, max(8, soft // SHARE))
 
 
-class Gate(asyncio.Protocol):
-    """One connection until its first bytes; then `handler()` takes its place.
+class Slots:
+    """The open connections of one listener."""
 
-    `waiting` has the gates of all connections that have said nothing, oldest first. If `count()` others are served
-    already, and too many, the one that has been silent for the longest makes room, be it this one.
+    def __init__(self) -> None:
+        self._closable: dict[str, dict[Gate, None]] = {}  # by client address; the longest unused first
+        self._exempt: set[Gate] = set()
+        self._count = 0
+        self._full = _RareLog(logging.WARNING, "admin port is full, its oldest connections are closed")
+        self._slow = _RareLog(logging.INFO, "admin connections closed, no complete request came in time")
+
+    def __len__(self) -> int:
+        return self._count
+
+    def add(self, gate: Gate) -> None:
+        """Count a new connection, and close another if there are too many."""
+        self._count += 1
+        self._closable.setdefault(gate.client, {})[gate] = None
+        if self._count > connections_max():
+            oldest = next(iter(max(self._closable.values(), key=len)))
+            self._full.count(oldest.client)
+            oldest.abort()
+
+    def remove(self, gate: Gate) -> None:
+        """Free the slot of a connection, if it has one."""
+        self._count -= self._take_out(gate)
+
+    def renew(self, gate: Gate, *, exempt: bool) -> None:
+        """Make a connection the last to be closed; with `exempt`, keep it open if the share for that allows."""
+        if not self._take_out(gate):
+            return
+        if exempt and len(self._exempt) < connections_max() * EXEMPT_PERCENT // 100:
+            self._exempt.add(gate)
+        else:
+            self._closable.setdefault(gate.client, {})[gate] = None
+
+    def close_slow(self, gate: Gate) -> None:
+        """Close a connection whose request is overdue."""
+        self._slow.count(gate.client)
+        gate.abort()
+
+    def close_silent(self) -> None:
+        """Close the connections that the HTTP server does not know yet."""
+        for gate in [gate for gates in self._closable.values() for gate in gates if gate.is_silent]:
+            gate.abort()
+
+    def _take_out(self, gate: Gate) -> bool:
+        if gate in self._exempt:
+            self._exempt.remove(gate)
+            return True
+        gates = self._closable.get(gate.client, {})
+        if gate not in gates:
+            return False
+        del gates[gate]
+        if not gates:
+            del self._closable[gate.client]
+        return True
+
+
+class _RareLog:
+    """Logs an event at most once a minute, with the number of events since its last line."""
+
+    def __init__(self, level: int, text: str) -> None:
+        self._level = level
+        self._text = text
+        self._count = 0
+        self._next_at = float("-inf")
+
+    def count(self, client: str) -> None:
+        self._count += 1
+        now = asyncio.get_running_loop().time()
+        if now >= self._next_at:
+            log.log(self._level, "%s: count=%d client=%s", self._text, self._count, client)
+            self._count, self._next_at = 0, now + LOG_EVERY_S
+
+
+class Gate(asyncio.Transport, asyncio.Protocol):
+    """One connection: the protocol of its transport, and the transport of the HTTP protocol that `http()` makes.
+
+    The HTTP server reports each request with `request_began`, `request_received` and `request_answered`.
     """
 
-    def __init__(
-        self, waiting: dict[Gate, None], handler: Callable[[], asyncio.Protocol], count: Callable[[], int]
-    ) -> None:
-        self._waiting = waiting
-        self._handler = handler
-        self._count = count
+    def __init__(self, slots: Slots, turns: LoopBudget, http: Callable[[], asyncio.Protocol]) -> None:
+        super().__init__()
+        self.client = ""
+        self._loop = asyncio.get_running_loop()
+        self._slots = slots
+        self._turns = turns
+        self._make_http = http
+        self._http: asyncio.Protocol | None = None
         self._transport: asyncio.Transport
-        self._timer: asyncio.TimerHandle
+        self._deadline: asyncio.TimerHandle | None = None
+        self._unread = bytearray()  # the transport is paused while there is any
+        self._is_in_request = False
+        self._is_authorized = False
+        self._is_answering = False
+        self._is_scheduled = False
+        self._is_paused = False
+        self._is_writing_paused = False
+
+    @property
+    def is_silent(self) -> bool:
+        """True if no byte of a request has been parsed yet."""
+        return self._http is None
+
+    # What the HTTP server reports.
+
+    def request_began(self) -> None:
+        """The head of a request has been read."""
+        self._is_in_request = True
+        self._start_deadline()
+
+    def request_authorized(self) -> None:
+        """The request has the credentials that it needs, and it needs some."""
+        self._is_authorized = True
+        self._slots.renew(self, exempt=self._is_answering)
+
+    def request_received(self) -> None:
+        """The body is complete. For a refused request this may come after the answer."""
+        self._stop_deadline()
+        if self._is_in_request:
+            self._is_answering = True
+            self._slots.renew(self, exempt=self._is_authorized)
+
+    def request_answered(self) -> None:
+        """The handler has returned."""
+        self._is_in_request = self._is_authorized = self._is_answering = False
+        self._slots.renew(self, exempt=False)
+        self._parse_soon()
+
+    def _start_deadline(self) -> None:
+        if self._deadline is None and not self._transport.is_closing():
+            self._deadline = self._loop.call_later(REQUEST_S, self._slots.close_slow, self)
+
+    def _stop_deadline(self) -> None:
+        if self._deadline is not None:
+            self._deadline.cancel()
+            self._deadline = None
+
+    # The protocol of the transport.
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Wait for the first bytes, for so long."""
+        """Take a slot. With TLS this is called before the handshake."""
         self._transport = cast(asyncio.Transport, transport)
-        self._timer = asyncio.get_running_loop().call_later(SILENT_S, self.abort)
-        self._waiting[self] = None
-        if len(self._waiting) + self._count() > connections_max():
-            next(iter(self._waiting)).abort()
+        peer = transport.get_extra_info("peername")
+        self.client = peer[0] if peer else "unknown"
+        self._start_deadline()
+        self._slots.add(self)
 
     def data_received(self, data: bytes) -> None:
-        """Somebody asks."""
-        if self not in self._waiting:
+        """Pass a slice on if that is possible now, and stop reading while anything is left."""
+        self._unread += data
+        if not self._is_scheduled:
+            self._parse()
+        if self._unread and not self._transport.is_closing():
+            self._transport.pause_reading()
+
+    def _parse(self) -> None:
+        """Give the HTTP server one slice per pass of the loop. Pipelined requests wait here, not parsed."""
+        self._is_scheduled = False
+        if self._is_paused or self._is_writing_paused or self._is_answering or self._transport.is_closing():
             return
-        self._end()
-        handler = self._handler()
-        self._transport.set_protocol(handler)
-        handler.connection_made(self._transport)
-        handler.data_received(data)
+        if not self._unread:
+            return
+        if self._turns.is_spent:
+            self._is_scheduled = True
+            self._turns.wait(self._parse)
+            return
+        self._turns.begin()
+        self._start_deadline()
+        if self._http is None:
+            self._http = self._make_http()
+            self._http.connection_made(self)
+        data = bytes(self._unread[:SLICE_BYTES])
+        del self._unread[:SLICE_BYTES]
+        if not self._unread:
+            self._transport.resume_reading()
+        self._parse_soon()
+        self._http.data_received(data)
+        self._turns.end()
+
+    def _parse_soon(self) -> None:
+        if not self._is_scheduled:
+            self._is_scheduled = True
+            self._loop.call_soon(self._parse)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """A port check."""
-        self._end()
+        """Free the slot."""
+        self._stop_deadline()
+        self._slots.remove(self)
+        self._unread.clear()
+        http, self._http = self._http, None
+        if http is not None:
+            http.connection_lost(exc)
+
+    def pause_writing(self) -> None:
+        """The client does not take its answers; its next requests wait."""
+        self._is_writing_paused = True
+        if self._http is not None:
+            self._http.pause_writing()
+
+    def resume_writing(self) -> None:
+        """The client has taken its answers."""
+        self._is_writing_paused = False
+        self._parse_soon()
+        if self._http is not None:
+            self._http.resume_writing()
+
+    # The transport of the HTTP server.
+
+    def write(self, data: bytes | bytearray | memoryview) -> None:
+        """Send `data`."""
+        self._transport.write(data)
+
+    def writelines(self, list_of_data: Iterable[bytes | bytearray | memoryview]) -> None:
+        """Send all of it."""
+        self._transport.writelines(list_of_data)
+
+    def pause_reading(self) -> None:
+        """Pass nothing on until `resume_reading`."""
+        self._is_paused = True
+
+    def resume_reading(self) -> None:
+        """Pass input on again."""
+        self._is_paused = False
+        self._parse_soon()
+
+    def get_extra_info(self, name: str, default: Any = None) -> Any:
+        """Return what the transport knows of the connection."""
+        return self._transport.get_extra_info(name, default)
+
+    def get_write_buffer_size(self) -> int:
+        """Return how many bytes the kernel has not taken yet."""
+        return self._transport.get_write_buffer_size()
+
+    def is_closing(self) -> bool:
+        """True if the connection is closed, or about to be."""
+        return self._transport.is_closing()
+
+    def close(self) -> None:
+        """Close when all has been sent. The slot is in use until then."""
+        self._transport.close()
 
     def abort(self) -> None:
-        """Cut the connection."""
-        self._end()
+        """Cut the connection and free its slot."""
+        self._stop_deadline()
+        self._slots.remove(self)
         self._transport.abort()
-
-    def _end(self) -> None:
-        self._waiting.pop(self, None)
-        self._timer.cancel()

@@ -23,16 +23,17 @@ import os
 import socket
 import stat
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractAsyncContextManager
 from typing import Final, Protocol
 
 from aiohttp import web
 from prometheus_client import Metric
 
-from smtpraft.admin.access import Access, server_context
+from smtpraft.admin.access import Access, AccessRole, needed, server_context
 from smtpraft.admin.answers import ANSWER_S
 from smtpraft.admin.answers import problem as _problem
-from smtpraft.admin.gate import Gate
+from smtpraft.admin.gate import Gate, Slots
 from smtpraft.admin.keys import KeyHandlers
 from smtpraft.admin.loglevel import LogLevel
 from smtpraft.admin.members import MemberHandlers, MemberNode
@@ -41,6 +42,7 @@ from smtpraft.admin.non_http import NonHttpFilter
 from smtpraft.admin.queue import ACTIONS, QueueHandlers
 from smtpraft.admin.token import read_token as read_token_file
 from smtpraft.admin.views import JsonObject, status_view
+from smtpraft.cluster.network.turns import LoopBudget
 from smtpraft.cluster.snapshot.format import encode_file_header
 from smtpraft.cluster.snapshot.sender import Copy
 from smtpraft.config import AdminSettings, ConfigError, parse_address
@@ -48,10 +50,14 @@ from smtpraft.errors import NotReplicated, OutcomeUnknown, SmtpRaftError, Stoppe
 from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.keyclient import KeyValues
 from smtpraft.spool.types import MessageNotFound
+from smtpraft.tls.layer import shared_buffer
+from smtpraft.tls.server import HANDSHAKE_THREADS, ServerLayer
 
 log = logging.getLogger(__name__)
 
-REQUEST_BYTES_MAX: Final = 1024 * 1024
+REQUEST_BYTES_MAX: Final = 1024 * 1024  # of a body
+LINE_BYTES_MAX: Final = 8190  # of the request line, and of each header field
+HEADERS_MAX: Final = 64
 CHANGE_S: Final = 14.0  # below the fifteen that `smtpraft member` waits
 HEALTH_TIMEOUT_S: Final = 2.0
 OLDEST_S: Final = 0.5
@@ -121,10 +127,13 @@ class Admin:
         self._metrics = metrics
         self._data_dir = data_dir
         self._log_level = log_level
-        self._strangers = NonHttpFilter()
+        self._non_http = NonHttpFilter()
         self._runner: web.AppRunner | None = None
         self._listener: asyncio.Server | None = None
-        self._silent: dict[Gate, None] = {}
+        self._slots = Slots()
+        self._turns = LoopBudget()
+        self._tls_threads = ThreadPoolExecutor(HANDSHAKE_THREADS, thread_name_prefix="admin-tls")  # begun when needed
+        self._tls_buffer = shared_buffer()
         self._socket_made = 0  # its inode
 
     async def start(self) -> None:
@@ -133,7 +142,7 @@ class Admin:
         Raises:
             OSError: the address cannot be had.
         """
-        app = web.Application(middlewares=[self._guard], client_max_size=REQUEST_BYTES_MAX)
+        app = web.Application(middlewares=[self._watch, self._guard], client_max_size=REQUEST_BYTES_MAX)
         app.add_routes(
             [
                 web.get("/livez", self._livez),
@@ -151,20 +160,34 @@ class Admin:
                 *(self._log_level.routes() if self._log_level is not None else ()),
             ]
         )
-        self._strangers.install()
-        self._runner = web.AppRunner(app, access_log=None, handle_signals=False, shutdown_timeout=1.0)
+        self._non_http.install()
+        self._runner = web.AppRunner(
+            app,
+            access_log=None,
+            handle_signals=False,
+            shutdown_timeout=1.0,
+            max_line_size=LINE_BYTES_MAX,
+            max_field_size=LINE_BYTES_MAX,
+            max_headers=HEADERS_MAX,
+            auto_decompress=False,  # a body is read before any token is checked, and may inflate a thousandfold
+        )
         await self._runner.setup()
-        server = self._runner.server
-        assert server is not None
-        self._listener = await asyncio.get_running_loop().create_server(
-            lambda: Gate(self._silent, server, lambda: len(server.connections)),
-            self._address.host,
-            self._address.port,
-            reuse_address=True,
-            ssl=self._context,
+        loop = asyncio.get_running_loop()
+        self._turns.start(loop)
+        self._listener = await loop.create_server(
+            self._connection, self._address.host, self._address.port, reuse_address=True
         )
         if self._socket_path:
             await self._listen_here()
+
+    def _connection(self) -> asyncio.BaseProtocol:
+        """Return the protocol for a new connection. The loop's own TLS would sign on the loop, and count nothing."""
+        assert self._runner is not None
+        assert self._runner.server is not None
+        gate = Gate(self._slots, self._turns, self._runner.server)
+        if self._context is None:
+            return gate
+        return ServerLayer(gate, self._context, self._tls_buffer, self._tls_threads, lambda *_: None, self._turns)
 
     async def _listen_here(self) -> None:
         """Open the Unix socket: for whoever may enter the data directory, that is, this user."""
@@ -195,15 +218,15 @@ class Admin:
         """Close the listener and what is left of connections."""
         if self._listener is not None:
             self._listener.close()
-        for gate in list(self._silent):
-            gate.abort()
+        self._slots.close_silent()
+        self._tls_threads.shutdown(wait=False, cancel_futures=True)
         if self._runner is not None:
             await self._runner.cleanup()
         if self._socket_made:
             with contextlib.suppress(OSError):  # gone already: from 3.13 on asyncio does it
                 if os.lstat(self._socket_path).st_ino == self._socket_made:
                     os.unlink(self._socket_path)
-        self._strangers.remove()
+        self._non_http.remove()
 
     @property
     def address(self) -> tuple[str, int]:
@@ -213,9 +236,26 @@ class Admin:
         return host, port
 
     @web.middleware
+    async def _watch(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        """Tell the connection's gate how far the request is, and charge the handler's time to the port."""
+        gate = request.transport
+        if not isinstance(gate, Gate):
+            return await handler(request)
+        gate.request_began()
+        request.content.on_eof(gate.request_received)
+        try:
+            if self._turns.is_spent:
+                await self._turns.next_turn()
+            return await self._turns.metered(handler(request))
+        finally:
+            gate.request_answered()
+
+    @web.middleware
     async def _guard(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         try:
             self._access.check(request)
+            if isinstance(request.transport, Gate) and needed(request.method, request.path) is not AccessRole.NOBODY:
+                request.transport.request_authorized()
             async with asyncio.timeout(_patience_s(request.path)):
                 return await handler(request)
         except web.HTTPException as error:
@@ -229,7 +269,9 @@ class Admin:
             return _problem(404, "no such message in the queue")
         except NotReplicated as error:
             return _problem(503, str(error) or "the cluster did not take it", "not-replicated")
-        except (OutcomeUnknown, TimeoutError):
+        except (OutcomeUnknown, TimeoutError) as error:
+            if isinstance(error, TimeoutError) and not request.content.is_eof():
+                return _problem(408, "the body of the request did not arrive in time")
             if request.method in ("GET", "HEAD"):
                 return _problem(
                     503, "no majority answered in time; ?linearizable=0 is what this node knows", "not-replicated"

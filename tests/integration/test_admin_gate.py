@@ -1,48 +1,166 @@
-"""The admin port and those who connect to it and say nothing."""
+"""The admin port against clients that connect and then withhold their request, or send too much of one."""
 
 from __future__ import annotations
 
 import asyncio
-import time
+import contextlib
+import gzip
+import ssl
+import threading
+from collections.abc import AsyncIterator
+from pathlib import Path
 
+import aiohttp
 import pytest
 
-from smtpraft.admin import gate
-from smtpraft.admin.gate import Gate
+from smtpraft.admin import gate, server
+from smtpraft.cluster.network.turns import LoopBudget
+from smtpraft.config import AdminSettings
+from smtpraft.node.daemon import Daemon
+from tests.integration import test_admin_site
+from tests.integration.certificates import Shop
+from tests.unit.smtp.peer import FakeTransport
 from tests.waiting import LIMIT_S
 
+TOKEN = b"t" * 32
+SLOTS = 8
+GET = b"GET /livez HTTP/1.1\r\nHost: x\r\n"
+POST = b"POST /v1/kv/a HTTP/1.1\r\nHost: x\r\nContent-Type: application/json\r\n"
+BEARER = b"Authorization: Bearer " + TOKEN + b"\r\n"
+WITHHELD = {
+    "nothing": b"",
+    "one byte": b"G",
+    "part of the head": GET + b"X-More: ",
+    "part of a body": POST + b"Content-Length: 100\r\n\r\n{",
+    "part of a body, with the token": POST + BEARER + b"Content-Length: 100\r\n\r\n{",
+    "the next request": GET + b"\r\n",
+}
 
-class Echo(asyncio.Protocol):
-    """In the place of the HTTP server."""
 
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self.transport = transport
+class Port:
+    """The admin port of a node."""
 
-    def data_received(self, data: bytes) -> None:
-        self.transport.write(data)  # type: ignore[attr-defined]
+    def __init__(self, node: Daemon, context: ssl.SSLContext | None) -> None:
+        self.node = node
+        self.context = context
+        self.writers: list[asyncio.StreamWriter] = []
+
+    async def send(self, data: bytes, *, shakes_hands: bool = True) -> asyncio.StreamReader:
+        context = self.context if shakes_hands else None
+        reader, writer = await asyncio.open_connection(
+            *self.node.admin.address, ssl=context, server_hostname="admin.test" if context else None
+        )
+        self.writers.append(writer)
+        writer.write(data)
+        return reader
+
+    async def status(self, request: bytes) -> int:
+        return int((await (await self.send(request)).readline()).split()[1])
 
 
-async def test_the_silent_make_room_for_those_who_ask(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(gate, "connections_max", lambda: 4)
-    monkeypatch.setattr(gate, "SILENT_S", 3600.0)
-    waiting: dict[Gate, None] = {}
-    server = await asyncio.get_running_loop().create_server(lambda: Gate(waiting, Echo, lambda: 0), "127.0.0.1", 0)
-    address = server.sockets[0].getsockname()[:2]
-    silent = [await asyncio.open_connection(*address) for _ in range(6)]
-    reader, writer = await asyncio.open_connection(*address)
-    writer.write(b"GET")
-    assert await reader.readexactly(3) == b"GET"
+async def wait_closed(reader: asyncio.StreamReader) -> None:
+    with contextlib.suppress(ConnectionError):
+        await reader.read()
+
+
+@pytest.fixture(params=["plain", "tls"])
+async def port(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Port]:
+    monkeypatch.setattr(gate, "connections_max", lambda: SLOTS)
+    monkeypatch.setattr(gate, "REQUEST_S", 3600.0)
+    context = None
+    if request.param == "tls":
+        shop = Shop(tmp_path)
+        files, context = shop.files("admin.test"), shop.client()
+        settings = AdminSettings(listen="127.0.0.1:0", tls_cert_file=files.cert_file, tls_key_file=files.key_file)
+        monkeypatch.setattr(test_admin_site, "AdminSettings", lambda **_: settings)
+    async with test_admin_site.daemon(tmp_path / "data", TOKEN) as (node, _):
+        port = Port(node, context)
+        yield port
+        for writer in port.writers:
+            writer.transport.abort()
+
+
+async def test_nobody_can_hold_the_port(port: Port, tmp_path: Path) -> None:
     async with asyncio.timeout(LIMIT_S):
-        for quiet, _ in silent[:3]:
-            assert await quiet.read() == b""
-    assert len(waiting) == 3
-    loop = asyncio.get_running_loop()
-    monkeypatch.setattr(loop, "time", lambda: time.monotonic() + gate.SILENT_S)
+        events = await port.send(b"GET /v1/events HTTP/1.1\r\nHost: x\r\n" + BEARER + b"\r\n")
+        assert b" 200 " in await events.readline()
+        stream = asyncio.ensure_future(wait_closed(events))
+        for data in WITHHELD.values():
+            held = [await port.send(data, shakes_hands=bool(data)) for _ in range(SLOTS + 2)]
+            assert await port.status(GET + b"\r\n") == 200
+            assert len(port.node.admin._slots) <= SLOTS
+            await wait_closed(held[0])
+        connector = aiohttp.UnixConnector(str(tmp_path / "data" / "admin.sock"))
+        async with aiohttp.ClientSession(connector=connector) as here, here.get("http://localhost/v1/status") as answer:
+            assert answer.status == 200
+    assert not stream.done(), "an authorized request is not closed to make room"
+    stream.cancel()
+
+
+async def test_a_request_must_arrive_in_time(port: Port) -> None:
     async with asyncio.timeout(LIMIT_S):
-        for quiet, _ in silent[3:]:
-            assert await quiet.read() == b""
-    writer.write(b"more")
-    assert await reader.readexactly(4) == b"more", "who has spoken is left alone"
-    assert not waiting
-    writer.close()
-    server.close()
+        idle = await port.send(GET + b"\r\n")
+        await idle.readuntil(b"ok\n")
+        held = [await port.send(data, shakes_hands=bool(data)) for data in list(WITHHELD.values())[:-1]]
+        assert await port.status(GET + b"Connection: close\r\n\r\n") == 200
+        gates = [each for gates in port.node.admin._slots._closable.values() for each in gates]
+        for each in gates:
+            if each._deadline is not None:
+                port.node.admin._slots.close_slow(each)  # as its timer would
+        for reader in held:
+            await wait_closed(reader)
+        port.writers[0].write(GET + b"\r\n")
+        assert b" 200 " in await idle.readline(), "a connection between two requests has no deadline"
+
+
+async def test_requests_have_limits_and_are_answered_below_them(port: Port) -> None:
+    def put(body: bytes, more: bytes = b"") -> bytes:
+        return POST + BEARER + more + b"Content-Length: %d\r\n\r\n" % len(body) + body
+
+    value = b'{"value": "x"}'
+    async with asyncio.timeout(LIMIT_S):
+        assert await port.status(GET + b"X: %b\r\n" % (b"x" * 8000) * 60 + b"\r\n") == 200
+        assert await port.status(GET + b"X: x\r\n" * (server.HEADERS_MAX + 1) + b"\r\n") == 400
+        assert await port.status(GET + b"X: %b\r\n\r\n" % (b"x" * (server.LINE_BYTES_MAX + 1))) == 400
+        assert await port.status(put(value.ljust(server.REQUEST_BYTES_MAX - 1))) == 200
+        assert await port.status(put(value.ljust(server.REQUEST_BYTES_MAX + 1))) == 413
+        assert await port.status(put(gzip.compress(value), b"Content-Encoding: gzip\r\n")) == 400
+        pipelined = await port.send((GET + b"\r\n") * 400 + GET + b"Connection: close\r\n\r\n")
+        assert (await pipelined.read()).count(b"HTTP/1.1 200 ") == 401
+
+
+@pytest.mark.parametrize("port", ["tls"], indirect=True)
+async def test_the_loop_computes_no_handshake(port: Port) -> None:
+    threads: list[threading.Thread] = []
+    assert port.node.admin._context is not None
+    port.node.admin._context.sni_callback = lambda *_: threads.append(threading.current_thread())
+    assert await port.status(GET + b"\r\n") == 200
+    assert threads
+    assert threading.current_thread() not in threads
+    assert port.node.admin._context.options & ssl.OP_NO_RENEGOTIATION
+
+
+@pytest.mark.virtual_time
+async def test_the_address_with_the_most_connections_makes_room_and_the_log_says_so_rarely(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(gate, "connections_max", lambda: SLOTS)
+    slots = gate.Slots()
+
+    def connect(client: str) -> FakeTransport:
+        transport = FakeTransport((client, 1025))
+        gate.Gate(slots, LoopBudget(), asyncio.Protocol).connection_made(transport)
+        return transport
+
+    probe = connect("192.0.2.1")
+    flood = [connect("192.0.2.66") for _ in range(100)]
+    assert not probe.closed
+    assert [each.closed for each in flood] == [True] * (101 - SLOTS) + [False] * (SLOTS - 1)
+    await asyncio.sleep(gate.REQUEST_S + 1)
+    assert probe.closed
+    assert len(slots) == 0
+    await asyncio.sleep(gate.LOG_EVERY_S)
+    for _ in range(SLOTS + 1):
+        connect("192.0.2.66")
+    warnings = [record.getMessage().partition(": ")[2] for record in caplog.records if record.levelname == "WARNING"]
+    assert warnings == ["count=1 client=192.0.2.66", f"count={101 - SLOTS} client=192.0.2.66"]

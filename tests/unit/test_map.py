@@ -33,7 +33,7 @@ MAY_IMPORT: Final = {
     "simulator": {"smtp", "delivery", "admin", "spool", "version", *LIBRARY},
     "smtp": {"logins", "recipients", "tls", "dkim", "spool", "compiled", "version", *LIBRARY},
     "delivery": {"tls", "spool", "version", *LIBRARY},
-    "admin": {"logins", "recipients", "spool", "version", *LIBRARY},
+    "admin": {"logins", "recipients", "tls", "spool", "version", *LIBRARY},
     "logins": {"spool", *LIBRARY},
     "recipients": {"spool", *LIBRARY},
     "tls": LIBRARY,
