@@ -71,7 +71,7 @@ def path_piece(text: str) -> str:
         raw = text.encode("utf-8")
     except UnicodeEncodeError:
         raise BadAddress(f"name {text!a} is no Unicode text") from None
-    piece = "".join(chr(byte) if byte in _PATH_SAFE else f"%{byte:02X}" for byte in raw)
+    piece = "".join(chr(byte) if byte in _PATH_SAFE else f"%{byte:02X}" for byte in raw[: PATH_PIECE_BYTES_MAX + 1])
     if piece.startswith("."):
         piece = "%2E" + piece[1:]
     if len(piece) > PATH_PIECE_BYTES_MAX:

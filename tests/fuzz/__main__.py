@@ -1,32 +1,68 @@
-"""Fuzz what reads strangers' bytes: `python -m tests.fuzz [--inputs N] [--seed S] [--only SUBJECT]`."""
+"""Fuzz what reads strangers' bytes: compare the compiled and the plain half, and search each parser for slow inputs."""
 
 from __future__ import annotations
 
 import argparse
+import re
 import secrets
+import sys
 import time
+from collections.abc import Sequence
+from random import Random
 
+from .growth import TEXT, Parser, search, shapes
+from .parsers import PARSERS
 from .subjects import SUBJECTS, run
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.fuzz", description=__doc__)
     parser.add_argument("--inputs", type=int, default=1_000_000, help="of all subjects together (default: 1,000,000)")
+    parser.add_argument("--shapes", type=int, default=100, help="random shapes for each parser (default: 100)")
     parser.add_argument("--seed", type=int, default=None, help="default: a fresh one, which is printed")
-    parser.add_argument("--only", choices=SUBJECTS, default=None, help="one subject")
+    parser.add_argument(
+        "--only", nargs="+", choices=[*SUBJECTS, "slow", *PARSERS], help="subjects or parsers; slow: all parsers"
+    )
     arguments = parser.parse_args()
     seed = secrets.randbits(32) if arguments.seed is None else arguments.seed
-    subjects = [arguments.only] if arguments.only else list(SUBJECTS)
+    only = arguments.only or [*SUBJECTS, "slow"]
     print(f"fuzz: seed {seed}", flush=True)
-    total = 0
+    if subjects := [name for name in SUBJECTS if name in only]:
+        _compare(subjects, seed, arguments.inputs)
+    if parsers := [name for name in PARSERS if name in only or "slow" in only]:
+        _search(parsers, seed, arguments.shapes)
+
+
+def _compare(subjects: Sequence[str], seed: int, total: int) -> None:
     for place, subject in enumerate(subjects):
-        inputs = arguments.inputs * (place + 1) // len(subjects) - arguments.inputs * place // len(subjects)
+        inputs = total * (place + 1) // len(subjects) - total * place // len(subjects)
         began = time.monotonic()
         for _ in run(subject, seed, inputs):
             pass
-        total += inputs
         print(f"fuzz: {subject}: {inputs} inputs, no difference, {time.monotonic() - began:.0f} s", flush=True)
     print(f"fuzz: {total} inputs, no difference")
+
+
+def _search(names: Sequence[str], seed: int, mixed: int) -> None:
+    planted = Parser(re.compile(rb" +;").search, 5000, (TEXT,), (b"a", b" "))  # starts anew at each blank
+    if not search(planted, shapes(planted, Random(seed), 0)).findings:
+        sys.exit("fuzz: the search misses a planted quadratic parser: this machine's clock is too coarse for it")
+    findings = 0
+    for name in names:
+        parser = PARSERS[name]
+        result = search(parser, shapes(parser, Random(f"{name}/{seed}"), mixed))
+        (seconds, slowest), (memory_bytes, largest) = result.slowest, result.largest
+        print(f"fuzz: {name}: {result.shapes} shapes of {parser.size_bytes} bytes, {len(result.findings)} findings")
+        print(f"    slowest: {seconds * 1000:.2f} ms, {slowest}")
+        print(f"    largest: {memory_bytes // 1024} KiB, {largest}", flush=True)
+        if result.steps:
+            print(f"    {len(result.steps)} steps, such as: {result.steps[0]}")
+        for finding in result.findings:
+            print(f"    FINDING: {finding}", flush=True)
+        findings += len(result.findings)
+    if findings:
+        sys.exit(f"fuzz: {findings} inputs whose cost grows faster than their size")
+    print(f"fuzz: {len(names)} parsers, no slow input")
 
 
 if __name__ == "__main__":

@@ -22,7 +22,7 @@ _TOKEN: Final = re.compile(
     | (?P<separator>[,;])
     | (?P<colon>:)
     | (?P<blank>[\s>]+)
-    | (?P<text>[^\s"(),:;<>=@]+|.)
+    | (?P<text>[^\s"(),:;<>=@\\]+|\\["\\]|.)          # an escaped quote opens nothing
     """,
     re.VERBOSE | re.DOTALL,
 )

@@ -1,0 +1,425 @@
+"""Every parser of text that somebody else chose, with the tokens that mean something to it.
+
+A new parser gets an entry here and a row in docs/limits.md.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import datetime as dt
+import functools
+import struct
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from aiohttp.base_protocol import BaseProtocol
+from aiohttp.http import HttpProcessingError, HttpRequestParser
+from cryptography import x509
+from cryptography.hazmat.primitives import serialization
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
+from smtpraft import lineends, mailbox
+from smtpraft.admin.headers import readable_fields
+from smtpraft.cli.sendmail.message import Author, compose
+from smtpraft.client.exits import CommandError
+from smtpraft.delivery import addresses, bounce
+from smtpraft.delivery.attempt import Reply, answer_of
+from smtpraft.delivery.content import asciiheader, header, lines
+from smtpraft.delivery.content.mime import ContentLimits, fitted
+from smtpraft.delivery.content.text import suits_all
+from smtpraft.delivery.internet import message as dns
+from smtpraft.delivery.internet.policy import BadPolicy, parse_policy, policy_id
+from smtpraft.delivery.smtp.session import Extensions, MalformedReply, ReplyParser
+from smtpraft.delivery.tls import dane
+from smtpraft.delivery.tls.demand import Tlsa
+from smtpraft.delivery.tls.failure import TlsFailed
+from smtpraft.dkim.addresses import UnclearAuthor, authors_of
+from smtpraft.dkim.author import author_domain
+from smtpraft.dkim.canonical import relaxed_text
+from smtpraft.dkim.keys import DkimKey
+from smtpraft.dkim.signer import Signer
+from smtpraft.logins import dovecot_link, saslprep, scram
+from smtpraft.recipients import srs
+from smtpraft.smtp import command, scan, trace
+from smtpraft.smtp.chunks import Chunks
+from smtpraft.smtp.policy import STRANGER, Rights
+from smtpraft.smtp.proxy import V2_SIGNATURE, ProxyError, ProxyHeader
+from smtpraft.smtp.scan.faults import COMMAND_BYTES_MAX_EXTENDED, BareOctet
+from smtpraft.tls.certificate import public_key
+
+from .growth import LETTER, NUMBER, TEXT, Parser
+
+MESSAGE_BYTES: Final = 100_000
+"""Below the limits of a header and of a field."""
+SEGMENT_BYTES: Final = 1400
+"""Parsers of a stream are fed as the network feeds them."""
+
+_NOW: Final = dt.datetime(2030, 1, 1, tzinfo=dt.UTC)
+_KEY: Final = Ed25519PrivateKey.from_private_bytes(bytes(32))
+
+
+def _each(*texts: str) -> tuple[bytes, ...]:
+    """Return the texts in UTF-8, with `…` for the place of the generated text."""
+    return tuple(text.encode("utf-8", "surrogateescape").replace("…".encode(), TEXT) for text in texts)
+
+
+def _text(data: bytes) -> str:
+    return data.decode("utf-8", "replace")
+
+
+def _segments(data: bytes) -> list[bytes]:
+    return [data[at : at + SEGMENT_BYTES] for at in range(0, len(data), SEGMENT_BYTES)]
+
+
+# A letter with an umlaut; accents of two classes, which normalising sorts; a ligature of 18 letters; an Arabic letter,
+# a vowel mark and a non-joiner; a soft hyphen.
+_UNICODE: Final = (LETTER, *_each("ü", "\u0301", "\u0316", "\ufdfa", "\u0628", "\u064b", "\u200c", "\u00ad"))
+_ADDRESS: Final = (*_each("a", "a.", "-", "@", "@a,", '"', "\\", '\\"', "<", ">", " ", "[", ":", "ü."), *_UNICODE)
+_FIELD: Final = (
+    LETTER,
+    *_each("a", " ", "\t", "ü", "ü ", "\udce9", '"', '\\"', "\\", "(", "\\(", ")", "<", ">", ",", ";", "a: ", "@", "."),
+    *_each("@ü", "a@ü,", "=?", "=?utf-8?q?a?= ", " for ", "; a=", ';a="ü"', "a=", "\r\n a"),
+)
+_HEADER: Final = (
+    b"X" + NUMBER + b": a\r\n",
+    *_each("a", " ", "\r\n", ":", "a:\r\n", " a\r\n", "a\r\n", "Bcc:\r\n", "From a\r\n", "From:a@b\r\n", "To: ü\r\n"),
+    *_each("Received:\r\n", "Resent-To: a\r\n", "Content-Transfer-Encoding:\r\n", "\ufeff", "1:11 "),
+)
+_BODY: Final = _each("a", " ", "\t", "=", ".", "\udce9", "ü ", "\r\n", "\r\n.", " \r\n", "a" * 499 + "\r\n", "-")
+_PARTS: Final = (
+    b"Content-Type: multipart/mixed; boundary=" + NUMBER + b"\r\n\r\n--" + NUMBER + b"\r\n",
+    *_each("--b\r\n", "--bb\r\n", "--b\r\n\r\nü\r\n", "--b\r\na:ü\r\n", "--b", "--b--\r\n", "-", " ", "a:\r\n", "ü"),
+    *_each("Content-Type: message/rfc822\r\n\r\n", ';boundary*1="', "\\", "(", "\r\n"),
+)
+_HEADERS: Final = _each("Received: a\r\n…\r\n\r\nü\r\n", "From …\r\nTo: a\r\n\r\n", "Content-Type: a/b\r\n…\r\n\r\nü")
+
+
+def _address(text: str) -> None:
+    mailbox._converted.cache_clear()
+    mailbox._cached_address.cache_clear()
+    mailbox.canonical_address(text)
+    addresses.downgraded(text)
+    addresses.check(text)
+    addresses.mailbox_pieces(mailbox.repaired(text), "example.org")
+
+
+def _command(rights: Rights, text: str) -> None:
+    if text.startswith("FROM"):
+        command.parse_mail(text, rights, lambda: True)
+    else:
+        command.original_recipient(command.parse_rcpt(text, True, rights, lambda: True)[0].address)
+
+
+def _command_lines(segments: Sequence[bytes]) -> None:
+    reader = scan.CommandLines()
+    for segment in segments:
+        reader.feed(segment)
+        while reader.next_command() is not None:
+            pass
+
+
+def _content(segments: Sequence[bytes]) -> None:
+    chunks = Chunks(MESSAGE_BYTES * 2, True, memoryview(b""))
+    chunks.begin(sum(map(len, segments)), is_last=True)
+    for reader in (chunks, scan.ContentReader(MESSAGE_BYTES * 2, True), scan.ContentReader(MESSAGE_BYTES * 2)):
+        any(reader.feed(segment) for segment in segments)
+
+
+def _proxy(data: bytes) -> None:
+    reader, at = ProxyHeader(), 0
+    while not reader.complete and at < len(data):
+        piece = data[at : at + min(reader.wanted, SEGMENT_BYTES)]
+        at += len(piece)
+        reader.feed(piece)
+
+
+def _scram(data: bytes) -> None:
+    if data.startswith(b"c="):
+        scram.Exchange(b"n,,n=a,r=a", "b").finish(data, ())
+    else:
+        scram.Exchange(data, "b")
+
+
+def _srs(text: str) -> None:
+    srs.rewritten(f"{text}@example.org", "example.net", bytes(srs.KEY_BYTES), 0)
+    srs.original(text, bytes(srs.KEY_BYTES), 0)
+
+
+def _on_the_loop(message: bytes) -> None:
+    """What a node does with any message, whatever its next server offers."""
+    trace.count_received([message])
+    trace.missing_fields([message], "", "")
+    author_domain(message)
+    suits_all([message])
+    lines.any_long(header.mended([message]))
+    authors_of(message)
+
+
+def _converted(message: bytes) -> None:
+    mailbox._converted.cache_clear()
+    fitted(message, ContentLimits(eight_bit=True, utf8_header=True))
+
+
+def _field(field: bytes) -> None:
+    mailbox._converted.cache_clear()
+    header.folded(asciiheader.in_ascii(field, certainly=True))
+
+
+def _notice(message: bytes, address: str = "a@example.org", said: str = "no") -> None:
+    mailbox._converted.cache_clear()
+    answer = answer_of(Reply(550, said), "RCPT TO")
+    recipient = bounce.Undelivered(address, answer, "5.0.0", False, "example.org", original=f"rfc822;{address}")
+    returned = bounce.Returned("id", "b@example.org", 0, [message])
+    bounce.notification(returned, [recipient], hostname="example.net", now_ms=0, token="t")
+
+
+@functools.cache
+def _signer() -> Signer:
+    pem = _KEY.private_bytes(
+        serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+    )
+    return Signer([DkimKey("example.org", "s", pem)], lambda blocks: blocks)
+
+
+def _sendmail(text: bytes) -> None:
+    mailbox._converted.cache_clear()
+    compose(text, Author("a@example.org", "example.org"), ["b"], from_header=True)
+
+
+def _replies(segments: Sequence[bytes]) -> None:
+    parser = ReplyParser()
+    for segment in segments:
+        for reply in parser.feed(segment):
+            Extensions.parse(reply)
+            answer_of(reply, "DATA")
+
+
+def _record(kind: str, data: bytes, owner: bytes = b"\xc0\x0c") -> bytes:
+    """Return a resource record, and a separator by which `_dns_answer` counts them."""
+    return owner + struct.pack(">HHIH", dns.TYPES[kind], 1, 60, len(data)) + data + b"|"
+
+
+_LONGEST_NAME: Final = ".".join("a" * 127)
+
+
+def _dns_answer(text: bytes) -> tuple[bytes, str]:
+    kind, _, records = text.partition(b" ")
+    question = dns.wire_name(_LONGEST_NAME) + struct.pack(">HH", dns.TYPES[kind.decode()], 1)
+    head = struct.pack(">6H", 1, 0x8180, 1, records.count(b"|"), 0, 0)
+    return head + question + records.replace(b"|", b""), kind.decode()
+
+
+def _dns(answer: tuple[bytes, str]) -> None:
+    message, kind = answer
+    readers: dict[str, Callable[[bytes], object]] = {"MX": dns.exchanger, "TXT": dns.text, "A": dns.address}
+    for record in dns.read(message, 1, _LONGEST_NAME, kind).records:
+        readers[kind](record)
+
+
+def _certificate(names: Sequence[str], serial: int = 1) -> bytes:
+    subject = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "a")])
+    builder = x509.CertificateBuilder(subject, subject, _KEY.public_key(), serial, _NOW, _NOW)
+    builder = builder.add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
+    builder = builder.add_extension(x509.SubjectAlternativeName(map(x509.DNSName, names)), critical=False)
+    return builder.sign(_KEY, None).public_bytes(serialization.Encoding.DER)
+
+
+def _dane_of_names(text: bytes) -> tuple[list[Tlsa], list[bytes]]:
+    authority = _certificate(["a"], 2)
+    return [Tlsa(dane.TA, 0, 0, authority)], [_certificate(_text(text).split(",")), authority]
+
+
+def _dane_of_records(text: bytes) -> tuple[list[Tlsa], list[bytes]]:
+    """Return a TLSA record or a certificate of the chain for each word; all authorities vouch for each other."""
+    records, chain = [Tlsa(dane.TA, 1, 1, bytes(32))], [_certificate(["a"])]
+    for serial, word in enumerate(text.split(), 2):
+        if word.startswith(b"digest"):
+            records.append(Tlsa(dane.TA, 1, 2, bytes(64)))
+        elif word.startswith(b"published"):
+            records.append(Tlsa(dane.TA, 0, 0, _certificate(["a"], serial)))
+        else:
+            chain.append(_certificate(["a"], serial))
+    return records, chain
+
+
+def _dane(given: tuple[list[Tlsa], list[bytes]]) -> None:
+    dane.check(*given, ["mx.example.org"], _NOW)
+
+
+def _der(content: bytes) -> bytes:
+    for _ in range(2):
+        content = b"\x30\x83" + len(content).to_bytes(3) + content
+    return content
+
+
+@functools.cache
+def _idle_loop() -> asyncio.AbstractEventLoop:
+    loop = asyncio.new_event_loop()
+    loop.close()  # the parser only keeps it
+    return loop
+
+
+def _http(segments: Sequence[bytes]) -> None:
+    parser = HttpRequestParser(BaseProtocol(_idle_loop()), _idle_loop(), 1 << 20)
+    for segment in segments:
+        for request, _ in parser.feed_data(segment)[0]:
+            len(request.url.query)
+
+
+_COMMANDS: Final = _each(
+    "TO:<…>", "TO:<…@a>", "TO:<a@…>", "TO:<@…", 'TO:<"…', "TO:…", "TO:<a@b> ORCPT=a;…", "FROM:<a@b> …"
+)
+_ADDRESSES: Final = _each("…", "…@example.org", "a@…", '"…"@a', "a@[…]")
+_FIELDS: Final = _each(*(f"{name}: ü…\r\n" for name in ("To", "Subject", "Received", "Content-Type", "References")))
+_ENCODINGS: Final = ("8bit", "quoted-printable", "base64", "x-other")
+_MULTIPART: Final = "Content-Type: multipart/mixed; boundary=b\r\n\r\n--b\r\n…\r\nü\r\n"
+
+PARSERS: Final[dict[str, Parser]] = {
+    # ---- what a client says ----
+    "proxy": Parser(
+        _proxy,
+        0xFFFF,
+        (b"PROXY TCP6 " + TEXT + b"\r\n", V2_SIGNATURE + b"\x21\x11\xff\xff" + TEXT),
+        _each("a", " ", ":", "\r", "\0"),
+        (ProxyError,),
+    ),
+    "command-lines": Parser(
+        _command_lines, MESSAGE_BYTES, (TEXT,), _each("a", " ", "\r", "\n", "\r\n", "\0", "ü"), prepare=_segments
+    ),
+    **{
+        name: Parser(
+            functools.partial(_command, rights),
+            COMMAND_BYTES_MAX_EXTENDED,
+            _COMMANDS,
+            (*_ADDRESS, *_each("+41", "a=b ")),
+            (command.CommandRefused,),
+            _text,
+        )
+        for name, rights in (("command", STRANGER), ("loose-command", Rights(loose_syntax=True, home_domain="a")))
+    },
+    "domain": Parser(_address, 3 * mailbox.DOMAIN_CHARS_MAX, _ADDRESSES, _ADDRESS, (ValueError,), _text),
+    "address": Parser(_address, 20_000, _ADDRESSES, _ADDRESS, (ValueError,), _text),
+    "srs": Parser(
+        _srs,
+        COMMAND_BYTES_MAX_EXTENDED,
+        _each("…", "SRS0=AAAAAAAA=AA=…", "SRS1=…"),
+        _each("a", "=", "a.", "+", "ü"),
+        (srs.Expired,),
+        _text,
+    ),
+    "scram": Parser(
+        _scram,
+        4096,
+        _each("n,a=…", "n,,n=…,r=a", "n,,n=a,r=…", "c=biws,r=ab…", "c=…,r=ab,p=a"),
+        _each("a", ",", "=", "=2C", ",p=", ",p=a", ",r=", "ü"),
+        (scram.Malformed,),
+    ),
+    "saslprep": Parser(saslprep.prepared, 255, (TEXT,), (b"a", *_UNICODE), prepare=_text),
+    "content": Parser(_content, MESSAGE_BYTES, (TEXT,), (*_BODY, b"\r", b"\n", b"\n."), (BareOctet,), _segments),
+    "line-ends": Parser(lineends.crlf, MESSAGE_BYTES, _each("…", "…\n"), _each("a", "\r", "\n", ".")),
+    # ---- the text of a message ----
+    "header": Parser(_on_the_loop, 40_000, _HEADERS, _HEADER, (UnclearAuthor,)),
+    "author": Parser(author_domain, 4000, _each("From: …\r\n", "From: a@…\r\n"), _FIELD),
+    "authors": Parser(
+        authors_of, 4000, _each("From: …\r\n", "From: a@…\r\n", "From: … <a@b>\r\n"), _FIELD, (UnclearAuthor,)
+    ),
+    "field": Parser(_field, 30_000, _FIELDS, _FIELD),
+    "fields": Parser(_converted, 40_000, _HEADERS, _HEADER),
+    "body": Parser(
+        _converted,
+        3 * MESSAGE_BYTES,
+        _each(
+            "\r\n…", "Content-Type: a/b\r\n\r\nü…", *(f"Content-Transfer-Encoding: {e}\r\n\r\nü…" for e in _ENCODINGS)
+        ),
+        _BODY,
+    ),
+    "parts": Parser(_converted, 25_000, _each(_MULTIPART, "Content-Type: multipart/mixed…\r\n\r\nü"), _PARTS),
+    "notice": Parser(_notice, 25_000, _each(_MULTIPART, "To: …\r\n\r\n"), (*_PARTS, *_each("ü ", "a@ü,", '\\"'))),
+    "notice-reply": Parser(
+        lambda text: _notice(b"\r\n", text[:500], text), 10_000, (TEXT,), (*_ADDRESS, b"\n", b"+41"), prepare=_text
+    ),
+    "signed-header": Parser(
+        lambda message: _signer().signed(b"Received: a\r\n", [message], 0),
+        40_000,
+        _each(
+            "From: a@example.org\r\n…\r\n\r\n", "From: a@…example.org\r\n\r\n", "From: a@example.org\r\nTo: …\r\n\r\n"
+        ),
+        (*_HEADER, b"a."),
+    ),
+    "signed-body": Parser(lambda text: sum(map(len, relaxed_text([text]))), 10 * MESSAGE_BYTES, (TEXT,), _BODY),
+    "shown-header": Parser(
+        readable_fields,
+        64 * 1024,
+        _each("…", "a: …", "a: =?utf-7?q?…?="),
+        (*_each("a", " ", "+", "?", "=?", "=?a?q?", "=?utf-8?b?YQ?=", "a:\r\n", "\r\n "), b"=?" + NUMBER + b"?q?a?="),
+    ),
+    "sendmail-header": Parser(_sendmail, 40_000, _HEADERS, _HEADER, (CommandError,)),
+    "sendmail-addresses": Parser(
+        _sendmail, 30_000, _each("To: …\n\n", "To: <…>\n\n"), (*_FIELD, b"a,", b"["), (CommandError,)
+    ),
+    # ---- what other servers say ----
+    "reply": Parser(
+        _replies,
+        60_000,
+        _each("…250 a\r\n", "250-a\r\n250 …\r\n"),
+        (b"250-" + NUMBER + b"\r\n", *_each("250-\r\n", "250 a\r\n", "250-AUTH ", "a ", " ", "\r", "ü", "5.")),
+        (MalformedReply,),
+        _segments,
+    ),
+    "dovecot": Parser(
+        dovecot_link._unescaped, dovecot_link.LINE_BYTES_MAX, (TEXT,), _each("a", "\x01", "\x01t"), prepare=_text
+    ),
+    "dns": Parser(
+        _dns,
+        14 * dns.RECORDS_MAX,  # of the shortest
+        _each("MX …", "TXT …", "A …"),
+        (
+            _record("A", bytes(4)),
+            _record("MX", b"\0\0\xc0\x0c"),
+            _record("CNAME", b"\xc0\x0c"),
+            _record("TXT", bytes(dns.TEXT_PIECES_MAX)),
+            _record("MX", b"\0\0\1a\0", owner=b"\0"),
+            _record("A", bytes(4), owner=b"\0"),
+        ),
+        (ValueError,),
+        _dns_answer,
+    ),
+    "mta-sts-record": Parser(
+        lambda text: policy_id([text]),
+        65_000,
+        _each("v=STSv1…", "v=STSv1;…"),
+        _each("a", " ", ";", "id="),
+        prepare=_text,
+    ),
+    "mta-sts-policy": Parser(
+        lambda text: parse_policy(text).allows("mx.example.org"),
+        64 * 1024,
+        _each("version: STSv1\nmode: enforce\nmax_age: 1\n…", "version: STSv1\nmode: enforce\nmax_age: 1\nmx: …"),
+        (NUMBER + b":\n", *_each("a", " ", ":", "\n", "mx:a\n", "*.", "ü")),
+        (BadPolicy,),
+        _text,
+    ),
+    "certificate-names": Parser(
+        _dane, 60_000, (TEXT,), (NUMBER + b",", *_each("a", "a,", "*.", "1.", ":")), (TlsFailed,), _dane_of_names
+    ),
+    "certificate-key": Parser(public_key, 100_000, (TEXT,), (b"\x05\0", b"\x30\x02", b"\xff"), (ValueError,), _der),
+    "dane": Parser(
+        _dane,
+        65_000,
+        (TEXT,),
+        (b"digest".ljust(80), b"published".ljust(260), b"chain".ljust(260)),  # as long as on the wire
+        (TlsFailed,),
+        _dane_of_records,
+    ),
+    # ---- the admin port ----
+    "http": Parser(
+        _http,
+        8000,
+        _each(
+            "GET /… HTTP/1.1\r\nHost: a\r\n\r\n", "GET /?… HTTP/1.1\r\nHost: a\r\n\r\n", "GET / HTTP/1.1\r\n…\r\n\r\n"
+        ),
+        _each("a", "/", "../", "%", "%41", "a=&", " ", "a:b\r\n", "\r\n"),
+        (HttpProcessingError, ValueError),
+        _segments,
+    ),
+}

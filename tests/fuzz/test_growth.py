@@ -1,0 +1,63 @@
+"""The search for slow inputs finds what is planted, and still fits the parsers. Its clock here counts steps."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable
+from random import Random
+
+import pytest
+
+from .growth import LETTER, NUMBER, TEXT, Parser, Result, Shape, read, search, shapes
+from .parsers import PARSERS
+
+
+def searched(steps_of: Callable[[bytes], float]) -> Result:
+    """Search a parser that takes a microsecond for each of its steps."""
+    now_s = 0.0
+
+    def parse(text: bytes) -> None:
+        nonlocal now_s
+        now_s += steps_of(text) / 1e6
+
+    parser = Parser(parse, 10_000, (TEXT, b"To: " + TEXT), (b"a", b"(", b")"))
+    return search(parser, shapes(parser, Random(1), 60), lambda: now_s)
+
+
+def test_a_parser_that_is_quadratic_in_one_token_is_found() -> None:
+    result = searched(lambda text: len(text) + text.startswith(b"To:") * text.count(b"(") ** 2)
+    assert Shape(b"To: " + TEXT, (b"(",)) in [finding.shape for finding in result.findings]
+    assert all(b"(" in b"".join(finding.shape.units) for finding in result.findings)
+
+
+def test_a_parser_that_is_quadratic_only_in_nesting_is_found() -> None:
+    assert searched(lambda text: len(text) + (b"(" * 50 in text and b")" * 50 in text) * len(text) ** 2).findings
+
+
+def test_noise_is_not_a_finding() -> None:
+    noise = Random(2)
+    result = searched(lambda text: len(text) * (20 if noise.random() < 0.2 else 1))
+    assert result.findings == result.steps == []
+
+
+def test_a_cost_that_jumps_once_is_a_step() -> None:
+    result = searched(lambda text: len(text) * (3 if len(text) > 7000 else 1))
+    assert result.steps
+    assert not result.findings
+
+
+def test_a_parser_that_is_quadratic_in_memory_is_found() -> None:
+    parser = Parser(lambda text: [text[at:] for at in range(len(text))], 3000, (TEXT,), (b"a",))
+    assert [finding.unit for finding in search(parser, shapes(parser, Random(1), 0), lambda: 0.0).findings] == ["bytes"]
+
+
+def test_letters_and_numbers_differ_in_each_repetition() -> None:
+    assert Shape(b"<" + TEXT + b">", (LETTER, NUMBER + b",")).text(20).decode() == "<一丁00000,00001,>"
+
+
+@pytest.mark.parametrize("name", PARSERS)
+def test_each_parser_reads_or_refuses_every_shape(name: str) -> None:
+    """Anything else that it raises fails the test."""
+    parser = PARSERS[name]
+    for shape in itertools.islice(shapes(parser, Random(1), 20), 300):
+        read(parser, parser.prepare(shape.text(1200)))
