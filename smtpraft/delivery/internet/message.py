@@ -146,6 +146,7 @@ def _data(message: bytes, names: _Names, at: int, length: int, type: int) -> byt
     name, end = names.read(at + _NAME_AT[type])
     if end != at + length:
         raise Odd("a name that does not fill its record")
+    names.spend(name.count("."))  # a pointer is cheap to read, but each label behind it is written out
     return message[at : at + _NAME_AT[type]] + wire_name(name)
 
 
@@ -167,9 +168,7 @@ class _Names:
         start = earliest = at
         end = 0
         while length := message[at]:
-            self._steps_left -= 1
-            if self._steps_left < 0:
-                raise TooLarge("the names in the answer have too many labels")
+            self.spend(1)
             if length >= 0xC0:
                 end = end or at + 2
                 at = (length & 0x3F) << 8 | message[at + 1]
@@ -192,6 +191,12 @@ class _Names:
             raise Odd("a name that is too long")
         self._known[start] = name
         return name, end or at + 1
+
+    def spend(self, steps: int) -> None:
+        """Take `steps` from the budget, or raise TooLarge."""
+        self._steps_left -= steps
+        if self._steps_left < 0:
+            raise TooLarge("the names in the answer have too many labels")
 
 
 # --- Data of records

@@ -129,13 +129,16 @@ async def test_the_next_server_is_asked_and_a_long_answer_comes_by_tcp() -> None
 
 
 FIRST_RECORD = 12 + len(b"\x07example\x03org\0") + 4
+LONG_NAME = record("MX", b"\0\0" + b"\x01a" * 120 + b"\0")
+POINTER_TO_LONG_NAME = record("MX", struct.pack(">HH", 0, 0xC000 + FIRST_RECORD + 14))
 
 
 @pytest.mark.parametrize(
     ("lookup", "records", "reason"),
     [
         ("exchangers", exchangers(3000), "3000 records"),
-        ("exchangers", [record("MX", b"\0\0" + b"\x01a" * 120 + b"\0")] * 200, "too many labels"),
+        ("exchangers", [LONG_NAME] * 200, "too many labels"),
+        ("exchangers", [LONG_NAME, *[POINTER_TO_LONG_NAME] * 200], "too many labels"),
         ("exchangers", [record("MX", bytes(3), struct.pack(">H", 0xC000 + FIRST_RECORD))], "does not point back"),
         ("exchangers", [record("MX", bytes(3), b"\x01a" + struct.pack(">H", 0xC000 + FIRST_RECORD))], "point back"),
         ("exchangers", [record("MX", b"\0\0" + (b"\x3f" + b"a" * 63) * 5 + b"\0")], "too long"),
