@@ -136,6 +136,35 @@ async def test_what_one_node_is_told_all_know_and_remember(directory: Path, work
         await until(lambda: is_free(town, first), "the guesser may log in again")
 
 
+async def test_changes_at_one_node_reach_an_open_session_in_a_worker_of_another(directory: Path) -> None:
+    ann, sales = f"ann@{HOME}", f"sales@{HOME}"
+    async with open_town(directory, SMTP__WORKERS="1", SMTP__FOREIGN_FROM="refuse") as town:
+        first, _, third = town.stage.cluster.nodes
+
+        async def change(what: str, **body: object) -> None:
+            """Return once the third node has applied it: it does so by itself within a second."""
+            await town.change(first, what, name=ann, **body)
+            assert await is_taken(town, third, f"nobody@{HOME}") == "5"
+
+        await town.add_user(first, ann)
+        async with Line("127.0.1.1", town.submissions_port(third), town.tls) as line:
+
+            async def send_as_sales() -> str:
+                for command in ("MAIL FROM:<>", "RCPT TO:<friend@demo.example>", "DATA"):
+                    assert (await line.say(command))[0] in "23"
+                return (await line.say(f"From: {sales}\r\n\r\nText\r\n."))[:3]
+
+            assert (await line.log_in(ann))[:3] == "235"
+            assert await send_as_sales() == "550"
+            await town.change(first, "users/grant", name=ann, address=sales)
+            assert await send_as_sales() == "250"
+            await change("users/revoke", address=sales)
+            assert await send_as_sales() == "550"
+            await change("users/password", password="another password")
+            assert (await line.say("MAIL FROM:<>"))[:3] == "421"
+            assert await line.reply() == ""
+
+
 async def test_a_node_that_is_left_alone_lets_nobody_in_and_refuses_nobody_for_good(directory: Path) -> None:
     async with open_town(directory, people=1) as town:
         (ann,), (first, second, third) = town.people, town.stage.cluster.nodes

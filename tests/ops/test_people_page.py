@@ -33,6 +33,7 @@ async def test_an_operator_adds_people_and_aliases_and_lifts_bans(tmp_path: Path
         assert set(people) == {"ann@example.org"}
         assert people["ann@example.org"].has_password
         assert [app.label for app in people["ann@example.org"].app_passwords] == ["phone"]
+        assert node.accounts.book.grants.of("ann@example.org") == ["support@example.org"]
         (alias,) = node.accounts.book.aliases.list()
         assert alias.targets == ["bert@example.org", "ann@example.org"]
         assert [ban.network for ban in node.accounts.logins.bans.list()] == ["2001:db8::/64"]
@@ -63,6 +64,15 @@ def _operate(tmp_path: Path, address: str) -> None:
         page.wait("document.getElementById('change-fields').textContent.includes('not shown again')")
         _close(page)
         assert "not shown again" not in page.run("document.body.textContent")
+
+        _click(page, "Grant: ann@example.org")
+        _fill(page, address="@example.org")
+        _confirm(page)
+        _click(page, "Grant an address")
+        _fill(page, name="ann@example.org", address="support@example.org")
+        _confirm(page)
+        _click(page, "Revoke: @example.org of ann@example.org")
+        _confirm(page)
 
         _click(page, "Change: sales@example.org")
         page.photograph(where / "people-alias.png")
