@@ -41,6 +41,7 @@ def advise(config: Config) -> Iterator[str]:
     """Yield what a whole, usable configuration loses its purpose by."""
     yield from _open_admin(config)
     yield from _unreachable(config)
+    yield from _clear_text(config)
     yield from _senders(config)
     yield from _routes(config)
     yield from _marks(config)
@@ -104,6 +105,15 @@ def _unreachable(config: Config) -> Iterator[str]:
         yield (
             f"cluster.listen {host}:{port} is reached from this machine alone, and {far[0]} is another: set the "
             "address that the other nodes reach"
+        )
+
+
+def _clear_text(config: Config) -> Iterator[str]:
+    cluster = config.cluster
+    if cluster.tls == "off" and cluster.secret_file and not is_loopback(parse_listen(cluster.listen)[0]):
+        yield (
+            'cluster.tls is "off": mail and account names travel in clear text to every node that has it off too; '
+            "remove the setting unless a tunnel encrypts all traffic between the nodes"
         )
 
 

@@ -29,10 +29,11 @@ def small_messages() -> Iterator[bytes]:
         yield b"Subject: small\r\n\r\n" + b"y" * 600 + b"\r\n"
 
 
-async def test_no_250_leaves_before_two_nodes_have_synced_it(directory: Path, figures: Figures) -> None:
-    """Promise 1; Q2, R8, R9."""
+@pytest.mark.parametrize("tls", ["on", "off"])
+async def test_no_250_leaves_before_two_nodes_have_synced_it(directory: Path, figures: Figures, tls: str) -> None:
+    """Promise 1; Q2, R8, R9. With TLS a follower's loop acknowledges, without it the thread that synced."""
     trace = directory / "trace"
-    async with Stage(directory, settings=UNDER_STRACE) as stage:
+    async with Stage(directory, settings=UNDER_STRACE | {"CLUSTER__TLS": tls}) as stage:
         async with (
             Strace(stage.cluster.nodes, trace),
             stage.load(clients_per_node=SESSIONS_PER_NODE, pace_s=0.02, messages=small_messages()) as load,

@@ -91,7 +91,7 @@ class TlsStream:
             except HandshakeRefused as refused:
                 refused.answer = self.encrypt(refused.answer)
                 raise
-        except ssl.SSLError as error:
+        except OSError as error:  # ssl.SSLError is one
             alert = self._outgoing.read()
             raise HandshakeRefused(Reason.GARBAGE, describe_error(error), answer=alert) from None
 
@@ -128,11 +128,13 @@ class TlsStream:
         """
         incoming = self._incoming
         incoming.write(records)
-        texts = []
+        texts: list[bytes] = []
         try:
             while incoming.pending:
                 text = self._ssl.read(_RECORD_TEXT_BYTES_MAX)
-                if not text:
+                if not text:  # close_notify
+                    if texts:
+                        break
                     raise ssl.SSLZeroReturnError(ssl.SSL_ERROR_ZERO_RETURN, "closed by the peer")
                 texts.append(text)
         except ssl.SSLWantReadError:
@@ -140,7 +142,7 @@ class TlsStream:
         return b"".join(texts)
 
 
-def describe_error(error: ssl.SSLError) -> str:
+def describe_error(error: OSError) -> str:
     """Return OpenSSL's reason for the log."""
     reason = getattr(error, "reason", None) or error.strerror or str(error)
     return f"TLS: {reason.replace('_', ' ').lower()}"

@@ -197,6 +197,7 @@ PEERS = 'peers = ["b=127.0.0.1:5002", "c=127.0.0.1:5003"]\n'
         ),
         ("[smtp]\nrelay_networks = []\n", "nobody may send"),
         ('[cluster]\nsecret_file = "s"\npeers = "b=10.0.0.2:5001"\n', "is reached from this machine alone"),
+        ('[cluster]\nsecret_file = "s"\nlisten = "10.0.0.1:5001"\ntls = "off"\n', "travel in clear text"),
         ('[delivery]\nexpire_s = 30\nroutes = "*=smtp://h"\n', "no message is tried twice"),
     ],
 )
