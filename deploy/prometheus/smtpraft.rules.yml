@@ -133,6 +133,13 @@ groups:
           summary: "The oldest message waits for {{ $value | humanizeDuration }}"
           description: "smtpraft queue list shows the last reply of its destination."
 
+      - alert: SmtpraftPoisonMessage
+        expr: max by (job) (smtpraft_queue_poison_messages) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "Messages held as poison: {{ $value }}"
+          description: "Processing them fails. smtpraft queue list shows why; smtpraft queue release ID tries again."
+
       - alert: SmtpraftOutcomesUnknown
         expr: increase(smtpraft_smtp_outcomes_unknown_total[15m]) > 0
         labels: {severity: warning}

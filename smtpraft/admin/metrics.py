@@ -117,6 +117,11 @@ def queue_metrics(counts: dict[str, int], states: Sequence[str]) -> list[Metric]
         labelled(
             "queue_messages", "Messages in the queue.", "state", {state: counts.get(state, 0) for state in states}
         ),
+        gauge(
+            "queue_poison_messages",
+            "Messages that are held because processing them fails.",
+            counts.get("poison", 0),
+        ),
         gauge("queue_bytes", "Bytes of the messages in the queue.", counts.get("bytes", 0)),
         gauge("queue_recipients", "Recipients that wait for delivery.", counts.get("recipients", 0)),
         gauge("kv_keys", "Keys in the key-value map.", counts.get("keys", 0)),

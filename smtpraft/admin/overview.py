@@ -118,6 +118,7 @@ class Overview:
             "sync_p99_ms": _ms(quantile(recent.syncs, self._sync_bounds, 0.99)),
             "loop_lag_ms": round(self._node.loop_lag_s * 1000, 2),
             "round_trips": {peer.id: peer.round_trip_ms for peer in status.peers if peer.round_trip_ms is not None},
+            "clear_text_peers": [peer.id for peer in status.peers if peer.encrypted is False],
             "connections": self._connections(),
             "owned": self._counts().get("owned", 0),
             "destinations": [[name[:TEXT_MAX], count, links, why[:TEXT_MAX]] for name, count, links, why in waiting],
@@ -206,7 +207,7 @@ class Overview:
             },
             "nodes": nodes,
             "queue": {state: counts.get(state, 0) for state in QUEUE_STATES}
-            | {name: counts.get(name, 0) for name in ("recipients", "bytes")}
+            | {name: counts.get(name, 0) for name in ("recipients", "bytes", "poison")}
             | {"oldest_age_s": age_s},
             "totals": {
                 name: counts.get(name, 0)

@@ -61,6 +61,7 @@ def _peer_view(peer: PeerStatus) -> JsonObject:
     return {
         "address": peer.address,
         "reachable": peer.reachable,
+        "encrypted": peer.encrypted,
         "match_index": peer.match_index,
         "next_index": peer.next_index,
         "state": peer.state,

@@ -113,13 +113,15 @@ def _queue(view: dict[str, Any], arguments: Namespace) -> Finding:
     if age_s is not None:
         perf["oldest"] = (age_s, "s")
     text = f"{waiting} waiting, {queue['deferred']} deferred, {queue['held']} held, oldest {age_s or 0:.0f} s"
+    if poison := queue.get("poison", 0):
+        text += f", {poison} held as poison"
     if not view["cluster"]["has_quorum"]:
         text += f" (no majority: that is what {view['node_id']} knows)"
     if age_s is None:
         return CheckLevel.UNKNOWN, text + ": the queue does not answer", perf
     if waiting >= arguments.critical or age_s >= arguments.critical_age:
         return CheckLevel.CRITICAL, text, perf
-    if waiting >= arguments.warning or age_s >= arguments.warning_age:
+    if poison or waiting >= arguments.warning or age_s >= arguments.warning_age:
         return CheckLevel.WARNING, text, perf
     return CheckLevel.OK, text, perf
 

@@ -39,13 +39,14 @@ def status(client: ApiClient, arguments: Namespace) -> int:
     elif found:
         rows = [_row(endpoint, facts) for endpoint, facts in found] + [_row("-", facts) for facts in unseen]
         headers: tuple[str, ...] = _HEADERS
-        for place, header in ((-2, "LANE"), (-1, "WORKERS")):
+        for place, header in ((-3, "LANE"), (-2, "WORKERS"), (-1, "ENCRYPTED")):
             if any(row[place] != "-" for row in rows):
                 headers += (header,)
             else:
                 rows = [row[:place] + row[place:][1:] for row in rows]
         print_rows(headers, rows, arguments.write_out)
         _tell_level([facts for _, facts in found])
+        _tell_poison([facts for _, facts in found])
     for failure in failures:
         print(f"smtpraft: {printable(failure)}", file=sys.stderr)
     return Exit.UNAVAILABLE if failures else Exit.OK
@@ -58,6 +59,16 @@ def _tell_level(found: list[Json]) -> None:
         if isinstance(waits_for, list) and waits_for:
             names = printable(", ".join(map(str, waits_for)))
             print(f"smtpraft: level {facts.get('level')} until upgraded and there: {names}", file=sys.stderr)
+            return
+
+
+def _tell_poison(found: list[Json]) -> None:
+    """Say how many messages are held as poison, if any are."""
+    for facts in found:
+        totals = facts.get("totals")
+        if isinstance(totals, dict) and isinstance(count := totals.get("poison"), int) and count:
+            advice = "`smtpraft queue list` shows why, `smtpraft queue release ID` tries again"
+            print(f"smtpraft: messages held as poison: {count}; {advice}", file=sys.stderr)
             return
 
 
@@ -109,7 +120,17 @@ def _row(endpoint: str, facts: Json) -> list[object]:
         if isinstance(known, dict) and (outgoing := known.get("sending_snapshot")):
             shown[2] = f"{shown[2]} (snapshot to {peer} {_percent(outgoing)})"
     built = "-" if compiled is None else "yes" if compiled else "no"
-    return [endpoint, *shown, held, waiting, built, _lane(facts.get("lane")), _workers(facts.get("smtp_workers"))]
+    optional = [_lane(facts.get("lane")), _workers(facts.get("smtp_workers")), _encrypted(peers)]
+    return [endpoint, *shown, held, waiting, built, *optional]
+
+
+def _encrypted(peers: object) -> str:
+    """Return "yes" if all connections with peers are encrypted, else "no:" and the peers in clear text."""
+    found = peers.items() if isinstance(peers, dict) else ()
+    states = {peer: known.get("encrypted") for peer, known in found if isinstance(known, dict)}
+    if clear := [peer for peer, encrypted in states.items() if encrypted is False]:
+        return f"no:{','.join(clear)}"
+    return "yes" if any(states.values()) else "-"
 
 
 def _lane(facts: object) -> str:

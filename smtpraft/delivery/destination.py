@@ -28,6 +28,7 @@ LIMIT_RESTORE_S: Final = 60.0  # for so long we open no more connections than th
 BOUNCE_EVERY: Final = 10  # of the messages taken, while there are others
 BEGUN_AT_ONCE: Final = 8  # workers
 BEGIN_PAUSE_S: Final = 0.01
+REHEARSING_MAX: Final = 32  # jobs of one destination
 SMALL_BYTES: Final = 256 * 1024
 ALL_BYTES_MAX: Final = 64 * 1024 * 1024  # of large messages, at all destinations
 
@@ -85,6 +86,8 @@ class DestinationQueue:
         self.ready = Ready()
         self.loaded = 0
         """Jobs in memory."""
+        self.rehearsing = 0
+        """Jobs that wait for the rehearsal of their message. At `REHEARSING_MAX`, no more are taken."""
         self.slots = 0
         """Workers running."""
         self.connections = 0
@@ -191,12 +194,13 @@ class Ready:
     It may hold jobs that have left since, which `Schedule.take` skips.
     """
 
-    __slots__ = ("_bounces", "_count", "_senders", "_taken")
+    __slots__ = ("_bounces", "_count", "_resumed", "_senders", "_taken")
 
     def __init__(self) -> None:
         self._senders: dict[str, deque[Job]] = {}
         """By sender, whose turn is next first; none is empty."""
         self._bounces: deque[Job] = deque()
+        self._resumed: deque[Job] = deque()
         self._count = 0
         self._taken = 0
 
@@ -239,9 +243,16 @@ class Ready:
         jobs.appendleft(job)
         self._senders = {sender: jobs, **self._senders}
 
+    def resume(self, job: Job) -> None:
+        """Put back a job that has had its turn. Such jobs are taken first, in the order of these calls."""
+        self._count += 1
+        self._resumed.append(job)
+
     def popleft(self) -> Job:
         """Remove and return the job whose turn it is."""
         self._count -= 1
+        if self._resumed:
+            return self._resumed.popleft()
         self._taken += 1
         senders = self._senders
         if self._bounces and (not senders or self._taken % BOUNCE_EVERY == 0):
@@ -258,7 +269,8 @@ class Ready:
 
     def newest(self, count: int) -> list[Job]:
         """Remove `count` jobs, those behind most others of the same sender first; return them."""
-        longest = [(-len(jobs), place, jobs) for place, jobs in enumerate((self._bounces, *self._senders.values()))]
+        groups = (self._bounces, *self._senders.values(), self._resumed)
+        longest = [(-len(jobs), place, jobs) for place, jobs in enumerate(groups)]
         heapq.heapify(longest)
         taken: list[Job] = []
         while len(taken) < count:
@@ -297,7 +309,7 @@ SHOWS_LATER: Final = (JobState.REPORTED, JobState.COUNTED)
 class Item:
     """A message in memory."""
 
-    __slots__ = ("gone", "info", "jobs", "unsure")
+    __slots__ = ("gone", "info", "jobs", "rehearsed", "unsure")
 
     def __init__(self, info: MessageInfo) -> None:
         self.info = info
@@ -306,6 +318,8 @@ class Item:
         """Not ours to deliver any more; kept only for the attempts that still run."""
         self.unsure = False
         """It may have changed hands, and we have not read it again yet."""
+        self.rehearsed = False
+        """True if it has passed a rehearsal in the sandbox."""
 
 
 class Job:

@@ -96,7 +96,7 @@ class MaildirWriter:
                 descriptor = _create(tmp)
             try:
                 try:
-                    for block in itertools.chain((trace,), _local_text(deposit.transaction.text.blocks)):
+                    for block in itertools.chain((trace,), local_text(deposit.transaction.text.blocks)):
                         _write(descriptor, block)
                     os.fsync(descriptor)
                 finally:
@@ -187,7 +187,7 @@ def _trace(deposit: Deposit) -> bytes:
     return f"Return-Path: <{sender}>\nDelivered-To: {recipient}\n".encode()
 
 
-def _local_text(content: Sequence[bytes]) -> Iterator[bytes]:
+def local_text(content: Sequence[bytes]) -> Iterator[bytes]:
     """Yield the message with LF line ends; blocks may be cut anywhere."""
     held_cr = b""
     for block in content:

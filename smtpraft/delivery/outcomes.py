@@ -21,7 +21,9 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import repeat
-from typing import Final
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
 
 from smtpraft.delivery import bounce
 from smtpraft.delivery.attempt import Answer, RemoteHost, Verdict, clipped, deferred
@@ -49,6 +51,7 @@ from smtpraft.types import NodeId
 log = logging.getLogger("smtpraft.delivery.records")
 
 REPLY_BYTES_MAX: Final = 300  # of a reply in a log entry; deferrals are many
+NOTICE_CONTENT_BYTES: Final = 1536 * 1024  # more than the longest header and the text that a notification returns
 UNREPORTED_MAX: Final = 128
 """So many results may be uncommitted; with what is under way, that is what a crash of this node can send twice."""
 
@@ -73,6 +76,26 @@ _SHAPES: Final = {
     RecipientState.FAILED: BOUNCE,
     RecipientState.EXPIRED: EXPIRATION,
 }
+
+
+class Notice(NamedTuple):
+    """The facts from which a notification to a sender is written."""
+
+    returned: bounce.Returned
+    recipients: Sequence[bounce.Undelivered]
+    hostname: str
+    now_ms: int
+    token: str
+
+
+def notification(notice: Notice, _: Sequence[bytes]) -> Sequence[bytes]:
+    """The sandbox step that writes a notification: one byte that is 1 if it needs SMTPUTF8, then its text.
+
+    The result is empty if the sender's address is not usable.
+    """
+    returned, recipients, hostname, now_ms, token = notice
+    made = bounce.notification(returned, recipients, hostname=hostname, now_ms=now_ms, token=token)
+    return () if made is None else (bytes([made.smtputf8]), made.content)
 
 
 class Concluder:
@@ -136,10 +159,13 @@ class Concluder:
         peer: RemoteHost,
         content: Sequence[bytes],
         now_ms: int,
-    ) -> Outcome:
-        """Return the outcome of an attempt; `content` is the message, for its sender in case of failure."""
+    ) -> tuple[Outcome, Notice | None]:
+        """Return the outcome of an attempt, and the notification that belongs to it; see `with_notification`.
+
+        `content` is the message.
+        """
         if len(answered) == 1 and answered[0][1].verdict is Verdict.DELIVERED and info.dsn is None:  # nearly all mail
-            return Outcome(info.id, epoch, (self._delivered(info, *answered[0], destination, peer),))
+            return Outcome(info.id, epoch, (self._delivered(info, *answered[0], destination, peer),)), None
         site = peer.host or destination.site
         results: list[Result] = []
         lost: list[bounce.Undelivered] = []
@@ -177,10 +203,16 @@ class Concluder:
         warns = not recipients and bool(late) and self._is_late(info, now_ms)
         if warns:
             recipients = [one for one in (*late, *_late_elsewhere(info, answered)) if _wants(info, one, "DELAY")]
-        notification = self._notification(info, recipients, content, now_ms) if recipients else None
-        if notification is None:
-            return Outcome(info.id, epoch, tuple(results))
-        return Outcome(info.id, epoch, tuple(results), notification.content, notification.smtputf8, warns)
+        notice = self._notice(info, recipients, content, now_ms) if recipients else None
+        return Outcome(info.id, epoch, tuple(results), warns=warns and notice is not None), notice
+
+    def with_notification(self, info: MessageInfo, outcome: Outcome, notice: Notice, written: bytes) -> Outcome:
+        """Return `outcome` with its notification; `written` is the result of the step `notification`."""
+        if not written:
+            self._tell_nobody(info, notice.recipients)
+            return Outcome(outcome.message, outcome.epoch, outcome.results)
+        self._metrics.bounces += 1
+        return replace(outcome, bounce=written[1:], bounce_smtputf8=bool(written[0]))
 
     def delivered_alike(self, infos: Sequence[MessageInfo], answer: Answer, destination: Destination) -> list[Outcome]:
         """As `outcome` of each, for new messages with one recipient that were delivered here, all with `answer`."""
@@ -221,9 +253,13 @@ class Concluder:
         name = "bounced" if result.state is spool.RecipientState.FAILED else result.state
         self._metrics.recipients[name] += 1
 
-    def _notification(
+    def _notice(
         self, info: MessageInfo, recipients: Sequence[bounce.Undelivered], content: Sequence[bytes], now_ms: int
-    ) -> bounce.Notification | None:
+    ) -> Notice | None:
+        if not info.sender:
+            self._tell_nobody(info, recipients)
+            return None
+        content = _beginning(content)
         token = f"{self._rng.getrandbits(64):016x}"
         while any(token.encode() in block for block in content):
             token = f"{self._rng.getrandbits(64):016x}"
@@ -237,15 +273,25 @@ class Concluder:
             only_header=dsn.returned == "HDRS",
             expires_ms=self._retry.expires_at_ms(self._counts_from_ms(info)),
         )
-        notification = bounce.notification(returned, recipients, hostname=self._hostname, now_ms=now_ms, token=token)
-        if notification is None:
-            lost = sum(one.action is Action.FAILED for one in recipients)
+        return Notice(returned, recipients, self._hostname, now_ms, token)
+
+    def _tell_nobody(self, info: MessageInfo, recipients: Sequence[bounce.Undelivered]) -> None:
+        """Count and log the failures of a message whose sender cannot be notified."""
+        if lost := sum(one.action is Action.FAILED for one in recipients):
             self._metrics.dead_letters += lost
-            if lost:
-                log_dead_letter(info, lost)
-        else:
-            self._metrics.bounces += 1
-        return notification
+            log_dead_letter(info, lost)
+
+
+def _beginning(content: Sequence[bytes]) -> list[bytes]:
+    """Return the first blocks of a message: at least `NOTICE_CONTENT_BYTES`, if it has so many."""
+    kept: list[bytes] = []
+    size_bytes = 0
+    for block in content:
+        if size_bytes >= NOTICE_CONTENT_BYTES:
+            break
+        kept.append(block)
+        size_bytes += len(block)
+    return kept
 
 
 def _words(answer: Answer) -> str:

@@ -265,6 +265,16 @@ class Schedule:
         else:
             self._arrange(job.item, now_ms)
 
+    def resume(self, job: Job, now_ms: int) -> None:
+        """Give back a job whose attempt has not begun. It keeps its turn."""
+        if not job.current:
+            self.put_back(job, now_ms)
+            return
+        assert job.state is JobState.BUSY
+        job.recipients = ()
+        job.state = JobState.READY
+        job.queue.ready.resume(job)
+
     def doubt(self, job: Job) -> None:
         """The message of the attempt is not what we think it is; it must be read again."""
         assert job.state is JobState.BUSY

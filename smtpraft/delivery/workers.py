@@ -25,6 +25,7 @@ from smtpraft.delivery.maildir import Deposit, MaildirWriter, mailbox_path
 from smtpraft.delivery.outcomes import DeliveryMetrics
 from smtpraft.delivery.schedule import Job
 from smtpraft.delivery.tls.client import TlsClient
+from smtpraft.sandbox import Sandbox, StepFailed
 from smtpraft.spool.types import MessageInfo, MessageNotFound, Recipient
 
 log = logging.getLogger(__name__)
@@ -46,6 +47,7 @@ class Desk(Protocol):
     hostname: str
     metrics: DeliveryMetrics
     tls: TlsClient
+    sandbox: Sandbox
     draining: bool
     """Nothing more is to be begun."""
     taken_ahead: int
@@ -77,6 +79,9 @@ class Desk(Protocol):
         self, job: Job, answered: Answered, content: Sequence[bytes], peer: RemoteHost, seconds: float
     ) -> None:
         """The attempt is over."""
+
+    async def hold(self, job: Job, error: StepFailed) -> None:
+        """Hold the job's message as poison. The caller then concludes the job or puts it back."""
 
     async def defer(self, job: Job, answer: Answer) -> None:
         """Conclude without an attempt: everybody gets `answer`, a temporary one; an expired message ends."""

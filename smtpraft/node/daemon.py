@@ -64,12 +64,13 @@ from smtpraft.node.ourselves import Ourselves
 from smtpraft.node.reload import Change, Reloads, compare, off_the_loop
 from smtpraft.node.signing import public_records, signer_of
 from smtpraft.node.systemd import START_STEP_S, ServiceManager
+from smtpraft.sandbox import ForkServer, ProcessSandbox
 from smtpraft.smtp import SmtpServer, SmtpWorkers
 from smtpraft.smtp.workers.frames import NodeState
 from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.keyclient import KeyValues
 from smtpraft.spool.machine import SpoolMachine
-from smtpraft.spool.queue import NOTICES
+from smtpraft.spool.queue import NOTICES, POISON
 from smtpraft.spool.recordclient import Records
 from smtpraft.tls.certificates import Certificates
 from smtpraft.types import NodeId, parse_node_id
@@ -137,6 +138,7 @@ class Daemon:
         sockets: Sequence[socket.socket] = (),
         keys: Sequence[DkimKey] = (),
         certificates: Certificates | None = None,
+        forks: ForkServer | None = None,
         reread: Callable[[], Config] | None = None,
     ) -> None:
         """`sockets`: SMTP listeners of the service manager. `keys` sign mail. `reread` loads the settings again."""
@@ -145,6 +147,7 @@ class Daemon:
         self._sockets = sockets
         self._keys = list(keys)
         self._shown = ShownCertificates(config.tls, certificates)
+        self._sandbox = ProcessSandbox(forks or ForkServer())
         self._reread = reread
         self._reloads = Reloads()
         self._secret = secret
@@ -282,6 +285,8 @@ class Daemon:
                 nodes=lambda: self._nodes_up,
                 is_us=Ourselves(config.smtp, names=self.identities.names, addresses=self._node_addresses),
                 tells_all=lambda: self._knows_notices,
+                sandbox=self._sandbox,
+                marks_poison=lambda: self.node.status().level >= POISON,
             )
             self.monitoring = Monitoring(self.node, self.client, self.smtp, self.delivery, str(self._data_dir))
             self.admin = Admin(
@@ -383,6 +388,7 @@ class Daemon:
         parts.callback(self.records.close)
         self.accounts.start()
         parts.push_async_callback(self.accounts.close)
+        parts.callback(self._sandbox.close)
         parts.push_async_callback(self.delivery.close)
         await self.delivery.start()
         parts.push_async_callback(self.smtp.close)

@@ -24,6 +24,7 @@ from smtpraft.node.daemon import Daemon
 from smtpraft.node.loops import loop_factory
 from smtpraft.node.settings import JOIN_VARIABLE, load
 from smtpraft.node.systemd import ServiceManager, inherited_sockets
+from smtpraft.sandbox import ForkServer
 from smtpraft.tls.certificates import doubts, read_certificates
 
 log = logging.getLogger("smtpraft.cli.serve")
@@ -41,6 +42,8 @@ def serve(path: str | None, join: str | None = None) -> int:
     """
     if not __debug__:
         raise CommandError(Exit.CONFIG, "python -O removes the assertions that guard the queue: start without -O")
+    forks = ForkServer()
+    forks.fork_early()
     override = {} if join is None else {JOIN_VARIABLE: json.dumps(join.split(","))}
     loaded = load_or_fail(path, override)
     logs.configure(loaded.config.log.level, loaded.config.log.format)
@@ -92,6 +95,7 @@ def serve(path: str | None, join: str | None = None) -> int:
                     sockets=sockets,
                     keys=keys,
                     certificates=certificates,
+                    forks=forks,
                     reread=lambda: _with_files_for_all(load(path, os.environ | override).config),
                 ).run()
             )

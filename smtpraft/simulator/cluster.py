@@ -22,6 +22,7 @@ from smtpraft.simulator.judges.reference import Reference
 from smtpraft.simulator.judges.snapshots import SnapshotJudge
 from smtpraft.simulator.loop import VirtualLoop
 from smtpraft.simulator.mail.judge import MailJudge
+from smtpraft.simulator.mail.poison import PoisonBug
 from smtpraft.simulator.network import Frame, Network
 from smtpraft.simulator.plan import Plan
 from smtpraft.simulator.records import Committed
@@ -60,6 +61,7 @@ class Cluster:
         """Each node's open session: what it was opened with, and its number."""
         self.mail_judge = MailJudge(lambda: self.timeline.now) if plan.has("mail") else None
         """Nobody sends mail on the other days."""
+        self.poison = PoisonBug()
         self.calm = False
         """The second phase has begun: nothing new breaks."""
         self._history: list[bytes] = []

@@ -20,7 +20,7 @@ from smtpraft.types import NodeId
 AIMED: Final = frozenset({"crash-persist", "crash-send", "crash-apply", "crash-recovery", "crash-cut", "crash-install"})
 STANDING: Final = frozenset(
     {"delay", "loss", "repeat", "reorder", "slow", "drift", "snapshot", "crawl", "late-mail", "again", "mail"}
-) | {"drills", "exile", "slow-copy"}
+) | {"drills", "exile", "slow-copy", "poison"}
 """What is there all day, and not an event."""
 
 
@@ -532,7 +532,7 @@ class Faults:
         hosts = list(world.hosts.values())
         random.shuffle(hosts)
         core = hosts[: len(hosts) // 2 + 1 + random.randrange(len(hosts) - len(hosts) // 2)]
-        if world.plan.has("membership") or world.plan.has("wipe") or world.plan.has("drills"):
+        if world.plan.faults & {"membership", "wipe", "drills", "poison"}:
             core = hosts  # Which majority is asked for may be changing right now; a drill breaks one more thing.
         if world.plan.has("damage") or world.plan.has("rot"):
             core = [host for host in hosts if not host.refused]  # Who lost something elects nobody yet.

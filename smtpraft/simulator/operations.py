@@ -124,8 +124,7 @@ def number_in(command: bytes) -> int | None:
             number, _, text = header.outcomes[0].results[0].reply.partition(" ")
             return int(number) if text == _OUTCOME_TEXT else None
         case commands.OperatorHeader():
-            assert header.numbers is not None
-            return header.numbers[-1] - _MARK
+            return None if header.numbers is None else header.numbers[-1] - _MARK
         case _ if op == commands.KEY_DELETE:
             return None
         case _:

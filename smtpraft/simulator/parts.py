@@ -24,6 +24,7 @@ from smtpraft.simulator.judges.leases import Leases
 from smtpraft.simulator.judges.snapshots import SnapshotJudge
 from smtpraft.simulator.loop import VirtualLoop
 from smtpraft.simulator.mail.judge import MailJudge
+from smtpraft.simulator.mail.poison import PoisonBug
 from smtpraft.simulator.network import Frame, Network
 from smtpraft.simulator.plan import Plan
 from smtpraft.simulator.records import Committed
@@ -69,6 +70,7 @@ class Cluster(Protocol):
     leases: Leases
     snapshots: SnapshotJudge
     mail_judge: MailJudge | None
+    poison: PoisonBug
     cluster_id: bytes
     calm: bool
     lane_used: Counter[str]

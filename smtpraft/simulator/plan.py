@@ -58,6 +58,7 @@ LATE: Final = (
     "exile",
     "slow-copy",
     "mute",
+    "poison",
 )
 """Drawn apart: all else on a day without them is as it would be if they did not exist."""
 
@@ -109,6 +110,9 @@ LATE_THEMES: Final = (
 
 MAIL_SHARE: Final = 0.5
 """Of the days that are not sharp, on how many there is mail."""
+
+POISON_SHARE: Final = 0.25
+"""Of those with mail, how many end with a poison message."""
 
 Choices = Mapping[str, tuple[int, ...]]
 
@@ -319,7 +323,7 @@ class Plan:
         if nodes is not None:
             wanted.pop("nodes", None)
         if only is None and not seed % 2 and mail.random() < MAIL_SHARE:
-            wanted["faults"] = faults | {"mail"}
+            wanted["faults"] = faults | ({"mail", "poison"} if mail.random() < POISON_SHARE else {"mail"})
         if isinstance(rounds := wanted.get("rounds"), int):
             wanted["rounds"] = min(rounds, max(1, seconds // 5))
         return replace(day, **wanted)  # type: ignore[arg-type]

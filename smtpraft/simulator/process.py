@@ -312,6 +312,7 @@ class Process(Driver):
             random=Random(f"mail {self.plan.seed} {self.loop.number}"),
             wall=host.wall_s,
             patient=self.plan.has("exile"),
+            bug=self.world.poison,
             on_failure=self.fail,
         )
 

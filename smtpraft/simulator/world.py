@@ -14,6 +14,7 @@ from smtpraft.simulator.cluster import Cluster
 from smtpraft.simulator.drills import Drills
 from smtpraft.simulator.faults import Faults
 from smtpraft.simulator.host import Host
+from smtpraft.simulator.mail.poison_drill import PoisonDrill
 from smtpraft.simulator.mail.post import Post
 from smtpraft.simulator.plan import Plan
 from smtpraft.simulator.timeline import S
@@ -61,6 +62,8 @@ class World(Cluster):
                     self.reference.compare(host.id, host.process.machine, host.applied)
         if self.plan.has("drills"):
             Drills(self, self.workload).run()
+        if self.plan.has("poison") and self.post is not None:
+            PoisonDrill(self, self.post).run()
         commands = self._commands()
         self.workload.judge(core, commands)
         if self.post is not None:

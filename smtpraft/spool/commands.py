@@ -18,13 +18,14 @@ in the log can be said as an offset into a command, and nothing of it is parsed 
     KEY_DELETE      key, revision it must be at (nil: any)         -
     RECORD          space, key, whether there is a value,          the value
                     revision it must be at (nil: any)
+    HOLD_POISON     id, the epoch of its owner, the reason         -
 
 What is proposed is bounded here, by the sender. What is applied is checked for what would break the machine and no
 more: a command that no release writes is refused, alike on every node; one of a newer release (an op that is not known
 here, or one of a higher version) stops the node, which needs upgrading. KEY_PUT and KEY_DELETE have version 2, RECORD
-has 3, all others 1; ACCEPT has 3 too, for a message whose sender asked for notifications, or that an alias forwards.
-What is new gets the next one, 4, at which older releases stop. It is proposed from a new level of the cluster on
-(`cluster/level.py`): 3 from level 2.
+has 3, HOLD_POISON 4, all others 1; ACCEPT has 3 too, for a message whose sender asked for notifications, or that an
+alias forwards. A new command gets the version of the next release, at which older releases stop. It is proposed only
+from that release's level of the cluster on (`cluster/level.py`): version 3 from level 2, version 4 from level 3.
 """
 
 from __future__ import annotations
@@ -61,6 +62,7 @@ FLUSH: Final = 8
 KEY_PUT: Final = 9
 KEY_DELETE: Final = 10
 RECORD: Final = 11
+HOLD_POISON: Final = 12
 OPERATOR_OPS: Final = (HOLD, RELEASE, DELETE, FLUSH)
 OF_NAMED_MESSAGES: Final = frozenset(
     bytes((op,)) for op in (ACCEPT, CHUNK, FORGET_UPLOAD, OUTCOMES, KEY_PUT, KEY_DELETE, RECORD)
@@ -80,6 +82,7 @@ STATES: Final = tuple(RecipientState)
 STATE_NUMBERS: Final = {state: number for number, state in enumerate(STATES)}
 
 REPLY_CHARS_MAX: Final = 1000  # RFC 5321 §4.5.3.1.5 has reply lines of 512; some have several
+REASON_CHARS_MAX: Final = 200  # it is stored with each open recipient
 OUTCOMES_MAX: Final = 1000  # in one command; below the 4095 ordinals that its bounces could have
 OPERATOR_BATCH_MAX: Final = 2000  # messages that one operator command touches: some 20 ms of applying
 
@@ -172,7 +175,22 @@ class RecordHeader(msgspec.Struct, array_like=True, frozen=True, gc=False):
     expected: _I63 | None = None
 
 
-Header = AcceptHeader | ChunkHeader | ForgetHeader | OutcomesHeader | OperatorHeader | KeyHeader | RecordHeader
+class PoisonHeader(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    number: _I63
+    epoch: _I63
+    reason: Annotated[str, msgspec.Meta(max_length=REASON_CHARS_MAX)]
+
+
+Header = (
+    AcceptHeader
+    | ChunkHeader
+    | ForgetHeader
+    | OutcomesHeader
+    | OperatorHeader
+    | KeyHeader
+    | RecordHeader
+    | PoisonHeader
+)
 
 _encode_header: Final = msgspec.msgpack.Encoder().encode
 _decoders: Final[dict[int, msgspec.msgpack.Decoder[Header]]] = {
@@ -187,8 +205,9 @@ _decoders: Final[dict[int, msgspec.msgpack.Decoder[Header]]] = {
     KEY_PUT: msgspec.msgpack.Decoder(KeyHeader),
     KEY_DELETE: msgspec.msgpack.Decoder(KeyHeader),
     RECORD: msgspec.msgpack.Decoder(RecordHeader),
+    HOLD_POISON: msgspec.msgpack.Decoder(PoisonHeader),
 }
-_VERSIONS: Final = dict.fromkeys(_decoders, 1) | {KEY_PUT: 2, KEY_DELETE: 2, RECORD: 3}
+_VERSIONS: Final = dict.fromkeys(_decoders, 1) | {KEY_PUT: 2, KEY_DELETE: 2, RECORD: 3, HOLD_POISON: 4}
 _MORE_VERSION: Final = 3
 _decode_more: Final = msgspec.msgpack.Decoder(AcceptMoreHeader).decode
 
@@ -355,6 +374,11 @@ def encode_operator(op: int, numbers: Sequence[int] | None, after: int = 0, to: 
     """Return an operator's command: for the messages in `numbers`, or for up to `limit` of those in (after, to]."""
     assert op in OPERATOR_OPS, f"op {op}"
     return _encode(op, OperatorHeader(None if numbers is None else list(numbers), after, to, limit))
+
+
+def encode_hold_poison(number: int, epoch: int, reason: str) -> bytes:
+    """Return the command with which a message's owner holds it as poison."""
+    return _encode(HOLD_POISON, PoisonHeader(number, epoch, _utf8(reason[:REASON_CHARS_MAX])))
 
 
 def encode_key(op: int, key: str, expected: int | None, value: bytes) -> bytes:

@@ -6,11 +6,11 @@ from typing import Final
 
 import msgspec
 
-from smtpraft.spool.message import QueuedMessage
+from smtpraft.spool.message import HELD_AS_POISON, QueuedMessage
 
 
 class Counters(msgspec.Struct, omit_defaults=True):
-    """Stored with each batch. The first five, `owners` and `key…` are of what is there now, the others only grow."""
+    """Stored with each batch. The first five, `owners`, `key…` and `poison` go up and down; the others only grow."""
 
     queued: int = 0
     deferred: int = 0
@@ -29,11 +29,14 @@ class Counters(msgspec.Struct, omit_defaults=True):
     owners: dict[str, int] = {}
     keys: int = 0
     key_bytes: int = 0
+    poison: int = 0
+    """The part of `held` that is held as poison."""
 
     def add(self, message: QueuedMessage, sign: int = 1) -> None:
         """Count a queued message; with `sign` -1, count it no more (as it was before a change, or at its end)."""
         if message.held:
             self.held += sign
+            self.poison += sign * (message.held == HELD_AS_POISON)
         elif message.due_ms:
             self.deferred += sign
         else:

@@ -16,6 +16,7 @@ import apsw
 import msgspec
 
 from smtpraft.spool.commands import FLAG_BOUNCE, STATES
+from smtpraft.spool.message import HELD_AS_POISON
 from smtpraft.spool.types import ORDINAL_BITS, MessageId, id_of_number
 
 _OPEN_BELOW: Final = next(number for number, state in enumerate(STATES) if state.final)
@@ -93,6 +94,7 @@ def _message(
             "id": id_of_number(number),
             "index": number >> ORDINAL_BITS,
             "state": "held" if held else "deferred" if due_ms else "queued",
+            "is_poison": held == HELD_AS_POISON,
             "owner": owner,
             "epoch": epoch,
             "sender": sender,

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 import msgspec
 
 from smtpraft.spool.commands import (
@@ -28,6 +30,8 @@ from smtpraft.spool.types import (
 )
 from smtpraft.types import NodeId
 
+HELD_AS_POISON: Final = 2
+
 
 class QueuedMessage(msgspec.Struct, gc=False):
     """The fields up to `auth` are the columns of table `messages`, in their order."""
@@ -36,6 +40,7 @@ class QueuedMessage(msgspec.Struct, gc=False):
     owner: NodeId
     epoch: int
     held: int
+    """0: not held; 1: by an operator; `HELD_AS_POISON`: by its owner, which could not process it."""
     due_ms: int
     """Machine time of the earliest next attempt; 0 = some recipient may be tried at once."""
     flags: int

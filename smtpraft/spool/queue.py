@@ -37,6 +37,7 @@ from smtpraft.spool.commands import (
     OperatorHeader,
     OutcomeHeader,
     OutcomesHeader,
+    PoisonHeader,
     RecordHeader,
     Refusal,
     ResultHeader,
@@ -44,7 +45,7 @@ from smtpraft.spool.commands import (
 from smtpraft.spool.counters import Counters
 from smtpraft.spool.database.store import HISTORY_MESSAGES, HistoryRow, Store, recipient_row
 from smtpraft.spool.keymap import change_key
-from smtpraft.spool.message import QueuedMessage
+from smtpraft.spool.message import HELD_AS_POISON, QueuedMessage
 from smtpraft.spool.records import change_record
 from smtpraft.spool.touched import CHANGES_MAX, Touched
 from smtpraft.spool.types import (
@@ -62,6 +63,9 @@ LATE_DELIVERIES: Final = 2
 """From this level of the cluster on a delivery counts that is reported when the message is another node's by then."""
 NOTICES: Final = 2
 """From this level on a sender may be told of more than failures: of deliveries, and once of a delay."""
+POISON: Final = 3
+"""From this level on a node may hold a message as poison."""
+POISON_STATUS: Final = "4.3.0"
 HISTORY_RECIPIENTS: Final = 20  # of one message in the history: failures first
 
 DONE: Final = "done"
@@ -120,6 +124,8 @@ class Queue:
                 return count, _COUNT.pack(count)
             case OperatorHeader():
                 return self._operate(item, op, header)
+            case PoisonHeader():
+                return self._hold_poison(item, header)
             case KeyHeader():
                 return change_key(self._store, self.counters, item, op, header, body_offset)
             case RecordHeader():
@@ -323,7 +329,7 @@ class Queue:
         else:
             assert op in (HOLD, RELEASE), f"op {op}"
             held = int(op == HOLD)
-            if message.held == held:
+            if bool(message.held) == held:
                 return False
             self.counters.add(message, -1)
             message.held = held
@@ -333,6 +339,26 @@ class Queue:
                 (touched.released if held else touched.held).pop(number, None)
         self.counters.add(message)
         return True
+
+    def _hold_poison(self, item: Command, header: PoisonHeader) -> tuple[object, bytes]:
+        """Hold a message, with the reason as the last reply of its open recipients. Only its owner may."""
+        self._fetch((header.number,))
+        message = self._messages.get(header.number)
+        if message is None or (message.owner, message.epoch) != (item.node, header.epoch):
+            return False, _COUNT.pack(0)
+        self._operate_one(item, HOLD, message)
+        self.counters.add(message, -1)
+        message.held = HELD_AS_POISON
+        self.counters.add(message)
+        changed = [
+            msgspec.structs.replace(r, last_attempt_ms=self.now_ms, last_status=POISON_STATUS, last_reply=header.reason)
+            for r in message.recipients
+            if not r.state.final
+        ]
+        for recipient in changed:
+            message.recipients[recipient.ordinal] = recipient
+        self._change(message, changed)
+        return True, _COUNT.pack(1)
 
     def _change(self, message: QueuedMessage, recipients: Sequence[Recipient]) -> None:
         self._dirty[message.number] = message

@@ -59,6 +59,7 @@ class FakeQueue:
         self.outcomes: list[Outcome] = []
         self.bounces: list[tuple[MessageId, bytes]] = []
         self.ended: dict[MessageId, MessageInfo] = {}
+        self.poison: dict[MessageId, str] = {}
         self.offset_ms = 0
         self.jumped_ms = 0
         self.commit_s = commit_s
@@ -101,6 +102,15 @@ class FakeQueue:
         if committed is not None:
             committed(len(outcomes))
         return [self._apply(outcome) for outcome in outcomes]
+
+    async def hold(self, ids: Sequence[MessageId]) -> int:
+        for message in ids:
+            self.operator_holds(self.infos[message])
+        return len(ids)
+
+    async def hold_poison(self, message: MessageId, epoch: int, reason: str) -> None:
+        self.poison[message] = reason
+        self.operator_holds(self.infos[message])
 
     async def get(self, message: MessageId, *, linearizable: bool = True) -> MessageInfo | None:
         self.reads += 1
@@ -168,7 +178,7 @@ class FakeQueue:
         info = MessageInfo(
             id=message_id(self._index),
             owner=owner,
-            epoch=1,
+            epoch=self._index,
             sender=sender,
             recipients=tuple(Recipient(i, address) for i, address in enumerate(recipients)),
             size_bytes=sum(map(len, blocks)),
@@ -209,7 +219,7 @@ class FakeQueue:
             self.tell(moved_away=(info.id,))
         return moved
 
-    def hold(self, info: MessageInfo) -> None:
+    def operator_holds(self, info: MessageInfo) -> None:
         self.infos[info.id] = msgspec.structs.replace(self.infos[info.id], held=True)
         self.tell(held=(info.id,))
 

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from smtpraft.config import DeliverySettings, RouteSettings
 from smtpraft.delivery import Delivery
+from smtpraft.sandbox import Sandbox
 from tests.integration.fake_queue import FakeNode, FakeQueue
 
 A = "a@example.org"
@@ -21,6 +22,8 @@ class House:
 
     def __init__(self, tmp_path: Path) -> None:
         self.tells_all = False
+        self.sandbox: Sandbox | None = None
+        self.marks_poison = True
         self.queue = FakeQueue()
         self.node = FakeNode()
         self.failures: list[BaseException] = []
@@ -41,6 +44,8 @@ class House:
             on_failure=self.failures.append,
             loaded_max=loaded_max,
             tells_all=lambda: self.tells_all,
+            sandbox=self.sandbox,
+            marks_poison=lambda: self.marks_poison,
         )
         await delivery.start()
         try:

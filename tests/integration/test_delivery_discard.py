@@ -75,7 +75,7 @@ async def test_a_message_that_was_elsewhere_meanwhile_is_reported_anew(house: Ho
         house.queue.move(info, OTHER)
         house.queue.move(info, info.owner)
         await house.queue.wait_empty()
-        assert [outcome.epoch for outcome in house.queue.outcomes] == [1, 3]
+        assert [outcome.epoch for outcome in house.queue.outcomes] == [info.epoch, info.epoch + 2]
 
 
 async def test_a_resync_reads_nothing_that_is_on_its_way_to_its_end(house: House) -> None:

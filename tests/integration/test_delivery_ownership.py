@@ -61,7 +61,7 @@ async def test_an_attempt_stops_short_of_the_dot_when_the_message_changes_hands(
                 case "moved":
                     house.queue.move(info, OTHER)
                 case "held":
-                    house.queue.hold(info)
+                    house.queue.operator_holds(info)
                 case "deleted":
                     house.queue.delete(info)
                 case "resync":
@@ -158,18 +158,17 @@ async def test_a_report_that_did_not_count_makes_us_read_the_message_again(house
 @pytest.mark.virtual_time
 async def test_nothing_is_begun_without_a_lease(house: House) -> None:
     house.node.lease = False
-    async with Sink() as sink, house.deliver(("*", sink.url)) as delivery:
+    async with Sink() as sink, house.deliver(("*", sink.url)):
         house.queue.accept([A])
         await asyncio.sleep(0.2)
         assert not sink.sessions
         house.node.lease = True
-        delivery.lease_changed()
         await house.queue.wait_empty()
         house.node.lease = False
         house.queue.accept([A])
         await asyncio.sleep(0.2)
         assert len(sink.received) == 1
-        house.node.lease = True  # and nobody tells us
+        house.node.lease = True
         await house.queue.wait_empty()
 
 

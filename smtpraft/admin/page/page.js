@@ -155,6 +155,7 @@ function drawNodes(view) {
     const row = el("tr", { class: up ? null : "down", "data-node": node.id, "data-state": node.state });
     if (!up) return cells(row, [[name], [role(node)], ["–", 1], ["–", 1], ["–", 1], ["–", 1], ["–"], ["–", 1], ["–", 1], ["–", 1], [node.since ? `lost ${span(view.time - node.since)} ago` : "–"]]);
     const disk = node.disk === "ok" ? el("span", { class: "soft" }, node.size_bytes ? `${Math.round(100 * node.free_bytes / node.size_bytes)} % free` : "ok") : el("span", { class: "pill bad" }, node.disk);
+    if (node.clear_text_peers?.length) name.append(" ", el("span", { class: "pill warn", title: `in clear text with ${node.clear_text_peers.join(", ")}` }, "not encrypted"));
     return cells(row, [
       [name], [role(node)], [whole(node.term), 1], [whole(node.commit_index), 1],
       [node.lag ? whole(node.lag) : "0", 1], [`${ms(node.sync_p50_ms)} / ${ms(node.sync_p99_ms)} ms`, 1], [disk],
@@ -173,7 +174,10 @@ function drawQueue(view) {
     return piece;
   }));
   $("queue-bar").setAttribute("aria-label", all ? parts.map(([state, , count]) => `${count} ${state}`).join(", ") : "the queue is empty");
-  fill("queue-legend", parts.map(([state, colour, count]) => el("li", {}, el("i", { class: `k${colour}` }), state, " ", el("b", {}, whole(count)))));
+  fill("queue-legend", [
+    ...parts.map(([state, colour, count]) => el("li", {}, el("i", { class: `k${colour}` }), state, " ", el("b", {}, whole(count)))),
+    ...(queue.poison ? [el("li", { title: "Processing these messages fails. smtpraft queue list shows why; smtpraft queue release ID tries again." }, el("span", { class: "pill bad" }, `${whole(queue.poison)} held as poison`))] : []),
+  ]);
   fill("destination-rows", view.destinations.length ? view.destinations.map((one) => el("tr", {},
     el("td", { class: "clip", title: one.down || one.name }, one.name, one.suspended ? el("span", {}, " ", el("span", { class: "pill warn" }, "suspended")) : one.down ? el("span", {}, " ", el("span", { class: "pill bad" }, "down")) : null, one.suspended || one.down ? el("div", { class: "soft clip" }, !one.suspended && one.next_try ? `next try ${new Date(one.next_try * 1000).toLocaleTimeString()}: ` : "", one.suspended || one.down) : null),
     el("td", { class: "num" }, whole(one.waiting)), el("td", { class: "num" }, whole(one.connections)),

@@ -4,8 +4,8 @@
     without SMTPUTF8        header fields in ASCII, if the client had declared them UTF-8
     without 8BITMIME too    parts in 7 bits
 
-Nearly all mail leaves as it came, and a few searches tell so (`suits_all`). A form is made once, however many
-transactions need it.
+Nearly all mail leaves as it came, and a few searches show that (`suits_all`). Delivery converts other mail in the
+sandbox, once for all transactions of an attempt.
 """
 
 from __future__ import annotations
@@ -14,12 +14,11 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from smtpraft.delivery.content import header, lines, mime
-
-QUICK_BYTES_MAX: Final = 32 * 1024
-"""A message up to this size is converted in a millisecond or two: the loop can do that itself."""
+from smtpraft.sandbox import InProcess, Sandbox
 
 _LINE_WITH_END_BYTES_MAX: Final = lines.LINE_BYTES_MAX + 2
 _NONE: Final = mime.ContentLimits()
+_IN_PROCESS: Final = InProcess()
 
 
 class Form(NamedTuple):
@@ -59,11 +58,12 @@ def suits_all(content: Sequence[bytes]) -> bool:
 class MailText:
     """`blocks` is the message without the fields that nobody is to see: what a mailbox gets."""
 
-    __slots__ = ("_as_it_is", "_forms", "_smtputf8", "_suits_all", "_too_long", "blocks")
+    __slots__ = ("_as_it_is", "_forms", "_sandbox", "_smtputf8", "_suits_all", "_too_long", "blocks")
 
-    def __init__(self, content: Sequence[bytes], smtputf8: bool = False) -> None:
+    def __init__(self, content: Sequence[bytes], smtputf8: bool = False, sandbox: Sandbox = _IN_PROCESS) -> None:
         """`content` has lines ended by CRLF, in blocks cut anywhere. `smtputf8`: its client declared it so."""
         self._smtputf8 = smtputf8
+        self._sandbox = sandbox
         self._too_long = False
         self._suits_all = suits_all(content)
         self.blocks = content if self._suits_all else header.mended(content)
@@ -73,15 +73,20 @@ class MailText:
     def form(self, eight_bit: bool, smtputf8: bool) -> Form | None:
         """Return the form for a server that offers 8BITMIME and SMTPUTF8, or not.
 
-        None: making it takes longer than the loop may wait; call `make_form` in a thread.
+        None if the message must be converted first: see `converted`.
         """
         as_it_is = self._as_it_is or self.as_it_is
         if self._suits_all:
             return as_it_is
         limits = self._limits(eight_bit, smtputf8)
+        return as_it_is if limits is None else self._forms.get(limits)
+
+    async def converted(self, eight_bit: bool, smtputf8: bool) -> Form:
+        """Return the form for such a server, converting the message in the sandbox. Raises StepFailed."""
+        limits = self._limits(eight_bit, smtputf8)
         if limits is None:
-            return as_it_is
-        return self._forms.get(limits) or (self._made(limits) if as_it_is.size_bytes <= QUICK_BYTES_MAX else None)
+            return self.as_it_is
+        return self._keep(limits, await self._sandbox.run(conversion, limits, self.blocks))
 
     @property
     def as_it_is(self) -> Form:
@@ -93,10 +98,10 @@ class MailText:
         return self._as_it_is
 
     def make_form(self, eight_bit: bool, smtputf8: bool) -> Form:
-        """As `form`, however long it takes."""
+        """Return the form for such a server, converting the message in this thread."""
         as_it_is = self.as_it_is
         limits = self._limits(eight_bit, smtputf8)
-        return as_it_is if limits is None else self._made(limits)
+        return as_it_is if limits is None else self._keep(limits, conversion(limits, self.blocks))
 
     def _limits(self, eight_bit: bool, smtputf8: bool) -> mime.ContentLimits | None:
         """Return what must be changed for such a server; None: nothing."""
@@ -107,11 +112,15 @@ class MailText:
         )
         return limits if self._too_long or limits != _NONE else None
 
-    def _made(self, limits: mime.ContentLimits) -> Form:
-        blocks = mime.fitted(b"".join(self.blocks), limits)
+    def _keep(self, limits: mime.ContentLimits, blocks: Sequence[bytes]) -> Form:
         form = _form(blocks, self._smtputf8 and not limits.utf8_header)
         self._forms[limits] = form
         return form
+
+
+def conversion(limits: mime.ContentLimits, blocks: Sequence[bytes]) -> Sequence[bytes]:
+    """The sandbox step that converts a message for a server with these limits."""
+    return mime.fitted(b"".join(blocks), limits)
 
 
 def _form(blocks: Sequence[bytes], may_be_utf8: bool) -> Form:

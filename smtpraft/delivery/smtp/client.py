@@ -114,6 +114,7 @@ class SmtpConnection(OutgoingSession):
 
         Raises:
             Abandoned: `may_send` said no; the connection is dropped and the final dot was not written.
+            StepFailed: the message cannot be converted for this server; nothing of it was sent.
         """
         assert 0 < len(transaction.recipients) <= RECIPIENTS_PER_TRANSACTION
         if stage is Stage.NEW:
@@ -122,7 +123,7 @@ class SmtpConnection(OutgoingSession):
         text, extensions = transaction.text, self.extensions
         form = text.form(extensions.eight_bit, extensions.smtputf8)
         if form is None:
-            form = await self._loop.run_in_executor(None, text.make_form, extensions.eight_bit, extensions.smtputf8)
+            form = await text.converted(extensions.eight_bit, extensions.smtputf8)
         if 0 < extensions.size_bytes_max < form.size_bytes:
             form = text.as_it_is  # converted text is longer: better 8 bits than a bounce
         plan = EnvelopePlan(transaction, form, extensions, self.peer)
@@ -240,7 +241,7 @@ class SmtpConnection(OutgoingSession):
         stuffer = DotStuffer()
         since_turn = 0
         last: bytes | memoryview = b""  # it leaves with the dot
-        for piece in _pieces(stuffer, blocks):
+        for piece in wire_pieces(stuffer, blocks):
             if last:
                 self.write(last)
                 since_turn += len(last)
@@ -345,7 +346,7 @@ def _check(transaction: OutgoingMail) -> None:
         raise Abandoned
 
 
-def _pieces(stuffer: DotStuffer, blocks: Sequence[bytes]) -> Iterator[bytes | memoryview]:
+def wire_pieces(stuffer: DotStuffer, blocks: Sequence[bytes]) -> Iterator[bytes | memoryview]:
     """Yield the text as it leaves; no piece is empty."""
     for block in blocks:
         data = stuffer.block(block)

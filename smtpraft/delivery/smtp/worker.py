@@ -30,6 +30,7 @@ from smtpraft.delivery.smtp.client import RECIPIENTS_PER_TRANSACTION, SmtpConnec
 from smtpraft.delivery.smtp.pipeline import Attempt, Pipeline
 from smtpraft.delivery.smtp.session import Server, Timeouts
 from smtpraft.delivery.workers import INTERNAL_ERROR, Answered, Desk
+from smtpraft.sandbox import StepFailed
 from smtpraft.spool.types import DsnRequest, MessageInfo, MessageNotFound, Recipient
 
 log = logging.getLogger(__name__)
@@ -138,6 +139,8 @@ class SmtpWorker:
         except Undeliverable as error:
             answered += [(recipient, error.answer) for recipient in pending]
             self._desk.session_worked(self._queue)
+        except StepFailed as error:
+            await self._desk.hold(job, error)
         except Exception:
             # A bug of ours must not take the other mail down, nor be tried in a loop.
             log.exception("attempt failed id=%s destination=%s", info.id, self._queue.destination)
@@ -165,7 +168,7 @@ class SmtpWorker:
         had: a new one if this one was used before, then one with each other server of the destination.
         """
         may_send, in_contact = self._desk.may_send(job), self._desk.in_contact
-        text = MailText(content, smtputf8=info.smtputf8)
+        text = MailText(content, info.smtputf8, self._desk.sandbox)
         asked: set[Server] = set()
         while pending:
             batch = _first_batch(info, pending)

@@ -116,6 +116,11 @@ class MailJudge:
         """True if nobody waits for a letter that was taken."""
         return not self._owed
 
+    @property
+    def owed(self) -> set[str]:
+        """The recipients who still wait for an acknowledged message."""
+        return set(self._owed)
+
     def counts(self) -> tuple[int, int]:
         """Return how many letters were taken, and how many recipients have one more than once."""
         taken = sum(letter.outcome == "taken" for letter in self.letters)

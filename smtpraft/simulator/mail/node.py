@@ -16,11 +16,13 @@ from smtpraft.delivery import Delivery
 from smtpraft.delivery.destination import DestinationQueue
 from smtpraft.delivery.schedule import Job
 from smtpraft.simulator.mail.client import DOMAINS
+from smtpraft.simulator.mail.poison import PoisonBug, VirtualSandbox
 from smtpraft.simulator.violation import Violation
 from smtpraft.smtp import SmtpServer
 from smtpraft.spool import SpoolClient
 from smtpraft.spool.client import Submission
 from smtpraft.spool.machine import SpoolMachine
+from smtpraft.spool.queue import POISON
 
 PORT: Final = 25
 DESTINATIONS: Final = {domain: (f"192.0.2.{number}", PORT) for number, domain in enumerate(DOMAINS, 1)}
@@ -54,12 +56,17 @@ class _LeaseHolder:
 
 
 class _JudgedDelivery(Delivery):
-    """M4: a node begins no delivery without a lease."""
+    """M4: a node begins no delivery without a lease. Beginning that of a poison message triggers `bug`."""
+
+    bug: PoisonBug
 
     def take(self, queue: DestinationQueue) -> Job | None:
         job = super().take(queue)
         if job is not None and not self._node.lease_valid():
             raise Violation("M4", f"{self._node.node_id} begins to deliver {job.item.info.id} without a lease")
+        if job is not None and job.item.info.sender in self.bug.senders:
+            self.bug.strike(self._node.node_id)
+            return None
         return job
 
 
@@ -77,6 +84,7 @@ class MailSide:
         random: Random,
         wall: Callable[[], float],
         patient: bool,
+        bug: PoisonBug,
         on_failure: Callable[[BaseException], None],
     ) -> None:
         self._proposals = proposals
@@ -105,7 +113,10 @@ class MailSide:
             data_dir=directory,
             rng=random,
             on_failure=on_failure,
+            sandbox=VirtualSandbox(bug),
+            marks_poison=lambda: node.status().level >= POISON,
         )
+        self._delivery.bug = bug
 
     def _submit(self, mail: Submission) -> None:
         """Propose a letter that the compiled front has not taken.

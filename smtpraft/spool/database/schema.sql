@@ -23,7 +23,7 @@ CREATE TABLE messages (             -- a row goes when its last recipient is fin
     id INTEGER PRIMARY KEY,
     owner TEXT NOT NULL,            -- the node that may deliver it
     epoch INTEGER NOT NULL,         -- log index at which the owner became the owner
-    held INTEGER NOT NULL,
+    held INTEGER NOT NULL,          -- 0 no, 1 by an operator, 2 as poison
     due_ms INTEGER NOT NULL,        -- the earliest next attempt; 0: one may be made now
     flags INTEGER NOT NULL,         -- 1 SMTPUTF8, 2 8BITMIME, 4 bounce, 8 has chunks, 16 is in `extras`, 32 warned
     accepted_ms INTEGER NOT NULL,

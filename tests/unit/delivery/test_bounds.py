@@ -13,7 +13,7 @@ import pytest
 from smtpraft.config import RouteSettings
 from smtpraft.delivery.attempt import Answer, RemoteHost, Verdict
 from smtpraft.delivery.destination import DestinationQueue
-from smtpraft.delivery.outcomes import Concluder, DeliveryMetrics
+from smtpraft.delivery.outcomes import Concluder, DeliveryMetrics, notification
 from smtpraft.delivery.retry import RetrySchedule
 from smtpraft.delivery.routes import Routes
 from smtpraft.delivery.schedule import ATTEMPT_RECIPIENTS_MAX, Schedule
@@ -70,7 +70,7 @@ def test_an_attempt_of_the_most_recipients_with_the_longest_answers_fits_an_entr
         rng=rng,
     )
     refused = Answer(Verdict.FAILED, 550, "5.1.1", words, "RCPT TO")
-    outcome = concluder.outcome(
+    outcome, notice = concluder.outcome(
         job.item.info,
         1,
         [(recipient, refused) for recipient in job.recipients],
@@ -79,6 +79,7 @@ def test_an_attempt_of_the_most_recipients_with_the_longest_answers_fits_an_entr
         content=(b"Subject: x\r\n\r\n", "\u6728".encode() * 16_000),
         now_ms=1000,
     )
+    outcome = concluder.with_notification(job.item.info, outcome, notice, b"".join(notification(notice, ())))
     assert len(outcome.bounce) <= CHUNK_BYTES
     assert commands.outcome_bytes(commands.outcome_header(outcome)) <= COMMAND_BYTES_MAX
     readable = quopri.decodestring(outcome.bounce)

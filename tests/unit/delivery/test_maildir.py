@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 from smtpraft.delivery import laststep
 from smtpraft.delivery.attempt import OutgoingMail, Verdict
 from smtpraft.delivery.content.text import MailText
-from smtpraft.delivery.maildir import Deposit, MaildirWriter, _local_text, mailbox_path
+from smtpraft.delivery.maildir import Deposit, MaildirWriter, local_text, mailbox_path
 from smtpraft.delivery.routes import parse_destination
 
 CONTENT = b"Received: by mx\r\nSubject: hello\r\n\r\n.dot\r\nend\r\n"
@@ -66,7 +66,7 @@ def test_line_ends_are_changed_wherever_the_blocks_are_cut(data: bytes, at: list
     data = b"x\r\n\r\n" + data
     places = sorted({min(place, len(data)) for place in at})
     blocks = [data[start:end] for start, end in zip([0, *places], [*places, len(data)], strict=True)]
-    assert b"".join(_local_text(blocks)) == data.replace(b"\r\n", b"\n")
+    assert b"".join(local_text(blocks)) == data.replace(b"\r\n", b"\n")
 
 
 def test_names_are_unique_and_tell_the_message_and_the_node(tmp_path: Path) -> None:

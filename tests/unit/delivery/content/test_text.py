@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 
 from smtpraft.delivery.content import asciiheader, header, lines
 from smtpraft.delivery.content.mime import ContentLimits, fitted
-from smtpraft.delivery.content.text import QUICK_BYTES_MAX, MailText, suits_all
+from smtpraft.delivery.content.text import MailText, suits_all
 
 TRACE = b"Received: from client ([192.0.2.1])\r\n\tby mx; Thu, 26 Nov 2026 12:00:00 +0000\r\n"
 GRUESSE = "Grüße aus Köln".encode()
@@ -457,11 +457,11 @@ def test_only_a_declared_header_is_written_anew_for_a_server_without_smtputf8() 
         assert result == text("Subject: =?utf-8?q?Gr=C3=BC=C3=9Fe?=", "", GRUESSE)
 
 
-def test_a_large_message_is_not_converted_on_the_loop() -> None:
-    mail = MailText([TRACE + text("Content-Type: text/plain", "", GRUESSE * QUICK_BYTES_MAX)])
+async def test_a_message_is_converted_once_and_only_on_request() -> None:
+    mail = MailText([TRACE + text("Content-Type: text/plain", "", GRUESSE)])
     assert mail.form(eight_bit=False, smtputf8=False) is None
-    form = mail.make_form(eight_bit=False, smtputf8=False)
+    form = await mail.converted(eight_bit=False, smtputf8=False)
     assert not form.eight_bit
     assert mail.form(eight_bit=False, smtputf8=False) is form
-    large = MailText([TRACE + text("", GRUESSE), text("x") * QUICK_BYTES_MAX])
+    large = MailText([TRACE + text("", GRUESSE), text("x") * 32_768])
     assert large.form(eight_bit=True, smtputf8=False) is not None  # nothing to convert

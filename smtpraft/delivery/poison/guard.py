@@ -1,0 +1,137 @@
+"""Keeps a message that has crashed or frozen one node from doing the same to the next.
+
+A node trusts only the mail that its own process has accepted. All other mail is *suspect*: it was taken over from
+another node, or was in the queue when this process started, so it may be the reason why that process ended. Before its
+first attempt here, a suspect message is rehearsed in the sandbox (`rehearsal`). If that or any other step in the
+sandbox fails, the message is held as poison until an operator releases it.
+
+    taken ── trusted ───────────────────────────────▶ attempt
+          └─ suspect ──▶ rehearsal ── passed ──▶ first in its queue again
+                                   └─ failed ──▶ held
+
+Only a failed step holds a message, never the end of a node: so `kill -9` and a power cut hold nothing, and mail that
+passes costs no entry in the log.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Coroutine
+from typing import Final
+
+from smtpraft.delivery.destination import Item, Job
+from smtpraft.delivery.poison.rehearsal import rehearsal
+from smtpraft.delivery.reader import MailQueue
+from smtpraft.delivery.routes import RouteKind
+from smtpraft.delivery.workers import Desk
+from smtpraft.errors import NotReplicated, OutcomeUnknown, Stopped
+from smtpraft.sandbox import Sandbox, StepFailed
+from smtpraft.spool.types import INDEX_MAX, MessageId, MessageNotFound, index_of
+
+log = logging.getLogger(__name__)
+
+REHEARSALS_MAX: Final = 64  # messages that are in memory for a rehearsal
+HOLD_AGAIN_S: Final = 0.5
+
+_READS_NO_TEXT: Final = (RouteKind.DISCARD, RouteKind.NONE)
+
+
+class PoisonGuard:
+    """Rehearses suspect messages and holds poison ones. One per node."""
+
+    def __init__(
+        self,
+        desk: Desk,
+        client: MailQueue,
+        sandbox: Sandbox,
+        *,
+        resume: Callable[[Job], None],
+        start_task: Callable[[Coroutine[None, None, None], str], object],
+        can_mark: Callable[[], bool],
+    ) -> None:
+        """`resume` returns a job that has passed to the front of its queue.
+
+        `can_mark` is true if all members know the command that marks a message as poison; until then it is only held.
+        """
+        self._desk = desk
+        self._client = client
+        self._sandbox = sandbox
+        self._resume = resume
+        self._start_task = start_task
+        self._can_mark = can_mark
+        self._first_own_index = INDEX_MAX
+        self._waiting: dict[Item, list[Job]] = {}
+        self._places = asyncio.Semaphore(REHEARSALS_MAX)
+
+    def accepted(self, message: MessageId) -> None:
+        """Note that this process has accepted `message`. An earlier process cannot have written a later entry."""
+        if self._first_own_index == INDEX_MAX:
+            self._first_own_index = index_of(message)
+
+    def intercepts(self, job: Job) -> bool:
+        """Return False if the job's attempt may begin. Otherwise take the job, and give it back after a rehearsal."""
+        item = job.item
+        if item.rehearsed or not self._sandbox.isolates:
+            return False
+        # The epoch is the index of the message's own entry until the message changes its owner.
+        if self._first_own_index <= item.info.epoch == index_of(item.info.id):
+            return False
+        if job.queue.destination.transport in _READS_NO_TEXT:
+            return False
+        job.queue.rehearsing += 1
+        if item not in self._waiting:
+            self._waiting[item] = []
+            self._start_task(self._rehearse(job), "delivery-rehearse")
+        self._waiting[item].append(job)
+        return True
+
+    async def _rehearse(self, job: Job) -> None:
+        """Rehearse the message of `job`, then give back all its jobs that have waited for that."""
+        item = job.item
+        give_back: Callable[[Job], None] = self._resume
+        try:
+            await self._run_rehearsal(job)
+            item.rehearsed = True
+        except MessageNotFound:
+            give_back = self._desk.doubt
+        except StepFailed as error:
+            await self.hold(job, error)
+            give_back = self._desk.put_back
+        for waiting in self._waiting.pop(item):
+            waiting.queue.rehearsing -= 1
+            give_back(waiting)
+            self._desk.kick(waiting.queue)
+
+    async def _run_rehearsal(self, job: Job) -> None:
+        info, memory = job.item.info, job.queue.memory
+        await memory.acquire(info.size_bytes)
+        try:
+            async with self._places:
+                content = self._desk.body_in_memory(info) or await self._desk.body(info)
+                await self._sandbox.run(rehearsal, info, content)
+        finally:
+            memory.release(info.size_bytes)
+
+    async def hold(self, job: Job, error: StepFailed) -> None:
+        """Hold the message of a running job. Return when that is applied, or the message is no longer ours."""
+        message = job.item.info.id
+        log.error(
+            "poison message, held id=%s reason=%r: `smtpraft queue release %s` tries it again; please report it%s",
+            message,
+            str(error),
+            message,
+            f" details={error.details!r}" if error.details else "",
+        )
+        while job.current:
+            try:
+                if self._can_mark():
+                    await self._client.hold_poison(message, job.epoch, f"held as poison: {error}")
+                else:
+                    await self._client.hold([message])
+            except (NotReplicated, OutcomeUnknown):
+                await asyncio.sleep(HOLD_AGAIN_S)
+            except Stopped:
+                return
+            else:
+                return

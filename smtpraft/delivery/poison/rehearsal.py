@@ -1,0 +1,41 @@
+"""The rehearsal: a sandbox step that runs the code which reads a message during delivery, and sends nothing.
+
+Add to it whatever new code of delivery reads a message's text or envelope in the node's own process. Conversions and
+notifications are missing here because they always run in the sandbox.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections import deque
+from collections.abc import Sequence
+from typing import Final
+
+from smtpraft.delivery import addresses, maildir
+from smtpraft.delivery.attempt import OutgoingMail
+from smtpraft.delivery.content.text import MailText
+from smtpraft.delivery.smtp.client import DotStuffer, EnvelopePlan, wire_pieces
+from smtpraft.delivery.smtp.pipeline import usual_envelope
+from smtpraft.delivery.smtp.session import Extensions
+from smtpraft.spool.types import MessageInfo
+
+_SERVERS: Final = (Extensions(), Extensions(pipelining=True, eight_bit=True, smtputf8=True, size=True, dsn=True))
+_HOST: Final = "rehearsal.invalid"
+
+
+def rehearsal(info: MessageInfo, content: Sequence[bytes]) -> Sequence[bytes]:
+    """Prepare the message for a Maildir, and for servers with all and with no extensions. Return nothing."""
+    text = MailText(content, smtputf8=info.smtputf8)
+    form = text.as_it_is
+    deque(wire_pieces(DotStuffer(), form.blocks), maxlen=0)
+    deque(maildir.local_text(text.blocks), maxlen=0)
+    recipients = [recipient.address for recipient in info.recipients]
+    for sender in {info.sender, (info.forwarded or info).sender}:
+        mail = OutgoingMail(info.id, sender, recipients, text, bool, bool, info.dsn)
+        for extensions in _SERVERS:
+            EnvelopePlan(mail, form, extensions, _HOST)
+    usual_envelope(info, info.recipients[0], _SERVERS[-1])
+    for address in recipients:
+        with contextlib.suppress(addresses.BadAddress):
+            addresses.mailbox_pieces(address, _HOST)
+    return ()

@@ -1,0 +1,42 @@
+"""A bug that crashes or freezes the process which works on certain messages, and a sandbox in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Final, TypeVar
+
+from smtpraft.sandbox import StepFailed
+from smtpraft.sandbox.child import CPU_S
+from smtpraft.sandbox.pool import Step
+from smtpraft.spool.types import MessageInfo
+
+STEP_S: Final = 0.0005
+
+_T = TypeVar("_T")
+
+
+@dataclass(slots=True)
+class PoisonBug:
+    """The bug is triggered by the mail of `senders`. `strike` is called with the id of the node that it hits."""
+
+    senders: set[str] = field(default_factory=set)
+    freezes: bool = False
+    strike: Callable[[str], None] = lambda node: None
+
+
+class VirtualSandbox:
+    """Runs the real steps after a delay. On poison they fail, as they would in a child process."""
+
+    isolates: Final = True
+
+    def __init__(self, bug: PoisonBug) -> None:
+        self._bug = bug
+
+    async def run(self, step: Step[_T], argument: _T, blocks: Sequence[bytes]) -> list[bytes]:
+        await asyncio.sleep(STEP_S)
+        if isinstance(argument, MessageInfo) and argument.sender in self._bug.senders:
+            await asyncio.sleep(2 * CPU_S if self._bug.freezes else STEP_S)
+            raise StepFailed(f"{step.__name__} met the bug")
+        return list(step(argument, blocks))

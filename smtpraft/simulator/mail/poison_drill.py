@@ -1,0 +1,129 @@
+"""A poison message among other mail, in a healthy cluster whose nodes a supervisor restarts.
+
+M9  The message costs at most two restarts, and never two nodes at once. It is held within `HELD_S`, and nothing else
+    is. Released, it is held again without a restart; released when the bug is gone, it is delivered.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from random import Random
+from typing import Final
+
+from smtpraft.simulator.cluster import Cluster
+from smtpraft.simulator.mail.client import DOMAINS, MailClient, Say, Talk
+from smtpraft.simulator.mail.judge import Letter
+from smtpraft.simulator.mail.node import smtp_address
+from smtpraft.simulator.mail.post import Post
+from smtpraft.simulator.process import Process
+from smtpraft.simulator.timeline import S
+from smtpraft.simulator.violation import Violation
+from smtpraft.spool import commands
+from smtpraft.types import NodeId
+
+HELD_S: Final = 90
+WATCHDOG_S: Final = 15  # WatchdogSec of the systemd unit
+RESTARTS_MAX: Final = 2
+OTHER_MAIL_S: Final = 4
+
+
+class _PoisonClient(MailClient):
+    """Sends one message without any trouble of its own."""
+
+    letter: Letter
+
+    def _session(self) -> Talk:
+        yield Say(b"", 1)
+        letter = self.letter
+        envelope = f"MAIL FROM:<{letter.sender}>\r\nRCPT TO:<{letter.recipients[0]}>\r\nDATA\r\n"
+        yield Say(b"EHLO client.example\r\n", 1)
+        yield Say(envelope.encode(), 3)
+        letter.finished = True
+        (reply,) = yield Say(letter.content + b".\r\n", 1)
+        self._judge.answered(letter, "taken" if reply.startswith("2") else "refused", reply, self._commit_index)
+
+
+class PoisonDrill:
+    """The drill of one cluster. `run` raises Violation if M9 does not hold."""
+
+    def __init__(self, world: Cluster, post: Post) -> None:
+        self._world = world
+        self._post = post
+        self._random = Random(f"poison {world.plan.seed}")
+        self._struck: list[Process] = []
+
+    def run(self) -> None:
+        """Hold the drill, if all machines are running voters and one of them can be spared."""
+        world, bug = self._world, self._world.poison
+        up = {host.id for host in world.hosts.values() if host.process is not None and not host.stranger}
+        if len(up) < 3 or up != set(world.members().voters) or len(up) != len(world.hosts):
+            return
+        bug.freezes, bug.strike = self._random.random() < 0.5, self._strike
+        self._post.start()
+        letter = self._send()
+        self._wait(OTHER_MAIL_S)
+        self._post.stop()
+        self._expect(f"message {letter.number} is not held alone", lambda: self._holds(1, letter.recipients))
+        restarts = len(self._struck)
+        self._release()
+        self._expect(f"message {letter.number} is not held again", lambda: self._holds(1, letter.recipients))
+        if len(self._struck) != restarts:
+            raise Violation("M9", f"releasing message {letter.number} costs a restart")
+        bug.senders.clear()
+        self._release()
+        self._expect("mail stays in the queue", lambda: self._post.settled and self._holds(0, ()))
+
+    def _send(self) -> Letter:
+        world, judge = self._world, self._post.judge
+        host = self._random.choice(list(world.hosts.values()))
+        number = len(judge.letters)
+        letter = judge.write((f"r{number}-0@{DOMAINS[0]}",), b"Subject: poison\r\nX-Letter: %d\r\n\r\n" % number)
+        letter.node, letter.sender = host.id, f"s{number}@{DOMAINS[1]}"
+        world.poison.senders.add(letter.sender)
+        client = _PoisonClient(world.timeline, self._random, judge, host.id, lambda _: None)
+        client.letter = letter
+        world.internet.call(client, ("127.0.0.1", 40_000), smtp_address(host.number))
+        return letter
+
+    def _strike(self, node: str) -> None:
+        world = self._world
+        host = world.hosts[NodeId(node)]
+        assert host.process is not None
+        if host.process in self._struck:
+            return
+        now = world.timeline.now
+        down = [other.id for other in world.hosts.values() if other.process is None or other.paused_until > now]
+        self._struck.append(host.process)
+        if down or len(self._struck) > RESTARTS_MAX:
+            raise Violation("M9", f"a poison message stops {node} as number {len(self._struck)}; down: {down}")
+        frozen_us = WATCHDOG_S * S if world.poison.freezes else 1
+        host.paused_until = now + frozen_us + 1
+        world.timeline.after(frozen_us, lambda: host.crash("poison", power=False, back_us=1 * S))
+
+    def _holds(self, count: int, owed: tuple[str, ...]) -> bool:
+        """True if all nodes run and hold `count` messages, all as poison, and only `owed` wait for their mail."""
+        for host in self._world.hosts.values():
+            counts = {} if host.process is None else host.process.machine.counts()
+            if (counts.get("poison"), counts.get("held")) != (count, count):
+                return False
+        return self._post.judge.owed == set(owed)
+
+    def _release(self) -> None:
+        """Do what `smtpraft queue release ALL` does, and wait until it has had an effect."""
+        host = self._random.choice(list(self._world.hosts.values()))
+        assert host.process is not None
+        answers: list[object] = []
+        command = commands.encode_operator(commands.RELEASE, None, 0, 2**63 - 1, commands.OPERATOR_BATCH_MAX)
+        host.run(host.process, host.process.node.propose, command, lambda answer, _: answers.append(answer))
+        self._expect("the release is not applied", lambda: bool(answers))
+        self._wait(1)
+
+    def _expect(self, otherwise: str, condition: Callable[[], bool]) -> None:
+        for _ in range(HELD_S):
+            if condition():
+                return
+            self._wait(1)
+        raise Violation("M9", f"after {HELD_S} s {otherwise}")
+
+    def _wait(self, seconds: int) -> None:
+        self._world.timeline.run_until(self._world.timeline.now + seconds * S)

@@ -1,0 +1,95 @@
+"""A bug that one message triggers, on three real nodes with mail flowing: it stops one node at most."""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import pytest
+
+from smtpraft.demo.nodes import DemoNode
+from smtpraft.sandbox.child import CPU_S
+from tests.waiting import until
+
+from . import poisoned
+from .cluster import Stage, log_of
+from .figures import Figures
+from .talk import Talk
+
+pytestmark = [pytest.mark.fault, pytest.mark.timeout(180)]
+
+READS_ALL_MAIL = "smtpraft.delivery.content.text:suits_all"
+CONVERTS = "smtpraft.delivery.content.mime:fitted"
+POISON = poisoned.MARK + b"\r\n" + b"a line that is too long " * 50 + b"\r\n"
+
+
+async def command(node: DemoNode, *words: str) -> subprocess.CompletedProcess[str]:
+    line = [sys.executable, "-m", "smtpraft", *words, "--endpoints", f"127.0.0.1:{node.admin_port}"]
+    return await asyncio.to_thread(subprocess.run, line, capture_output=True, text=True, check=False)
+
+
+@pytest.mark.parametrize(
+    ("effect", "function", "cpu_s"),
+    [
+        pytest.param("exits", READS_ALL_MAIL, CPU_S, id="ends the process"),
+        pytest.param("exits", CONVERTS, CPU_S, id="ends a conversion"),
+        pytest.param("spins", READS_ALL_MAIL, 0.5, id="spins for ever"),
+        pytest.param("spins", READS_ALL_MAIL, CPU_S, id="spins for ever, real limit", marks=pytest.mark.slow),
+    ],
+)
+async def test_poison_is_held_and_a_majority_takes_mail_throughout(
+    directory: Path, figures: Figures, effect: str, function: str, cpu_s: float
+) -> None:
+    switch = directory / "bug"
+    switch.touch()
+    async with Stage(directory, expected=["poison message, held"], start=False) as stage:
+        cluster = stage.cluster
+        for node in cluster.nodes:
+            node.launcher = [sys.executable, "-P", poisoned.__file__, effect, function, str(switch), str(cpu_s)]
+        await cluster.start()
+        victim = await cluster.leader()
+        survivor, _ = others = cluster.others(victim)
+        await until(lambda: survivor.status()["level"] >= 3, "the level rises")
+        pids = {node.id: node.process.pid for node in cluster.nodes}
+
+        async def is_held() -> bool:
+            await load.wait_acknowledged(5)
+            return await cluster.metric(survivor, "smtpraft_queue_poison_messages") == 1
+
+        async with stage.load() as load:
+            await load.wait_acknowledged(20)
+            began = time.monotonic()
+            async with Talk(victim, stage.journal) as talk:
+                assert (await talk.send(POISON)).startswith("250")
+            if (effect, function) == ("exits", READS_ALL_MAIL):
+                await until(lambda: not victim.running, "the bug ends the node")
+                await stage.restart(*stage.kill(victim))
+            await until(is_held, "the message is held", limit_s=90)
+            figures.add(
+                f"poison that {effect} in {function.partition(':')[2]}: held after", [time.monotonic() - began], "s"
+            )
+            if effect == "spins":
+                await stage.restart(*stage.kill(victim))  # the watchdog, as late as it could be
+            await load.wait_acknowledged(20)
+            await load.finish()
+
+        await until(lambda: stage.journal.undelivered == 1, "all other mail arrives")
+        [held] = [message for message in await cluster.queue(survivor) if message["state"] == "held"]
+        assert held["is_poison"]
+        assert held["last_reply"].endswith("with status 99" if effect == "exits" else "exceeded its time limit")
+        assert "messages held as poison: 1" in (await command(survivor, "status")).stderr
+        assert "1 held as poison" in (await command(survivor, "check", "queue")).stdout
+
+        switch.unlink()
+        assert (await command(survivor, "queue", "release", held["id"])).returncode == 0
+        await until(lambda: stage.journal.copies[talk.attempt], "the released message arrives")
+        assert all(node.running for node in cluster.nodes)
+        restarted = [node for node in cluster.nodes if node.process.pid != pids[node.id]]
+        assert restarted == ([victim] if function == READS_ALL_MAIL else [])
+        assert not [trouble for trouble in stage.journal.troubles if trouble.node in {node.id for node in others}]
+        await cluster.wait_logged(cluster.nodes)
+        assert any(f"poison message, held id={held['id']}" in log_of(node) for node in cluster.nodes)
+        stage.journal.check_repeats()
