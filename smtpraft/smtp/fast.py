@@ -21,14 +21,7 @@ from smtpraft.smtp.chunks import Chunks
 from smtpraft.smtp.command import COMMAND_BYTES_MAX, NO_DSN, CommandRefused, parse_rcpt
 from smtpraft.smtp.parties import COMMIT_BYTES_PER_S, SessionOver, Transaction
 from smtpraft.smtp.protocol import FastConnection
-from smtpraft.smtp.rules import (
-    BARE_OCTET,
-    COMMANDS_PER_TURN,
-    OVERDUE_COMMIT_S,
-    RESERVE_BYTES,
-    SessionRules,
-    methods_of,
-)
+from smtpraft.smtp.rules import BARE_OCTET, OVERDUE_COMMIT_S, RESERVE_BYTES, SessionRules, methods_of
 from smtpraft.smtp.scan import ContentReader
 from smtpraft.smtp.scan.faults import BareOctet, LineFault
 
@@ -45,9 +38,7 @@ class CommandSession(FastConnection, SessionRules):
         next_command = self._lines.next_command
         count = 0
         while not (self._busy or self._writing_paused) and self._content is None:
-            if count == COMMANDS_PER_TURN and self._lines.waiting_bytes:
-                self._busy = True  # the other sessions, and heartbeats, have the loop for a turn
-                self.loop.call_soon(self._after_others)
+            if self._gives_way(count):
                 return
             if self._hears is not None:
                 line = self._next_line()
@@ -110,6 +101,7 @@ class CommandSession(FastConnection, SessionRules):
     def smtp_STARTTLS(self, argument: str) -> None:
         layer = self._tls_layer(argument)
         self._lines.take_rest()  # what came with the command was said without TLS, by whomever
+        self._unread = b""
         self._flush()
         if self.transport is not None:
             layer.take_over(self.transport)

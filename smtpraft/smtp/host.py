@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Any, Protocol
 
+from smtpraft.cluster.network.turns import LoopBudget
 from smtpraft.config import ListenerRole, SmtpSettings
 from smtpraft.logins.conversation import Logins
 from smtpraft.recipients.found import Recipients
@@ -43,6 +44,7 @@ class SessionHost(Protocol):
     settings: SmtpSettings
     statistics: SmtpStatistics
     memory: MemoryBudget
+    turns: LoopBudget
     draining: bool
     handler: MailHandler
     hooks: dict[str, Any]

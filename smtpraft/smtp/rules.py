@@ -29,7 +29,6 @@ log = logging.getLogger(__name__)
 ERRORS_MAX: Final = 20  # Postfix: smtpd_hard_error_limit
 JUNK_COMMANDS_MAX: Final = 100  # Postfix: smtpd_junk_command_limit; NOOP, RSET, EHLO, refused MAIL, without any mail
 RECIPIENTS_REFUSED_MAX: Final = 1000  # Postfix: smtpd_recipient_overshoot_limit
-COMMANDS_PER_TURN: Final = 32  # then the other sessions, and heartbeats, have the loop for a turn
 OVERDUE_COMMIT_S: Final = 30.0  # past the commit deadline, which whoever commits should have kept
 RESERVE_BYTES: Final = 64 * 1024  # what SIZE declares is a claim: memory is taken for what has come, and for so much
 

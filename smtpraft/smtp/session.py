@@ -22,7 +22,7 @@ from smtpraft.smtp.command import NO_DSN, CommandRefused, parse_rcpt
 from smtpraft.smtp.connection import AiosmtpdConnection
 from smtpraft.smtp.host import SessionHost
 from smtpraft.smtp.parties import COMMIT_BYTES_PER_S, CONTENT_WAIT_S, MEMORY_WAIT_S, STRESS_TIMEOUT_S, SessionOver
-from smtpraft.smtp.rules import BARE_OCTET, COMMANDS_PER_TURN, OVERDUE_COMMIT_S, RESERVE_BYTES, SessionRules, methods_of
+from smtpraft.smtp.rules import BARE_OCTET, OVERDUE_COMMIT_S, RESERVE_BYTES, SessionRules, methods_of
 from smtpraft.smtp.scan import CommandLines, ContentReader
 from smtpraft.smtp.scan.faults import BareOctet, LineFault
 
@@ -62,6 +62,9 @@ class SmtpSession(SessionRules, AiosmtpdConnection):  # type: ignore[misc]  # ai
     async def _run_commands(self) -> bool:
         """Carry out every complete command that was received. Return whether there was any."""
         for count in itertools.count(1):
+            if count > 1 and self._lines.waiting_bytes and self._turns.is_over():
+                self._start_wait(self._settings.command_timeout_s)
+                await asyncio.sleep(0)
             if self._hears is not None:
                 answer = self._next_line()
                 if answer is None:
@@ -78,8 +81,6 @@ class SmtpSession(SessionRules, AiosmtpdConnection):  # type: ignore[misc]  # ai
                 self._no_command(line)
             else:
                 await self._run_command(*line)
-            if count % COMMANDS_PER_TURN == 0:
-                await asyncio.sleep(0)
         raise AssertionError("unreachable")
 
     async def _run_command(self, verb: bytes, argument: str | None, line_bytes: int) -> None:

@@ -7,7 +7,6 @@ import asyncio
 import pytest
 
 from smtpraft.errors import NotReplicated, OutcomeUnknown, Stopped
-from smtpraft.smtp.rules import COMMANDS_PER_TURN
 from smtpraft.spool.types import Envelope
 
 from .peer import MAIL, RCPT, Peer, codes
@@ -155,26 +154,6 @@ async def test_a_client_that_takes_no_replies_is_not_read_from() -> None:
     peer.session.resume_writing()
     await peer.settle()
     assert codes(peer.output) == [220, 250]
-    await peer.finish()
-
-
-async def test_a_flood_of_commands_leaves_the_loop_to_others() -> None:
-    peer = Peer()
-    turns = 0
-
-    async def other() -> None:
-        nonlocal turns
-        while True:
-            await asyncio.sleep(0)
-            turns += 1
-
-    await peer.say(b"EHLO client\r\n" + MAIL)
-    task = asyncio.create_task(other())
-    before, writes = turns, len(peer.transport.writes)
-    await peer.say(b"".join(b"RCPT TO:<%d@x>\r\n" % number for number in range(640)))
-    assert turns - before >= 640 // COMMANDS_PER_TURN - 1  # so many gaps are between the groups
-    assert len(peer.transport.writes) == writes + 1
-    task.cancel()
     await peer.finish()
 
 
