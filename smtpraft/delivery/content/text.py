@@ -10,11 +10,14 @@ sandbox, once for all transactions of an attempt.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from smtpraft.delivery.content import header, lines, mime
 from smtpraft.sandbox import InProcess, Sandbox
+
+EXAMINED_ON_LOOP_BYTES_MAX: Final = 2 * 1024 * 1024  # takes 2 ms
 
 _LINE_WITH_END_BYTES_MAX: Final = lines.LINE_BYTES_MAX + 2
 _NONE: Final = mime.ContentLimits()
@@ -43,7 +46,7 @@ def suits_all(content: Sequence[bytes]) -> bool:
     message = content[0]
     if not message.isascii() or not message.startswith(b"Received:"):
         return False
-    found = header.END_OR_MENDED.search(message)
+    found = header.END_OR_MENDED.search(message, 0, header.QUICK_SEARCH_BYTES)
     if found is None or found[1] is None:
         return False
     start, last = 0, len(message) - lines.LINE_BYTES_MAX
@@ -80,6 +83,11 @@ class MailText:
             return as_it_is
         limits = self._limits(eight_bit, smtputf8)
         return as_it_is if limits is None else self._forms.get(limits)
+
+    async def examine(self) -> None:
+        """Compute `as_it_is` of a large message in a thread, so that `form` returns at once."""
+        if sum(map(len, self.blocks)) > EXAMINED_ON_LOOP_BYTES_MAX:
+            await asyncio.to_thread(lambda: self.as_it_is)
 
     async def converted(self, eight_bit: bool, smtputf8: bool) -> Form:
         """Return the form for such a server, converting the message in the sandbox. Raises StepFailed."""

@@ -169,6 +169,7 @@ class SmtpWorker:
         """
         may_send, in_contact = self._desk.may_send(job), self._desk.in_contact
         text = MailText(content, info.smtputf8, self._desk.sandbox)
+        await text.examine()
         asked: set[Server] = set()
         while pending:
             batch = _first_batch(info, pending)
