@@ -21,6 +21,7 @@ from smtpraft.dkim.author import FIELD_BYTES_MAX, HEADER_BYTES_MAX, HEADER_LINES
 from smtpraft.mailbox import ATOM, LABEL_CHARACTER
 
 AUTHORS_MAX: Final = 10
+TOKENS_MAX: Final = 500  # blanks included; half a millisecond of the loop
 ADDRESS_CHARS_MAX: Final = 320
 
 # More than the standard calls a From field: delivery removes a byte order mark, and readers skip blanks before a colon.
@@ -108,8 +109,11 @@ def _addresses(value: str) -> list[str]:
 
 def _tokens(value: str) -> Iterator[str]:
     """Yield punctuation, words and addresses; skip white space and comments."""
-    depth = at = 0
+    depth = at = count = 0
     while at < len(value):
+        count += 1
+        if count > TOKENS_MAX:
+            raise UnclearAuthor(f"the From: field has more than {TOKENS_MAX} tokens")
         found = (_IN_COMMENT if depth else _TOKEN).match(value, at)
         if found is None:
             raise _malformed()

@@ -8,7 +8,7 @@ from email import message_from_string
 
 import pytest
 
-from smtpraft.dkim.addresses import AUTHORS_MAX, UnclearAuthor, authors_of
+from smtpraft.dkim.addresses import AUTHORS_MAX, TOKENS_MAX, UnclearAuthor, authors_of
 from smtpraft.dkim.author import FIELD_BYTES_MAX, HEADER_BYTES_MAX
 
 ANN, BOB = "ann@example.org", "bob@example.org"
@@ -71,6 +71,7 @@ def test_every_address_counts(value: str) -> None:
         f"=?utf-8?q?(?= <{BOB}> =?utf-8?q?)?= <{ANN}>",
         f"[(] <{BOB}> [)] <{ANN}>",
         ", ".join(f"a{number}@example.org" for number in range(AUTHORS_MAX + 1)),
+        f"{'()' * TOKENS_MAX} <{ANN}>",
         f"{'x' * FIELD_BYTES_MAX} <{ANN}>",
         f"{ANN}{' ' * FIELD_BYTES_MAX}, {BOB}",
         *(f"{ANN}\r\n{name}: {BOB}" for name in ("From", "fROM \t", "\ufeffFrom", "From\r\n ")),
