@@ -24,7 +24,8 @@ REQUEST_S: Final = 10.0  # from the connect, or from the first byte of a later r
 CONNECTIONS_MAX: Final = 256
 SHARE: Final = 8  # of all file descriptors at most this part is for the admin port
 EXEMPT_PERCENT: Final = 75  # of the slots; the others remain for probes
-SLICE_BYTES: Final = 8 * 1024  # parsed at a time: as many bytes of tiny chunks take some milliseconds
+SLICE_BYTES: Final = 2 * 1024  # parsed at a time: as many bytes of tiny chunks take half a millisecond
+AUTHORIZED_SLICE_BYTES: Final = 16 * 1024
 LOG_EVERY_S: Final = 60.0
 
 
@@ -52,7 +53,8 @@ class Slots:
         self._count += 1
         self._closable.setdefault(gate.client, {})[gate] = None
         if self._count > connections_max():
-            oldest = next(iter(max(self._closable.values(), key=len)))
+            most = max(self._closable.values(), key=len)
+            oldest = next(iter(most))
             self._full.count(oldest.client)
             oldest.abort()
 
@@ -199,15 +201,15 @@ class Gate(asyncio.Transport, asyncio.Protocol):
             return
         if self._turns.is_spent:
             self._is_scheduled = True
-            self._turns.wait(self._parse)
+            self._turns.wait(self._parse, had_turn=not self.is_silent and self._deadline is not None)
             return
         self._turns.begin()
         self._start_deadline()
         if self._http is None:
             self._http = self._make_http()
             self._http.connection_made(self)
-        data = bytes(self._unread[:SLICE_BYTES])
-        del self._unread[:SLICE_BYTES]
+        data = bytes(self._unread[: AUTHORIZED_SLICE_BYTES if self._is_authorized else SLICE_BYTES])
+        del self._unread[: len(data)]
         if not self._unread:
             self._transport.resume_reading()
         self._parse_soon()
