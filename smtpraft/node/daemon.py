@@ -544,6 +544,13 @@ class Daemon:
         return change, token, keys, doubts
 
     async def _reload(self) -> None:
+        try:
+            await self._take_settings()
+        except Exception:  # one signal goes to all nodes: an unforeseen file must not end them together
+            log.exception("reload failed")
+            self._reloaded()
+
+    async def _take_settings(self) -> None:
         """Read everything first, then change everything in one pass of the loop."""
         try:
             change, token, keys, doubts = await off_the_loop(self._read_again)
