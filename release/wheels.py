@@ -46,6 +46,12 @@ GLIBC_MAX: Final = (2, 28)
 MINIMUMS_TESTS: Final = (
     "tests/unit/test_dependencies.py",
     "tests/unit/delivery",
+    "tests/unit/dkim",
+    "tests/unit/logins",
+    "tests/unit/spool",
+    "tests/unit/test_mailbox.py",
+    "tests/integration/test_admin_http.py",
+    "tests/integration/test_metrics_reference.py",
     "tests/integration/test_delivery_tls.py",
     "tests/integration/test_policy_fetch.py",
 )
