@@ -34,7 +34,8 @@ LEVEL: Final = 3
     notifications a sender asks for is kept with a message, and the sender may be told of a delivery or a delay;
     forwarded mail may have a sender of ours (`spool/commands.py`); records (`spool/records.py`); the frame SYNCED
     (`network/wire.py`)
-3   0.2.0: no frames in clear text from a node that requires TLS (`network/tls.py`)
+3   0.2.0: no frames in clear text from a node that requires TLS (`network/tls.py`); grants, which are deleted with
+    their user, and a bound in bytes on MTA-STS policies (`spool/records.py`)
 
 A level that was released is closed, for its nodes would not know an addition.
 """
