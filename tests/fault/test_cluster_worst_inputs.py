@@ -162,7 +162,7 @@ WORST: Final = {
     "body": Worst(Trial.message, "Content-Transfer-Encoding: quoted-printable\r\n\r\n…", (b"\xe9",), _LARGEST),
     "nesting": Worst(
         Trial.message,
-        Shape(TEXT, (_NESTED,)).text(56 * mime.DEPTH_MAX) + "\r\n…ü".encode(),
+        Shape(TEXT, (_NESTED,)).text(58 * mime.DEPTH_MAX) + "\r\n…ü".encode(),
         ("\r\n--\r\n",),
         _LARGEST,
     ),

@@ -30,6 +30,7 @@ from smtpraft.delivery.content import asciiheader, encoding, header, lines
 DEPTH_MAX: Final = 50  # parts in parts; what lies deeper is taken for text
 PARTS_MAX: Final = 5000  # a line that only begins like a delimiter counts as a part, too
 HEADERS_BYTES_MAX: Final = 2 * 1024 * 1024  # of the header sections of all parts together
+REWRITTEN_BYTES_MAX: Final = 256 * 1024  # of all fields that are written in ASCII, which takes up to 3 ms for a KB
 VALUE_BYTES_MAX: Final = 16 * 1024  # what is read of a Content-Type or Content-Transfer-Encoding
 
 _TYPE: Final = re.compile(rb"([^\s;/]+)[ \t]*/[ \t]*([^\s;]+)")
@@ -74,10 +75,27 @@ def fitted(message: bytes, limits: ContentLimits) -> list[bytes]:
         with contextlib.suppress(_TooComplex):
             return _Converter(message, limits).part(0, len(message)).blocks
     if limits.utf8_header or limits.certainly:
-        fields = [asciiheader.in_ascii(field, certainly=limits.certainly) for field in fields]
+        fields = _AsciiWriter(limits).written(fields)
     text = lines.folded(lines.chunks(message, body_start, len(message)))
     section = b"".join(map(header.folded, fields)) + message[section_end:body_start]
     return [section, *(map(lines.masked, text) if limits.certainly else text)]
+
+
+class _AsciiWriter:
+    """Writes the header fields of one message in ASCII, up to `REWRITTEN_BYTES_MAX`; later ones stay as they are."""
+
+    def __init__(self, limits: ContentLimits) -> None:
+        self._certainly = limits.certainly
+        self._bytes_left = REWRITTEN_BYTES_MAX
+
+    def written(self, fields: list[bytes]) -> list[bytes]:
+        return [field if field.isascii() else self._field(field) for field in fields]
+
+    def _field(self, field: bytes) -> bytes:
+        if len(field) > self._bytes_left:
+            return lines.masked(field) if self._certainly else field
+        self._bytes_left -= len(field)
+        return asciiheader.in_ascii(field, certainly=self._certainly)
 
 
 class _Converter:
@@ -88,6 +106,7 @@ class _Converter:
         self._certainly = limits.certainly
         self._seven_bit = limits.eight_bit or limits.certainly
         self._ascii_fields = self._seven_bit or limits.utf8_header
+        self._ascii_writer = _AsciiWriter(limits)
         self._parts_left = PARTS_MAX
         self._header_bytes_left = HEADERS_BYTES_MAX
 
@@ -117,7 +136,7 @@ class _Converter:
             if self._certainly and not content_type:
                 fields.insert(1, b"Content-Type: text/plain; charset=%b\r\n" % self._charset(body_start, end))
         if self._ascii_fields:
-            fields = [asciiheader.in_ascii(field, certainly=self._certainly) for field in fields]
+            fields = self._ascii_writer.written(fields)
         section = b"".join(map(header.folded, fields))
         return _Part([section, gap, *body.blocks], body.is_ascii and section.isascii())
 

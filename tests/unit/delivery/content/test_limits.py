@@ -142,6 +142,14 @@ def test_a_field_is_read_once(start: bytes, unit: bytes, end: bytes, monkeypatch
     assert asciiheader.in_ascii(start + unit * 200_000 + end + b"\r\n").isascii()
 
 
+@pytest.mark.parametrize("before", [b"", b"MIME-Version: 1.0\r\n"])
+def test_fields_are_written_in_ascii_up_to_a_limit_for_the_message(before: bytes) -> None:
+    field = (b"Subject: " + UMLAUT + b" ").ljust(510, b"a") + b"\r\n"
+    message = before + field * (mime.REWRITTEN_BYTES_MAX // len(field) + 3) + b"\r\n"
+    assert converted(message).count(UMLAUT) == 3
+    assert converted(message, ContentLimits(certainly=True)).isascii()
+
+
 def test_words_that_end_in_a_colon_are_folded_like_others() -> None:
     written = asciiheader.in_ascii(b"Subject: " + UMLAUT + b" Re:" * 100 + b"\r\n")
     assert max(map(len, written.split(b"\r\n"))) <= asciiheader.LINE_CHARS_MAX
