@@ -20,9 +20,11 @@ from smtpraft.client.exits import Exit
 from smtpraft.cluster.level import LEVEL
 from smtpraft.demo.book import ID_FIELD, MessageFate
 from smtpraft.demo.nodes import DemoNode
-from tests.fault.cluster import PATIENT, Cluster, Stage
+from tests.fault.cluster import PATIENT, Cluster, Stage, log_of
 from tests.fault.load import Load
+from tests.fault.members import succeed, wipe
 from tests.fault.talk import outcome_of
+from tests.fault.tapped import Tapped, wait_encrypted
 from tests.fault.town import HOME, POSTMASTER, TEAM, Line, Person, Town, furnish
 from tests.integration.certificates import Shop
 from tests.waiting import LIMIT_S, until
@@ -97,6 +99,11 @@ async def levels(cluster: Cluster) -> set[object]:
     return {status.get("level") for _, status in await cluster.statuses(cluster.running) if status is not None}
 
 
+def encryption(node: DemoNode) -> dict[str, bool | None]:
+    """Return for each peer whether the node's connections with it are encrypted."""
+    return {name: peer["encrypted"] for name, peer in (node.status() or {}).get("peers", {}).items()}
+
+
 async def wait_level(cluster: Cluster, level: int = LEVEL) -> None:
     """Return when all nodes work at `level`."""
 
@@ -151,8 +158,11 @@ async def upgrade(tmp_path: Path, release: str, previous: Environment, first: st
                     await lead(cluster, node)
                     await works(cluster, load, messages)
                 if old:
+                    expected = {peer.id: peer in new for peer in cluster.others(victim)}
+                    await until(lambda node=victim, expected=expected: encryption(node) == expected, f"{expected}")
                     assert await levels(cluster) == ({None, 1} if release == FIRST else {RELEASES[release]})
             await wait_level(cluster)
+            await wait_encrypted(cluster)
             await works(cluster, load, messages)
             await load.finish()
         await stage.settle()
@@ -161,6 +171,56 @@ async def upgrade(tmp_path: Path, release: str, previous: Environment, first: st
         assert not journal.repeats()
         assert not journal.of(MessageFate.UNKNOWN)
         print(f"\n{first} first: acknowledged={len(journal.answers)} lost=0 repeats={len(journal.repeats())}")
+
+
+@pytest.mark.quick
+async def test_a_node_that_missed_the_new_level_and_an_empty_one_join(
+    tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    """The one that misses it is upgraded, and can dial the others but not be dialled: so the level rises without it."""
+    release = list(RELEASES)[-1]
+    settings = PATIENT | {"CLUSTER__LEASE_MS": "60000"}  # its session stays open
+    async with Stage(tmp_path, settings=settings, start=False) as stage:
+        cluster, tapped = stage.cluster, Tapped(stage.cluster)
+        first, missing, last = cluster.nodes
+        async with tapped.listening():
+            for node in cluster.nodes:
+                launch_previous(node, unbuilt(release, tmp_path_factory), **settings, **tapped.settings(node))
+            for node in cluster.nodes:
+                await cluster.wait_ready(node)
+            await wait_level(cluster, RELEASES[release])
+            for node in (first, missing):
+                await stop(stage, node)
+                tapped.launch(node)
+                await cluster.wait_ready(node)
+            await until(lambda: (first.status() or {}).get("level_waits_for") == [last.id], "only one is old")
+            await tapped.taps[missing.id].close()
+            stage.kill(last)
+            tapped.launch(last)
+            await until(lambda: all((node.status() or {}).get("level") == LEVEL for node in (first, last)), "it rises")
+            assert (missing.status() or {})["level"] == RELEASES[release]
+            stage.kill(missing)
+
+            tapped.forget()
+            await tapped.taps[missing.id].open()
+            tapped.launch(missing)
+            await cluster.wait_ready(missing)
+            await wait_level(cluster)
+
+            await stop(stage, last)
+            wipe(last)
+            tapped.launch(last, CLUSTER__PEERS="[]", CLUSTER__JOIN=tapped.address(missing))
+            await until(lambda: "waiting to be admitted" in log_of(last))
+            await succeed(first, "member", "replace", last.id, tapped.address(last))
+            await cluster.wait_ready(last)
+            await wait_level(cluster)
+            await wait_encrypted(cluster)
+            async with stage.load(clients_per_node=1) as load:
+                await load.wait_acknowledged(10)
+                await load.finish()
+            await stage.settle()
+            stage.check_mail()
+            assert not tapped.saw(b"SMTPRAFT")
 
 
 class Modern:
@@ -263,7 +323,7 @@ async def test_what_is_new_waits_for_the_last_old_node(
         print(f"\n{first} first: acknowledged={journal.acknowledged} lost=0 used={dict(used)}")
 
 
-@pytest.mark.parametrize("release", [release for release, level in RELEASES.items() if level < LEVEL])
+@pytest.mark.parametrize("release", RELEASES)
 async def test_an_old_node_that_comes_back_is_told_to_upgrade(tmp_path: Path, previous: Environment) -> None:
     """With the directory that this release has worked in, and with the old one, from before the upgrade."""
     async with Stage(tmp_path, settings=PATIENT, start=False, expected=(" ERROR ",)) as stage:
@@ -296,7 +356,7 @@ async def test_an_old_node_that_comes_back_is_told_to_upgrade(tmp_path: Path, pr
         await stage.settle()
 
 
-@pytest.mark.parametrize("release", [release for release, level in RELEASES.items() if level < LEVEL])
+@pytest.mark.parametrize("release", RELEASES)
 async def test_the_previous_release_declines_what_this_one_wrote(tmp_path: Path, previous: Environment) -> None:
     """There is no way back on the same directory: an old node says so, and leaves the newer database as it is."""
     async with Stage(tmp_path, count=1, expected=(" ERROR ", " CRITICAL ", "Traceback")) as stage:
@@ -311,25 +371,3 @@ async def test_the_previous_release_declines_what_this_one_wrote(tmp_path: Path,
         assert "upgrade this node" in (node.directory / "log").read_text()
         assert database.read_bytes() == before
         await stage.cluster.restart(node)
-
-
-@pytest.mark.quick
-@pytest.mark.parametrize("release", [release for release, level in RELEASES.items() if level == LEVEL])
-async def test_a_release_of_the_same_level_opens_what_this_one_wrote(
-    tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, release: str
-) -> None:
-    """A node can go back, and delivers the mail that waited."""
-    previous = unbuilt(release, tmp_path_factory)
-    async with Stage(tmp_path, count=1, settings={"DELIVERY__RETRY_S": "[1]"}) as stage:
-        (node,) = stage.cluster.nodes
-        await wait_level(stage.cluster)
-        await stage.witness.close()  # so that mail waits
-        async with stage.load(clients_per_node=1) as load:
-            await load.wait_acknowledged(5)
-            await load.finish()
-        await stop(stage, node)
-        await stage.witness.open()
-        launch_previous(node, previous, DELIVERY__RETRY_S="[1]")
-        await stage.cluster.wait_ready(node)
-        await stage.settle()
-        stage.check_mail()
