@@ -35,7 +35,8 @@ LEVEL: Final = 3
     forwarded mail may have a sender of ours (`spool/commands.py`); records (`spool/records.py`); the frame SYNCED
     (`network/wire.py`)
 3   0.2.0: no frames in clear text from a node that requires TLS (`network/tls.py`); grants, which are deleted with
-    their user, and a bound in bytes on MTA-STS policies (`spool/records.py`)
+    their user, and a bound in bytes on MTA-STS policies (`spool/records.py`); messages held as poison
+    (`spool/queue.py`)
 
 A level that was released is closed, for its nodes would not know an addition.
 """
