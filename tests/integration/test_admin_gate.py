@@ -18,7 +18,7 @@ from smtpraft.cluster.network.turns import LoopBudget
 from smtpraft.config import AdminSettings
 from smtpraft.node.daemon import Daemon
 from tests.integration import test_admin_site
-from tests.integration.certificates import Shop
+from tests.integration.certificates import Authority, Shop
 from tests.unit.smtp.peer import FakeTransport
 from tests.waiting import LIMIT_S
 
@@ -138,6 +138,40 @@ async def test_the_loop_computes_no_handshake(port: Port) -> None:
     assert threads
     assert threading.current_thread() not in threads
     assert port.node.admin._context.options & ssl.OP_NO_RENEGOTIATION
+
+
+@pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
+async def test_a_client_certificate_gives_its_role(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, version: ssl.TLSVersion
+) -> None:
+    shop, other = Shop(tmp_path), Authority()
+    files = shop.files("admin.test")
+    (tmp_path / "ca.pem").write_bytes(shop.pem)
+    settings = AdminSettings(
+        listen="127.0.0.1:0",
+        tls_cert_file=files.cert_file,
+        tls_key_file=files.key_file,
+        tls_client_ca_file=str(tmp_path / "ca.pem"),
+        operators=["operator.test"],
+    )
+    monkeypatch.setattr(test_admin_site, "AdminSettings", lambda **_: settings)
+    async with test_admin_site.daemon(tmp_path / "data") as (node, _), asyncio.timeout(LIMIT_S):
+
+        async def status(authority: Authority, name: str) -> int:
+            context = shop.client()
+            context.maximum_version = version
+            if name:
+                authority.issue(name).configure_cert(context)
+            port = Port(node, context)
+            try:
+                return await port.status(b"GET /v1/bans HTTP/1.1\r\nHost: x\r\n\r\n")
+            finally:
+                for writer in port.writers:
+                    writer.transport.abort()
+
+        assert [await status(shop, name) for name in ("operator.test", "reader.test", "")] == [200, 403, 401]
+        with pytest.raises((ssl.SSLError, ConnectionError, IndexError)):  # an alert, or no answer
+            await status(other, "operator.test")
 
 
 @pytest.mark.virtual_time
