@@ -1,3 +1,3 @@
-"""`smtpraft bench`: whole systems on this machine, measured against targets that are ratios of one run."""
+"""`smtpraft bench`: benchmarks clusters on this machine. Most targets are ratios of two figures of the same run."""
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-# The types of the compiled half; `_pureload` is the specification.
+# Type stubs for the compiled load generator; `_pureload` is the specification.
 
 from array import array
 

@@ -1,8 +1,8 @@
 # cython: language_level=3, boundscheck=False, wraparound=False, cdivision=True, initializedcheck=False
 # cython: autotestdict=False, auto_pickle=False
-"""The load generator, compiled: the same as `_pureload`, which says what it does. One thread, epoll, no GIL.
+"""The compiled load generator: one thread, epoll, no GIL. `_pureload` documents the behaviour.
 
-What it costs is the same for every system it loads, and little: some microseconds a message, beside hundreds.
+Its overhead is the same for every system under test: a few microseconds per message, where a server needs hundreds.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from smtpraft.bench.loadplan import LoadFailed
 
 cdef extern from *:
     """
-    #ifdef Py_LIMITED_API /* there, what is a look into the object elsewhere is a call */
+    #ifdef Py_LIMITED_API /* the limited API has functions in place of these macros */
     #define PyBytes_GET_SIZE PyBytes_Size
     #define PyBytes_AS_STRING PyBytes_AsString
     #endif
@@ -89,12 +89,12 @@ cdef extern from "<time.h>" nogil:
 
 cdef enum:
     EVENTS = 256
-    BUFFER = 20480  # a reply, or an HTTP/2 frame (16,384 at most, RFC 9113 §4.2) and its header
+    BUFFER = 20480  # fits a reply, or an HTTP/2 frame (16,384 at most, RFC 9113 §4.2) and its header
     COMMANDS = 6
     KEY_DIGITS = 16
     KEYS = 16
     REASON = 240
-    SLICE_MS = 100  # so often Ctrl-C is heard
+    SLICE_MS = 100  # the interval between checks for Ctrl-C
 
 cdef enum Protocol:
     SMTP = 0
@@ -109,7 +109,7 @@ cdef enum Fault:
     SYSTEM
     STUCK
 
-cdef enum Kind:  # of HTTP/2 frames, RFC 9113 §6
+cdef enum Kind:  # HTTP/2 frame types, RFC 9113 §6
     H2_DATA = 0
     H2_HEADERS = 1
     H2_RST_STREAM = 3
@@ -120,8 +120,8 @@ cdef enum Kind:  # of HTTP/2 frames, RFC 9113 §6
 cdef struct Session:
     int fd
     int step
-    bint writing  # asked epoll for EPOLLOUT
-    bint answered  # a DATA frame of this stream has come
+    bint writing  # registered for EPOLLOUT
+    bint answered  # a DATA frame has arrived on the current stream
     uint32_t number
     uint32_t stream
     uint64_t count  # messages begun
@@ -129,7 +129,7 @@ cdef struct Session:
     const uint8_t *out
     Py_ssize_t left
     Py_ssize_t have
-    uint8_t *own  # FRAMED and GRPC: its copy of the message
+    uint8_t *own  # FRAMED and GRPC: this session's copy of the message
     uint8_t buffer[BUFFER]
 
 cdef struct Run:
@@ -140,7 +140,7 @@ cdef struct Run:
     Py_ssize_t port_count
     const uint8_t *commands[COMMANDS]
     Py_ssize_t sizes[COMMANDS]
-    int last  # the step in which a message is answered
+    int last  # the step that receives the reply to a message
     bint anew
     Py_ssize_t key_at
     Py_ssize_t second_frame_at
@@ -213,7 +213,7 @@ cdef void _connect(Run *run, Session *session) noexcept nogil:
     if connect(session.fd, <sockaddr *>&address, sizeof(address)) < 0 and errno != EINPROGRESS:
         _fail(run, SYSTEM, b"connect", 7)
         return
-    # SMTP begins with the server's greeting, the others with us, as soon as there is a connection.
+    # In SMTP the server speaks first. In the other protocols we write as soon as the connection is established.
     if _watch(run, session, EPOLL_CTL_ADD, run.protocol != SMTP) < 0:
         _fail(run, SYSTEM, b"epoll_ctl", 9)
 
@@ -226,10 +226,10 @@ cdef void _leave(Run *run, Session *session) noexcept nogil:
 
 
 cdef void _write(Run *run, Session *session) noexcept nogil:
-    """Write what is left; what does not fit goes when there is room."""
+    """Write the pending output; if the socket buffer fills up, wait for EPOLLOUT."""
     cdef ssize_t sent
     while session.left > 0:
-        session.sent_ns = _now(CLOCK_MONOTONIC)  # in the end: just before the last piece, which has the final dot
+        session.sent_ns = _now(CLOCK_MONOTONIC)  # the last value stays: just before the final dot is sent
         sent = send(session.fd, session.out, session.left, MSG_NOSIGNAL)
         if sent < 0:
             if errno == EINTR:
@@ -270,7 +270,7 @@ cdef void _digits(uint8_t *p, int count, uint64_t number) noexcept nogil:
 
 
 cdef void _next_write(Run *run, Session *session, uint64_t now) noexcept nogil:
-    """FRAMED and GRPC: send the next message, if there is to be one."""
+    """FRAMED and GRPC: send the next message, or close the session if the run is over."""
     if not _may_begin(run, now):
         _leave(run, session)
         return
@@ -285,24 +285,24 @@ cdef void _next_write(Run *run, Session *session, uint64_t now) noexcept nogil:
     _say(run, session, session.own, run.sizes[1])
 
 
-# ---- what arrives ----
+# ---- replies ----
 
 
 cdef void _smtp(Run *run, Session *session, uint64_t now) noexcept nogil:
-    """Act on a reply once its last line is whole."""
+    """Handle an SMTP reply once its last line is complete."""
     cdef uint8_t *buffer = session.buffer
     cdef Py_ssize_t start = session.have - 1
     if session.have < 4 or buffer[session.have - 1] != 10:
         return
     while start > 0 and buffer[start - 1] != 10:
         start -= 1
-    if session.have - start < 4 or buffer[start + 3] == 45:  # "250-": more of this reply is to come
+    if session.have - start < 4 or buffer[start + 3] == 45:  # "250-": the reply has more lines
         return
     if buffer[start] != (51 if session.step == 4 else 50):
         _fail(run, REFUSED, buffer + start, session.have - start - 1)
         return
     session.have = 0
-    if session.step == 6:  # QUIT is answered
+    if session.step == 6:  # the reply to QUIT
         _leave(run, session)
         if _may_begin(run, now):
             _connect(run, session)
@@ -322,7 +322,7 @@ cdef void _smtp(Run *run, Session *session, uint64_t now) noexcept nogil:
 
 
 cdef void _framed(Run *run, Session *session, uint64_t now) noexcept nogil:
-    """A reply is 12 bytes: a u32 that is 0 if the write is stored, and its index."""
+    """Handle a 12-byte reply: status u32 (0 if the write is stored) | index u64."""
     if session.have < 12:
         return
     if session.have > 12 or _u32(session.buffer) != 0:
@@ -334,7 +334,7 @@ cdef void _framed(Run *run, Session *session, uint64_t now) noexcept nogil:
 
 
 cdef void _grpc(Run *run, Session *session, uint64_t now) noexcept nogil:
-    """Frames of HTTP/2: the answer is HEADERS, DATA and HEADERS that end the stream; an error has no DATA."""
+    """Handle HTTP/2 frames. A response is HEADERS, DATA, then HEADERS that end the stream; an error has no DATA."""
     cdef uint8_t *frame = session.buffer
     cdef Py_ssize_t left = session.have
     cdef Py_ssize_t size
@@ -426,7 +426,7 @@ cdef void _writable(Run *run, Session *session) noexcept nogil:
 
 
 cdef void _turns(Run *run, uint64_t stuck_ns) noexcept nogil:
-    """Work for some `SLICE_MS`, or until it is over."""
+    """Handle socket events for about `SLICE_MS`, or until the run ends or fails."""
     cdef epoll_event events[EVENTS]
     cdef Session *session
     cdef int count

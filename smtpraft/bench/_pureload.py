@@ -1,7 +1,7 @@
-"""The load generator in plain Python: the specification of `_fastload`, and what runs where that is not compiled.
+"""The pure-Python load generator: the specification of `_fastload`, and the fallback if that is not compiled.
 
-Sessions in one thread. Each has one message under way: it sends the next when the last one is answered. A message's
-wait counts from the write that holds its last byte to the arrival of the whole reply.
+All sessions run in one thread. Each has one message in flight and sends the next after the reply. Latency is measured
+from the write of a message's last byte to the arrival of the complete reply.
 """
 
 from __future__ import annotations
@@ -46,17 +46,17 @@ def run_load(
     second_frame_at: int,
     stuck_s: float,
 ) -> tuple[array[int], array[int], float]:
-    """Send over `sessions`, spread over `ports`, for `seconds` or until `messages` have begun.
+    """Send messages over `sessions` connections, spread over `ports`, for `seconds` or until `messages` have begun.
 
-    `anew`: a session carries one message and is followed by another (SMTP). Where in a message its key is (16 digits,
-    the session's number and which of its keys) and its second HTTP/2 frame, `key_at` and `second_frame_at` say.
+    With `anew`, every message gets a new connection (SMTP only). `key_at` is the offset of the key in a message (16
+    digits: the session number, then the key number). `second_frame_at` is the offset of its second HTTP/2 frame.
 
-    Returns when each message was answered and how long it waited, in ns, the former since the start; and the seconds
-    of CPU that this took here.
+    Returns each reply's arrival time since the start and each message's latency, both in ns, and the CPU seconds that
+    the generator used.
 
     Raises:
-        LoadFailed: a refusal, a broken session, or silence of all sessions for `stuck_s`.
-        ValueError: the plan makes no sense.
+        LoadFailed: a message was refused, a session broke, or no session got a reply for `stuck_s`.
+        ValueError: an argument is out of range.
     """
     if not 0 < len(ports) <= PORTS_MAX or not 0 < sessions <= SESSIONS_MAX or not 0 < messages <= MESSAGES_MAX:
         raise ValueError("1 to 64 ports, 1 to 10,000 sessions and 1 to 100,000,000 messages")
@@ -136,7 +136,7 @@ class _Run:
         code = session.socket.connect_ex(("127.0.0.1", self._ports[session.number % len(self._ports)]))
         if code not in (0, errno.EINPROGRESS):
             raise LoadFailed(f"connect: {os.strerror(code)}")
-        # SMTP begins with the server's greeting, the others with us, as soon as there is a connection.
+        # In SMTP the server speaks first. In the other protocols we write as soon as the connection is established.
         session.writing = self._protocol != SMTP
         events = selectors.EVENT_READ | (selectors.EVENT_WRITE if session.writing else 0)
         self._selector.register(session.socket, events, session)
@@ -206,7 +206,7 @@ class _Run:
         self.wait_ns.append(now - session.sent_ns)
 
     def _next_write(self, session: _Session, now: int) -> None:
-        """FRAMED and GRPC: send the next message, if there is to be one."""
+        """FRAMED and GRPC: send the next message, or close the session if the run is over."""
         if not self._may_begin(now):
             self._leave(session)
             return
@@ -220,12 +220,12 @@ class _Run:
             struct.pack_into(">I", message, self._second_frame_at + 5, session.stream)
         self._say(session, bytes(message))
 
-    # ---- what arrives ----
+    # ---- replies ----
 
     def _smtp(self, session: _Session, now: int) -> None:
         last = session.buffer[session.buffer.rfind(b"\n", 0, -1) + 1 :]
         if len(last) < 4 or not last.endswith(b"\n") or last[3:4] == b"-":
-            return  # more of this reply is to come
+            return  # the reply is not complete yet
         if last[:1] != (b"3" if session.step == 4 else b"2"):
             raise LoadFailed(f"refused: {last.decode('utf-8', 'replace').strip()}")
         session.buffer = b""
@@ -248,7 +248,7 @@ class _Run:
         self._say(session, self._commands[session.step - 1])
 
     def _framed(self, session: _Session, now: int) -> None:
-        """A reply is 12 bytes: a u32 that is 0 if the write is stored, and its index."""
+        """Handle a 12-byte reply: status u32 (0 if the write is stored) | index u64."""
         if len(session.buffer) < 12:
             return
         if len(session.buffer) > 12 or session.buffer[:4] != bytes(4):
@@ -258,7 +258,7 @@ class _Run:
         self._next_write(session, now)
 
     def _grpc(self, session: _Session, now: int) -> None:
-        """Frames of HTTP/2: the answer is HEADERS, DATA and HEADERS that end the stream; an error has no DATA."""
+        """Handle HTTP/2 frames. A response is HEADERS, DATA, then HEADERS that end the stream; an error has no DATA."""
         done = False
         while len(session.buffer) >= 9 and not done:
             size = 9 + int.from_bytes(session.buffer[:3], "big")

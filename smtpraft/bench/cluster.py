@@ -1,4 +1,4 @@
-"""Three smtpraft nodes as `smtpraft serve` runs them, and the ways to load them."""
+"""A cluster of `smtpraft serve` processes for benchmarks, and the choice of nodes that receive the load."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from smtpraft.demo.nodes import DemoCluster, DemoNode
 DELIVERY_TIMEOUT_S: Final = 120.0
 RELAY_DOMAIN: Final = "relay.example"
 DISCARD_DOMAIN: Final = "discard.example"
-ELECTION_MAX_MS: Final = 300.0  # the settings are the defaults: an election 150 to 300 ms after the leader's last word
+ELECTION_MAX_MS: Final = 300.0  # the default: an election starts 150 to 300 ms after the leader's last message
 
 
 class BenchCluster(DemoCluster):
-    """The demo's cluster with the settings that a configuration file without them would give.
+    """The demo cluster, with the default segment size and longer retry delays in place of the demo's.
 
     Mail to `relay.example` goes to `sink_port` over SMTP, all other mail to `discard:`.
     """
@@ -30,7 +30,7 @@ class BenchCluster(DemoCluster):
     def __init__(
         self, directory: Path, sink_port: int, count: int = 3, environ: Mapping[str, str] | None = None
     ) -> None:
-        """`environ`: further settings, or `SMTPRAFT_PURE`."""
+        """`environ` adds environment variables for the nodes: further settings, or `SMTPRAFT_PURE`."""
         directory.mkdir(exist_ok=True)
         super().__init__(directory, count, sink_port)
         self._environ |= {
@@ -41,16 +41,16 @@ class BenchCluster(DemoCluster):
         }
 
     def prefer_modules(self, directory: Path) -> None:
-        """Have the nodes look for Python's modules in `directory` first."""
+        """Put `directory` first in the nodes' PYTHONPATH."""
         self._environ["PYTHONPATH"] = f"{directory}{os.pathsep}{self._environ['PYTHONPATH']}"
 
     def begin(self) -> None:
-        """Start all nodes; return when each can commit."""
+        """Start all nodes and wait until each can commit."""
         asyncio.run(self.start())
         wait_calm()
 
     def end(self) -> None:
-        """Stop all nodes as a service manager would."""
+        """Stop all nodes with SIGTERM, as a service manager would."""
         exits = asyncio.run(self.stop())
         if any(exits.values()):
             raise BenchFailed(f"exit statuses {exits}")
@@ -60,10 +60,10 @@ class BenchCluster(DemoCluster):
         return asyncio.run(self.leader())
 
     def status(self) -> list[Json]:
-        """Return what each node says of itself.
+        """Return the `/v1/status` response of each node.
 
         Raises:
-            BenchFailed: one says nothing.
+            BenchFailed: a node does not answer.
         """
         found = [status for _, status in asyncio.run(self.statuses()) if status is not None]
         if len(found) != len(self.nodes):
@@ -71,11 +71,11 @@ class BenchCluster(DemoCluster):
         return found
 
     def leader_changes(self) -> int:
-        """Return how many changes of leader the node that saw most has seen."""
+        """Return the highest number of leader changes that any node has seen."""
         return max(int(str(status["leader_changes"])) for status in self.status())
 
     def cpu_s(self) -> dict[str, float]:
-        """CPU of each node since it started, its SMTP workers included; the one that leads is `leader`."""
+        """Return each node's CPU seconds since its start, SMTP workers included. The leader's key is `leader`."""
         leader = self.find_leader()
         return {
             "leader" if node is leader else node.id: sum(map(cpu_seconds, family(node.process.pid)))
@@ -84,14 +84,14 @@ class BenchCluster(DemoCluster):
         }
 
     def queued(self) -> int:
-        """Return how many messages the fullest node has in its queue."""
+        """Return the length of the longest queue on any node."""
         return max(sum(_counts(status["queue"])) for status in self.status())
 
     def wait_delivered(self, timeout_s: float = DELIVERY_TIMEOUT_S) -> None:
-        """Return when every node has an empty queue.
+        """Wait until the queue is empty on every node.
 
         Raises:
-            BenchFailed: it takes too long.
+            BenchFailed: messages are still queued after `timeout_s`.
         """
         deadline = time.monotonic() + timeout_s
         while self.queued():
@@ -103,7 +103,7 @@ class BenchCluster(DemoCluster):
 
 @dataclass(frozen=True)
 class NodesTarget:
-    """The cluster, loaded at its leader, at one follower, or at all nodes."""
+    """A benchmark target that sends the load to the cluster's leader, to one follower, or to all nodes."""
 
     cluster: BenchCluster
     where: Literal["leader", "follower", "all nodes"]
@@ -118,7 +118,7 @@ class NodesTarget:
         return f"somebody@{self.domain}"
 
     def ports(self) -> Sequence[int]:
-        """The leader first."""
+        """Return the SMTP ports of the chosen nodes, the leader's first."""
         leader = self.cluster.find_leader()
         nodes = sorted(self.cluster.nodes, key=lambda node: node is not leader)
         chosen = {"leader": nodes[:1], "follower": nodes[1:2], "all nodes": nodes}[self.where]
@@ -132,7 +132,7 @@ class NodesTarget:
 
 
 def metric(node: DemoNode, name: str) -> float:
-    """Return a metric that has no labels."""
+    """Return the value of a node's unlabelled metric."""
     body = ApiClient([], timeout_s=5.0).ask(f"127.0.0.1:{node.admin_port}", "GET", "/metrics").body.decode()
     for line in body.splitlines():
         if line.startswith(f"{name} "):

@@ -1,4 +1,4 @@
-"""A queue that has waited for its destination: how fast it empties once that is back."""
+"""Measures how fast a backlog drains once its destination is reachable again."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ MESSAGES: Final = 10_000
 
 
 def measure(plan: BenchPlan) -> None:
-    """Queue messages while nobody listens where they go; then open that port, flush, and wait."""
+    """Queue messages while the destination is down; then start it, flush the queue and time the delivery."""
     messages = plan.count(MESSAGES, 500)
     (sink_port,) = free_ports(1)
     with plan.place("drain") as place:

@@ -1,4 +1,4 @@
-"""How long nobody gets a 250 when the leader is killed, or hands over: the demo's customers, again and again."""
+"""Measures how long SMTP clients get no 250 when the leader is killed or transfers its leadership."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from smtpraft.demo.nodes import DemoNode
 from smtpraft.demo.sender import DemoClient, Supply
 
 CLIENTS_PER_NODE: Final = 10
-PACE_S: Final = 0.05  # between messages of a client: about 500 messages/s, which leaves the machine air
+PACE_S: Final = 0.05  # between a client's messages: about 500 messages/s in all, well below saturation
 CALM_S: Final = 1.2  # between the restart of a node and the next kill
 HAND_OVER_CALM_S: Final = 0.4
 HAND_OVER_WATCH_S: Final = 0.3
@@ -32,16 +32,16 @@ HAND_OVERS: Final = 30
 
 
 def measure(plan: BenchPlan) -> None:
-    """Kill the leader and restart it, again and again; then have it hand over, again and again.
+    """Kill and restart the leader repeatedly; then transfer the leadership repeatedly.
 
     Raises:
-        BenchFailed: mail did not go on.
+        BenchFailed: the cluster stopped accepting mail, or a transfer failed.
     """
     with plan.place("failover") as place:
         cluster = BenchCluster(place / "nodes", 1)
         try:
             cluster.begin()
-            gc.disable()  # what is written down of 30,000 messages takes 0.17 s to go through: a pause of every session
+            gc.disable()  # collecting over the records of 30,000 messages would pause every session for 0.17 s
             for part, work in (("kills", _kill_leaders), ("hand-overs", _hand_over)):
                 customers = _Customers(cluster, plan)
                 with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
@@ -57,7 +57,7 @@ def measure(plan: BenchPlan) -> None:
 
 
 class _Steady(Supply):
-    """It never runs dry, and gives each client a message every `PACE_S`."""
+    """An endless supply of messages that gives each client one every `PACE_S`."""
 
     def __init__(self) -> None:
         super().__init__(_messages(), 0)
@@ -97,7 +97,7 @@ class _Customers:
 
 
 async def _kill_leaders(customers: _Customers) -> None:
-    """The time is from the kill to the first 250 for a message whose final dot was sent after it."""
+    """Measure the time from each kill to the first 250 for a message whose final dot was sent after the kill."""
     plan, cluster = customers.plan, customers.cluster
     kills = plan.count(KILLS, 2)
     for number in range(1, kills + 1):
@@ -120,7 +120,7 @@ async def _kill_leaders(customers: _Customers) -> None:
 
 
 async def _hand_over(customers: _Customers) -> None:
-    """The pause is the longest that any session waited for any reply meanwhile."""
+    """Measure the longest time that any session waits for a reply during each leadership transfer."""
     plan, cluster = customers.plan, customers.cluster
     count = plan.count(HAND_OVERS, 3)
     for number in range(1, count + 1):

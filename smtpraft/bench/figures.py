@@ -1,6 +1,6 @@
-"""What was measured: numbers by name, one a round; shapes for pictures; what the machine was. Kept as JSON.
+"""Benchmark results: named values (one per round), curves for plots, and facts about the machine. Stored as JSON.
 
-Names go from the system to the quantity: `smtpraft.mail.4k.100.rate`, `floor.trip.p50_us`.
+A name starts with the system and ends with the quantity: `smtpraft.mail.4k.100.rate`, `floor.trip.p50_us`.
 """
 
 from __future__ import annotations
@@ -16,39 +16,39 @@ FORMAT: Final = 1
 
 @dataclass
 class Figures:
-    """All of one run."""
+    """All results of one benchmark run."""
 
     facts: dict[str, str] = field(default_factory=dict)
-    """Machine, versions, command, when, how long."""
+    """The machine, versions, command line, start time and duration."""
     values: dict[str, list[float]] = field(default_factory=dict)
     shapes: dict[str, list[tuple[float, float]]] = field(default_factory=dict)
-    """Points of a curve."""
+    """The points of each curve, by name."""
     reasons: dict[str, str] = field(default_factory=dict)
-    """Why nothing begins with this name: a peer that is not installed, a suite that was not asked for."""
+    """Why figures are missing, by name prefix: a compared system is not installed, or a suite was not selected."""
     warnings: list[str] = field(default_factory=list)
 
     def add(self, name: str, value: float) -> None:
-        """Note the value of one more round."""
+        """Record the value of one more round."""
         self.values.setdefault(name, []).append(value)
 
     def median(self, name: str) -> float | None:
-        """Return the median of the rounds, None if there is none."""
+        """Return the median over the rounds, or None if `name` was not measured."""
         values = self.values.get(name)
         return median(values) if values else None
 
     def why_not(self, name: str) -> str:
-        """Return why there is no such figure."""
+        """Return the reason why the figure `name` is missing."""
         for prefix, reason in self.reasons.items():
             if name.startswith(prefix):
                 return reason
         return "not measured"
 
     def dump(self, path: Path) -> None:
-        """Write all of it."""
+        """Write the results to `path` as JSON."""
         path.write_text(json.dumps(self.as_json(), indent=1) + "\n", "utf-8")
 
     def as_json(self) -> dict[str, object]:
-        """Return all of it as JSON's types."""
+        """Return the results as a JSON-serialisable dict."""
         return {
             "format": FORMAT,
             "facts": self.facts,
@@ -60,10 +60,10 @@ class Figures:
 
 
 def read(path: Path) -> Figures:
-    """Return what `Figures.dump` wrote.
+    """Read the results that `Figures.dump` wrote.
 
     Raises:
-        ValueError: it is something else.
+        ValueError: the file is not in this format.
     """
     content = json.loads(path.read_text("utf-8"))
     if not isinstance(content, dict) or content.get("format") != FORMAT:

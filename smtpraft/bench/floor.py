@@ -1,4 +1,4 @@
-"""The least that any durable reply must take here: an fdatasync into space that was filled before, and a round trip.
+"""Measures the lower bound on the latency of a durable reply: an fdatasync of preallocated space, and a round trip.
 
 Three processes sync at once, as three nodes on one machine must.
 """
@@ -34,17 +34,17 @@ while data := peer.recv(64):
 
 @dataclass(frozen=True, slots=True)
 class Floor:
-    """Microseconds."""
+    """Sync and round-trip latencies, in microseconds."""
 
     sync_p50_us: float
-    """Of each of three processes that sync at the same time."""
+    """The median among three processes that sync at the same time."""
     sync_p99_us: float
     trip_p50_us: float
     trip_p99_us: float
 
 
 def measure(directory: Path, seconds: float) -> Floor:
-    """Return what fdatasyncs of 4 KiB in `directory` and a TCP round trip over loopback take."""
+    """Measure the latency of a 4 KiB write with fdatasync in `directory`, and of a TCP round trip over loopback."""
     command = [sys.executable, "-m", __name__, str(directory), str(seconds)]
     running = [subprocess.Popen(command, stdout=subprocess.PIPE) for _ in range(SYNCERS)]
     syncs = [json.loads(process.communicate()[0]) for process in running]
@@ -58,7 +58,7 @@ def measure(directory: Path, seconds: float) -> Floor:
 
 
 def percentile(ordered: Sequence[float], percent: float) -> float:
-    """Return the value that `percent` of 100 values do not exceed. `ordered` is ascending and not empty."""
+    """Return the nearest-rank percentile of `ordered`, which must be ascending and not empty."""
     return ordered[max(0, math.ceil(len(ordered) * percent / 100) - 1)]
 
 
@@ -67,7 +67,7 @@ def _syncs(directory: Path, seconds: float) -> list[float]:
     with tempfile.TemporaryFile(dir=directory, buffering=0) as file:
         file.write(bytes(FILE_BYTES))
         os.fsync(file.fileno())
-        time.sleep(0.1)  # the others are still writing their zeros
+        time.sleep(0.1)  # let the other processes finish writing their zeros
         offset = 0
 
         def write() -> None:
@@ -93,7 +93,7 @@ def _trips(seconds: float) -> list[float]:
 
 
 def _times_us(action: Callable[[], None], seconds: float) -> list[float]:
-    """Return how long each of many calls took, ascending."""
+    """Call `action` repeatedly for `seconds`; return the durations in microseconds, ascending."""
     times: list[float] = []
     end = time.perf_counter() + seconds
     now = time.perf_counter()

@@ -1,8 +1,8 @@
-"""A full queue: how long a restart takes with it, how much memory a node needs, and what it costs the next message.
+"""Measures a node with a very large queue: restart time, memory, and the cost of each further message.
 
-Builds the data directory of a cluster of one in place, through the log, the applier and the state machine that a node
-uses, then starts `smtpraft serve` on it. What it holds is on hold, so that nothing is delivered. What it does not show:
-other members, the deliveries of a queue like this, a disk whose cache is cold.
+Builds the data directory of a single-node cluster directly, with the real log, applier and state machine, then starts
+`smtpraft serve` on it. The queued messages are on hold, so none is delivered. Not measured: replication, delivery from
+such a queue, and a cold disk cache.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from smtpraft.storage import HardState, Identity, RealDisk, Standing, Wal
 from smtpraft.types import NodeId
 
 NODE: Final = NodeId("node-1")
-BATCH: Final = 16  # messages a write: what a busy node's group commit gathers
+BATCH: Final = 16  # messages per write: a typical group commit on a busy node
 STAMP_MS: Final = 1_700_000_000_000
 FULL: Final = 1_000_000
 SHORT: Final = 1000
@@ -48,7 +48,7 @@ RUN_S: Final = 2.0
 
 
 def measure(plan: BenchPlan) -> None:
-    """Note `queue.full.*` and `queue.short.*`; the two nodes run side by side and take mail in turn."""
+    """Record `queue.full.*` and `queue.short.*`. The two nodes run side by side and get the load alternately."""
     full = plan.count(FULL, 20_000)
     with plan.place("queue") as place:
         began = time.monotonic()
@@ -70,7 +70,7 @@ def measure(plan: BenchPlan) -> None:
                         [running.smtp_port], "somebody@discard.example", 10, SIZES["4k"], seconds=RUN_S
                     )
                     cpu_us = (cpu_seconds(running.pid) - cpu_s) / found.count * 1e6
-                    if number:  # the first one warms up
+                    if number:  # round 0 is the warm-up
                         plan.figures.add(f"queue.{name}.cpu_us", cpu_us)
                         plan.figures.add(f"queue.{name}.rate", found.rate)
                         plan.figures.add(f"queue.{name}.p50_ms", found.p50_ms)
@@ -80,7 +80,7 @@ def measure(plan: BenchPlan) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Running:
-    """A node that is ready."""
+    """A node process that has become ready, and how long that took."""
 
     pid: int
     smtp_port: int
@@ -88,7 +88,7 @@ class Running:
 
 
 def build(directory: Path, messages: int, log_bytes: int, say: Callable[[str], None]) -> None:
-    """Fill a data directory: so many messages queued, and a log of about so many bytes behind them."""
+    """Create a data directory with `messages` queued messages and a log of about `log_bytes`."""
     directory.mkdir()
     cluster_id = derive_cluster_id("restart", [NODE])
     identity = Identity.open(
@@ -115,7 +115,7 @@ def build(directory: Path, messages: int, log_bytes: int, say: Callable[[str], N
         read_entries=lambda first, last: wal.read(first, last, None),
     )
     applier.open(background=False)
-    # A batch fills whole pages: half a page on the average is lost to that.
+    # Batches are padded to whole pages, which wastes half a page per batch on average.
     content = b"Subject: restart\r\n\r\n" + b"x" * max(64, (log_bytes - messages // BATCH * 2048) // messages - 330)
 
     def append(payloads: list[bytes]) -> None:
@@ -161,10 +161,10 @@ def build(directory: Path, messages: int, log_bytes: int, say: Callable[[str], N
 
 @contextmanager
 def node(directory: Path) -> Iterator[Running]:
-    """Run the node of `directory`, from its start to when it is ready and on.
+    """Start a node on `directory`, yield it once it is ready, and stop it afterwards.
 
     Raises:
-        BenchFailed: it ended, or was not ready in time.
+        BenchFailed: the node exited, or was not ready in time.
     """
     smtp, admin = free_ports(2)
     settings = {

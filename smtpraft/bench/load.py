@@ -1,6 +1,6 @@
-"""Loads a system and says what it saw: mail over SMTP, writes of a replicated log, writes of etcd.
+"""Generates load and reports rate and latency: mail over SMTP, writes to a replicated log, or writes to etcd.
 
-The generator itself is `_fastload` (compiled) or its plain twin `_pureload`. Loopback only.
+The generator itself is `_fastload` (compiled) or `_pureload` (pure Python). It connects to loopback only.
 """
 
 from __future__ import annotations
@@ -35,26 +35,26 @@ __all__ = ["COMPILED", "Load", "LoadFailed", "send_mail", "write_etcd", "write_l
 SENDER: Final = "bench@sender.example"
 WARM_UP_SHARE: Final = 0.15
 STUCK_S: Final = 30.0
-TIMED_MESSAGES_MAX: Final = 2_000_000  # of a run that ends by time
+TIMED_MESSAGES_MAX: Final = 2_000_000  # the message limit of a timed run
 _LINE: Final = b"X" * 78 + b"\r\n"
 _PERCENTILES: Final = (*range(0, 100, 2), 99.0, 99.5, 99.9, 100.0)
 
 
 @dataclass(frozen=True, slots=True)
 class Load:
-    """What came of it. Where a run ends by time, the first replies and those after its end count for nothing."""
+    """The result of a load run. In a timed run, rate and latencies exclude the warm-up and replies after the end."""
 
     count: int
-    """Of all messages answered."""
+    """The number of messages answered, warm-up included."""
     seconds: float
     rate: float
     waits_ms: Sequence[float]
-    """Ascending."""
+    """The latencies, ascending."""
     cpu_us: float
-    """What the generator itself took of a message."""
+    """The generator's own CPU time per message."""
 
     def percentile(self, percent: float) -> float:
-        """Return the milliseconds that `percent` of 100 waits do not exceed."""
+        """Return a percentile of the latencies, in milliseconds."""
         return self.waits_ms[max(0, math.ceil(len(self.waits_ms) * percent / 100) - 1)]
 
     @property
@@ -66,7 +66,7 @@ class Load:
         return self.percentile(99)
 
     def distribution(self) -> list[tuple[float, float]]:
-        """Return (percent, milliseconds), enough of them for a picture."""
+        """Return (percentile, milliseconds) points for a plot of the latencies."""
         return [(percent, round(self.percentile(percent), 4)) for percent in _PERCENTILES]
 
 
@@ -80,10 +80,10 @@ def send_mail(
     messages: int = 0,
     anew: bool = False,
 ) -> Load:
-    """Send messages of `size_bytes` for `seconds`, or so many `messages`; `anew`: each over a session of its own.
+    """Send mail of `size_bytes` for `seconds`, or `messages` times. With `anew`, each message gets a new session.
 
     Raises:
-        LoadFailed: a refusal, or a session broke.
+        LoadFailed: a message was refused, or a session broke.
     """
     head = b"From: <%s>\r\nTo: <%s>\r\nSubject: bench\r\n\r\n" % (SENDER.encode(), recipient.encode())
     body = _LINE * (max(0, size_bytes - len(head)) // len(_LINE) + 1)
@@ -102,7 +102,7 @@ def send_mail(
 def write_log(
     ports: Sequence[int], sessions: int, value_bytes: int, *, seconds: float = 0.0, messages: int = 0
 ) -> Load:
-    """Write values of `value_bytes` under keys of 16 to the nodes of `lognode`.
+    """Write values of `value_bytes` under 16-byte keys to `lognode` processes.
 
     Raises:
         LoadFailed: a write was not stored, or a connection broke.
@@ -114,14 +114,14 @@ def write_log(
 def write_etcd(
     ports: Sequence[int], sessions: int, value_bytes: int, *, seconds: float = 0.0, messages: int = 0
 ) -> Load:
-    """Put values of `value_bytes` under keys of 16 into etcd: `etcdserverpb.KV/Put` of its gRPC interface.
+    """Write values of `value_bytes` under 16-byte keys to etcd, with the gRPC call `etcdserverpb.KV/Put`.
 
     Raises:
         LoadFailed: a write was not stored, or a connection broke.
     """
     opening = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + _h2_frame(4, 0, b"", 0)
-    opening += _h2_frame(8, 0, struct.pack(">I", 2**31 - 1 - 65535), 0)  # as much as there may ever be on its way
-    # HPACK (RFC 7541): :method POST and :scheme http are in its table; the rest is written out, nothing is indexed.
+    opening += _h2_frame(8, 0, struct.pack(">I", 2**31 - 1 - 65535), 0)  # WINDOW_UPDATE to the largest window
+    # HPACK (RFC 7541): :method POST and :scheme http are in the static table; the rest are literals, not indexed.
     head = b"\x83\x86" + _literal(4, b"/etcdserverpb.KV/Put") + _literal(1, b"bench")
     head += b"\x0f\x10" + _string(b"application/grpc") + b"\x00" + _string(b"te") + _string(b"trailers")
     put = b"\x0a" + _varint(KEY_DIGITS) + bytes(KEY_DIGITS) + b"\x12" + _varint(value_bytes) + b"v" * value_bytes
@@ -162,7 +162,7 @@ def _run(
     elapsed_s = max(ended_ns) / 1e9
     count_from, count_to = WARM_UP_SHARE * seconds * 1e9, seconds * 1e9
     counted = [wait for ended, wait in zip(ended_ns, wait_ns, strict=True) if count_from <= ended <= count_to]
-    # Long messages may outlast a short run: then all of them count.
+    # A short run of large messages may leave too few samples in the window; then all replies count.
     short = not timed or len(counted) < 2 * sessions
     waits_ms = sorted(wait / 1e6 for wait in (wait_ns if short else counted))
     rate = len(waits_ms) / (elapsed_s if short else (1 - WARM_UP_SHARE) * seconds)
@@ -183,7 +183,7 @@ def _literal(name: int, value: bytes) -> bytes:
 
 
 def _varint(number: int) -> bytes:
-    """A number as Protocol Buffers write it."""
+    """Encode `number` as a Protocol Buffers varint."""
     out = bytearray()
     while number > 0x7F:
         out.append(number & 0x7F | 0x80)

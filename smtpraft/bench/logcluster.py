@@ -1,4 +1,4 @@
-"""Three processes of `lognode`."""
+"""Runs a cluster of `lognode` processes for the benchmark of the replicated log."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ STOP_S: Final = 15.0
 
 
 class LogCluster:
-    """Started with `begin`, stopped with `end`."""
+    """A cluster of `lognode` processes; `begin` starts it and `end` stops it."""
 
     def __init__(self, directory: Path, count: int = 3) -> None:
         ports = free_ports(2 * count)
@@ -36,10 +36,10 @@ class LogCluster:
         self._running: list[subprocess.Popen[bytes]] = []
 
     def begin(self) -> None:
-        """Start all; return when each can commit.
+        """Start all nodes and wait until each can commit.
 
         Raises:
-            BenchFailed: one cannot.
+            BenchFailed: a node did not start.
         """
         self._directory.mkdir(exist_ok=True)
         package = str(Path(smtpraft.__file__).resolve().parent.parent)
@@ -60,10 +60,10 @@ class LogCluster:
         wait_calm()
 
     def leader_port(self) -> int:
-        """Return where the clients of the leader go.
+        """Return the leader's client port.
 
         Raises:
-            BenchFailed: there is none for too long.
+            BenchFailed: no leader was found within `STOP_S`.
         """
         deadline = time.monotonic() + STOP_S
         while time.monotonic() < deadline:
@@ -76,11 +76,11 @@ class LogCluster:
         raise BenchFailed("no leader")
 
     def cpu_s(self) -> float:
-        """Return the CPU of all of them since they started."""
+        """Return the CPU seconds of all nodes together since their start."""
         return sum(cpu_seconds(process.pid) for process in self._running)
 
     def end(self) -> None:
-        """Stop all of them."""
+        """Stop all nodes."""
         for process in self._running:
             process.terminate()
         for process in self._running:

@@ -1,10 +1,10 @@
-"""A node of `smtpraft.cluster` with a map in memory, written to over TCP: the library without mail.
+"""A `smtpraft.cluster` node that replicates an in-memory map, written over TCP. It measures the library without mail.
 
     python -m smtpraft.bench.lognode '{"id": "n1", "directory": …, "cluster": port, "client": port, "peers": {…}}'
 
-A client sends `length u32 | key 16 bytes | value`, big endian, one at a time, and gets `status u32 | index u64` once a
-majority has the write on disk. Status 0: stored; 1: not stored, or unknown. An empty message is answered with index 1
-if the node leads, else 0. Loopback only.
+A client sends one write at a time, `length u32 | key 16 bytes | value`, big endian, and gets `status u32 | index u64`
+once a majority has the write on disk. Status 0 means stored; 1 means not stored, or outcome unknown. An empty message
+is answered with index 1 by the leader and with 0 by other nodes. Listens on loopback only.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _REPLY: Final = struct.Struct(">IQ")
 
 
 class Map(MemoryMachine):
-    """A command is a key and its value; its result is the index of its entry."""
+    """An in-memory map. A command is a key followed by its value; the result is the command's log index."""
 
     def __init__(self, path: str) -> None:
         super().__init__(path)
@@ -56,14 +56,14 @@ class Map(MemoryMachine):
 
 
 class _Client(asyncio.Protocol):
-    """One connection: one write at a time."""
+    """One client connection, with one write in flight at a time."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
         self._buffer = b""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast(asyncio.Transport, transport)  # uvloop's is one by its methods only
+        self._transport = cast(asyncio.Transport, transport)  # uvloop's transport is not a subclass
 
     def data_received(self, data: bytes) -> None:
         self._buffer = self._buffer + data if self._buffer else data
@@ -89,12 +89,12 @@ class _Client(asyncio.Protocol):
             self._answer(1, 0)
 
     def _answer(self, status: int, index: int) -> None:
-        if not self._transport.is_closing():  # a client that left waits for nothing, and uvloop would raise
+        if not self._transport.is_closing():  # uvloop raises on a write to a closed transport
             self._transport.write(_REPLY.pack(status, index))
 
 
 def _index(index: int) -> object:
-    """The machine's answer is known beforehand."""
+    """Return a write's result without waiting for it to be applied: the result is its log index."""
     return index
 
 
@@ -109,7 +109,7 @@ async def _serve(facts: dict[str, object]) -> None:
         derive_cluster_id("bench", list(peers)),
         ("127.0.0.1", ports[own]),
         tuple(peer for node, peer in peers.items() if node != own),
-        snapshot_threshold=100_000,  # as etcd has it
+        snapshot_threshold=100_000,  # etcd's default
     )
     node = Node(options, Map(str(directory / "map")))
     await node.start()

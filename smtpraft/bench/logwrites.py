@@ -1,4 +1,4 @@
-"""The replicated log without mail: writes a second of clients that each wait for their own, against `lognode`."""
+"""Measures the replicated log without mail: writes per second to `lognode`, with one write in flight per client."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ RUN_S: Final = 2.0
 
 
 def note(plan: BenchPlan, name: str, found: Load, clients: int, value_bytes: int, cpu_s: float) -> None:
-    """Note figures of `name`."""
+    """Record and print the figures of one run under the prefix `name`."""
     prefix = f"{name}.log.{value_bytes}.{clients}"
     plan.figures.add(f"{prefix}.rate", found.rate)
     plan.figures.add(f"{prefix}.p50_ms", found.p50_ms)
@@ -30,7 +30,7 @@ def note(plan: BenchPlan, name: str, found: Load, clients: int, value_bytes: int
 
 
 def write(plan: BenchPlan, name: str, cluster: LogCluster, clients: int, value_bytes: int, seconds: float) -> None:
-    """One run. Clients are spread over the nodes; one alone is at the leader, as etcd's is."""
+    """Measure one run. Clients are spread over the nodes; a single client uses the leader, as in the etcd run."""
     before = cluster.cpu_s()
     ports = cluster.client_ports if clients > 1 else [cluster.leader_port()]
     found = load.write_log(ports, clients, value_bytes, seconds=seconds)
@@ -39,7 +39,7 @@ def write(plan: BenchPlan, name: str, cluster: LogCluster, clients: int, value_b
 
 
 def measure(plan: BenchPlan) -> None:
-    """All numbers of clients with all sizes, once."""
+    """Measure every combination of client count and value size once."""
     with plan.place("log") as place:
         cluster = LogCluster(place)
         try:

@@ -1,4 +1,4 @@
-"""Mail: how many messages are accepted a second, how long a client waits for its 250, what a message costs."""
+"""Measures mail: messages accepted per second, the latency of the 250, and the CPU time per message."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _WARM_UP_S: Final = 0.6
 
 @dataclass(frozen=True, slots=True)
 class Case:
-    """A load."""
+    """One load pattern: the message size, the number of sessions, and whether each message gets a new session."""
 
     size: str
     sessions: int
@@ -35,7 +35,7 @@ class Case:
 
 
 def run_case(target: Target, case: Case, seconds: float) -> tuple[Load, float]:
-    """Load `target` so; return what the client saw, and the CPU of a message in µs, its delivery included."""
+    """Run `case` against `target`; return the client's result and the CPU µs per message, delivery included."""
     ports = target.ports()
     before = sum(target.cpu_s().values())
     found = load.send_mail(
@@ -43,19 +43,19 @@ def run_case(target: Target, case: Case, seconds: float) -> tuple[Load, float]:
     )
     target.wait_delivered()
     cpu_us = (sum(target.cpu_s().values()) - before) / found.count * 1e6
-    os.sync()  # leave no pages to be written to the next run
+    os.sync()  # leave no dirty pages for the next run
     return found, cpu_us
 
 
 def note(plan: BenchPlan, name: str, case: Case, target: Target, seconds: float) -> Load:
-    """Run `case` and note its figures as those of `name`."""
+    """Run `case` and record its figures under the prefix `name`."""
     found, cpu_us = run_case(target, case, seconds)
     prefix = f"{name}.{case.name}"
     plan.figures.add(f"{prefix}.rate", found.rate)
     plan.figures.add(f"{prefix}.p50_ms", found.p50_ms)
     plan.figures.add(f"{prefix}.p99_ms", found.p99_ms)
     plan.figures.add(f"{prefix}.cpu_us", cpu_us)
-    plan.figures.shapes[f"{prefix}.wait_ms"] = found.distribution()  # of the last round
+    plan.figures.shapes[f"{prefix}.wait_ms"] = found.distribution()  # only the last round's is kept
     plan.say(
         f"{name:10} {case.name:18} {found.rate:7.0f}/s  p50 {found.p50_ms:8.3f} ms  p99 {found.p99_ms:8.3f} ms  "
         f"CPU {cpu_us:6.0f} µs"
@@ -64,7 +64,7 @@ def note(plan: BenchPlan, name: str, case: Case, target: Target, seconds: float)
 
 
 def measure(plan: BenchPlan) -> None:
-    """The floor and one session beside it, round after round; then all sessions with all sizes over all nodes, once."""
+    """Compare one session's latency with its lower bound; then measure every size and session count on all nodes."""
     if plan.target:
         _grid(plan, MailLoad(plan.target))
         return
@@ -87,7 +87,7 @@ def measure(plan: BenchPlan) -> None:
 
 
 def beside_the_floor(plan: BenchPlan, leader: Target) -> None:
-    """One session at the leader, and the floor just before."""
+    """In each round, measure the lower bound on latency (`floor`), then the latency of one session at the leader."""
     for number in range(1, plan.rounds + 1):
         least = floor.measure(plan.directory, plan.seconds(1.0))
         plan.figures.add("floor.sync3.p50_us", least.sync_p50_us)
@@ -112,7 +112,7 @@ def _grid(plan: BenchPlan, target: Target) -> None:
 
 
 def halves(plan: BenchPlan) -> None:
-    """Two clusters take the same mail in turn: one as it is, one that runs on the plain halves."""
+    """Compare a cluster that runs the compiled implementation with one that runs the pure-Python implementation."""
     if not load.COMPILED:
         plan.figures.reasons["halves."] = "the compiled half is not built, or SMTPRAFT_PURE is set"
         return
@@ -134,7 +134,7 @@ def halves(plan: BenchPlan) -> None:
 
 
 def in_turn(plan: BenchPlan, targets: dict[str, NodesTarget]) -> None:
-    """Note `halves.NAME.*` of all targets, round after round."""
+    """Record `halves.NAME.*` for each target, alternating between the targets in every round."""
     case = Case("4k", 100)
     for target in targets.values():
         run_case(target, case, plan.seconds(_WARM_UP_S))
@@ -149,7 +149,7 @@ def in_turn(plan: BenchPlan, targets: dict[str, NodesTarget]) -> None:
 
 @dataclass(frozen=True)
 class MailLoad:
-    """A cluster that somebody else started: only what a client sees is known of it."""
+    """An already running cluster as a benchmark target. Only client-side figures are available."""
 
     smtp_ports: Sequence[int]
 
@@ -168,5 +168,5 @@ class MailLoad:
         return {}
 
     def wait_delivered(self) -> None:
-        """Nobody knows: leave it some time."""
+        """Sleep briefly, because the target's queue cannot be observed."""
         time.sleep(0.5)

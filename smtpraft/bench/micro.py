@@ -1,7 +1,7 @@
-"""The hot paths, compiled and pure in turn, and the consensus core: microseconds of one call, in one process.
+"""Microbenchmarks of the hot paths (compiled and pure Python) and of the consensus core, in microseconds per call.
 
-Not shown: cold caches, the event loop, anything that waits. A figure is the median of some repeats of many calls; what
-is divided by each other is repeated in turn, for the pace of a machine that others use changes within a second.
+Not measured: cold caches, the event loop, and any waiting. A figure is the median of several repeats of many calls. The
+two sides of a ratio are measured alternately, because the speed of a shared machine changes within a second.
 """
 
 from __future__ import annotations
@@ -28,15 +28,15 @@ from smtpraft.consensus import (
 from smtpraft.fastlog import Log
 from smtpraft.types import NodeId
 
-PEERS: Final = 4  # of a cluster of five
+PEERS: Final = 4  # in a cluster of five
 REPEATS: Final = 9
-CACHE_BYTES: Final = 1 << 20  # as a node does, the logs here forget the bytes of old entries
+CACHE_BYTES: Final = 1 << 20  # the logs here evict the bytes of old entries, as a node's log does
 _HALVES: Final = (("compiled", "smtpraft._fastlog"), ("pure", "smtpraft._purelog"))
 _BEAT: Final = (3, 1_000_000, 77, 999_000, 12345, 1_000_000, 999_999, 2**63, 10**12)
 
 
 def measure(figures: Figures, rounds: int, say: Callable[[str], None]) -> None:
-    """Note `micro.compiled.*`, `micro.pure.*`, `micro.cycle.*` and `micro.call`, a value a round."""
+    """Record `micro.compiled.*`, `micro.pure.*`, `micro.cycle.*` and `micro.call`, one value per round."""
     halves = [(name, import_module(module)) for name, module in _HALVES if find_spec(module) is not None]
     if len(halves) < 2:
         figures.reasons["micro.compiled."] = "the compiled half is not built"
@@ -60,7 +60,7 @@ def measure(figures: Figures, rounds: int, say: Callable[[str], None]) -> None:
 
 
 def _note(figures: Figures, samples: dict[str, Callable[[], float]]) -> None:
-    """Note the median of each, repeated in turn."""
+    """Run the samples alternately, `REPEATS` times each, and record the median of each."""
     values: dict[str, list[float]] = {name: [] for name in samples}
     for _ in range(REPEATS):
         for name, sample in samples.items():
@@ -70,14 +70,14 @@ def _note(figures: Figures, samples: dict[str, Callable[[], float]]) -> None:
 
 
 def _timed(calls: int, work: Callable[[], object]) -> float:
-    """Return the microseconds of CPU of each of `calls` that `work` does; others on this machine count for nothing."""
+    """Return the microseconds per call of `work`, which makes `calls` calls. Only this thread's CPU time counts."""
     began = time.thread_time_ns()
     work()
     return (time.thread_time_ns() - began) / 1e3 / calls
 
 
 def _call() -> float:
-    """Of an empty function, the loop around it taken off."""
+    """Return the microseconds of a call to an empty function, without the loop overhead."""
 
     def nothing() -> None:
         pass
@@ -112,7 +112,7 @@ def _append(half: ModuleType, count: int, calls: int) -> Callable[[], float]:
 
 
 def _verify_append(half: ModuleType) -> Callable[[], float]:
-    """A follower takes blocks of 100 entries of 256 bytes; the time of one entry."""
+    """Time a follower that verifies and appends blocks of 100 entries of 256 bytes; the result is per entry."""
     source = half.Log()
     blocks = [source.append(1, 7, 0, [bytes(256)] * 100) for _ in range(40)]
 
@@ -132,7 +132,7 @@ def _verify_append(half: ModuleType) -> Callable[[], float]:
 
 
 def _heartbeats(half: ModuleType) -> Callable[[], float]:
-    """What a leader of five sends and hears in one heartbeat interval: four frames out, four answers decoded."""
+    """Time one heartbeat interval of a leader of five nodes: encode four heartbeats and decode four responses."""
     answer = half.encode_heartbeat_response(*_BEAT[:8])[12:]
     encode, decode = half.encode_heartbeat, half.decode_heartbeat_response
 
@@ -168,11 +168,11 @@ QUESTIONS: Final[dict[str, Callable[[ModuleType], Callable[[], float]]]] = {
 }
 
 
-# ---- the core ----
+# ---- the consensus core ----
 
 
 class Trio:
-    """Three voters in memory: what they say to each other and to their disks arrives at once."""
+    """Three in-memory voters whose messages and disk writes complete at once."""
 
     def __init__(self) -> None:
         names = [NodeId(f"n{number}") for number in (1, 2, 3)]
@@ -189,9 +189,10 @@ class Trio:
         assert self.leader.role is Role.LEADER
 
     def settle(self) -> None:
-        """Carry everything to where it goes until nobody has anything to say; ask one after the other.
+        """Deliver messages, polling the nodes in turn, until no node has any left.
 
-        What goes to a disk or a state machine is done at once, and answered. In one function, for its own time counts.
+        Disk writes and apply requests are acknowledged at once. This is a single function because its own overhead is
+        part of the measurement.
         """
         nodes = self.nodes
         talk = True
@@ -219,7 +220,7 @@ class Trio:
 
 
 def cycle_us(batch: int, entries: int) -> float:
-    """Return the microseconds of an entry of 256 bytes: proposed, stored by three, committed, applied by three."""
+    """Return the microseconds to propose, replicate, commit and apply one 256-byte entry on three nodes."""
 
     trio = Trio()
     payloads = [bytes(256)] * batch

@@ -1,4 +1,4 @@
-"""What a suite is given: where to note figures, how much of everything, and how to say what it is doing."""
+"""The context of a benchmark suite: where to record figures, how much work to do, and how to report progress."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from smtpraft.bench.figures import Figures
 
 @dataclass
 class BenchPlan:
-    """How a run goes."""
+    """The settings and outputs that every suite receives."""
 
     figures: Figures
     directory: Path
@@ -22,21 +22,21 @@ class BenchPlan:
     quick: bool
     say: Callable[[str], None]
     target: Sequence[int] = ()
-    """SMTP ports of a cluster that is there already; else one is started."""
+    """The SMTP ports of an already running cluster. If empty, the suite starts its own."""
 
     def seconds(self, usual: float) -> float:
-        """Return how long a run of `usual` seconds is to be."""
+        """Return the duration of a run: `usual` seconds, but at most 0.5 in quick mode."""
         return min(usual, 0.5) if self.quick else usual
 
     def count(self, usual: int, quick: int) -> int:
-        """Return how many."""
+        """Return `quick` in quick mode, otherwise `usual`."""
         return quick if self.quick else usual
 
     @contextmanager
     def place(self, name: str) -> Iterator[Path]:
-        """A directory of its own, gone afterwards."""
+        """Yield a temporary directory and remove it afterwards."""
         path = Path(tempfile.mkdtemp(prefix=f"{name}-", dir=self.directory))
-        path.chmod(0o755)  # a peer's processes may run as another user
+        path.chmod(0o755)  # a compared system, such as Postfix, may run as another user
         try:
             yield path
         finally:

@@ -1,4 +1,4 @@
-"""What the kernel knows of a process: CPU time, memory, children. Linux only."""
+"""Reads the CPU time, memory and children of processes from /proc. Linux only."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ CALM_SHARE: Final = 0.15
 
 
 def cpu_seconds(pid: int, *, dead_children: bool = False) -> float:
-    """Return user and system time of all threads, to 10 ms; of dead children too if asked. 0 for one that is gone."""
+    """Return a process's user and system time (10 ms resolution), or 0 if it is gone; optionally add dead children."""
     fields = _stat(pid)
     if fields is None:
         return 0.0
@@ -23,7 +23,7 @@ def cpu_seconds(pid: int, *, dead_children: bool = False) -> float:
 
 
 def busy_share(seconds: float) -> float:
-    """Return which part of all CPUs' time is not idle, over the next `seconds`."""
+    """Return the fraction of all CPU time that is not idle during the next `seconds`."""
     before = _cpu_times()
     time.sleep(seconds)
     spent = [now - then for now, then in zip(_cpu_times(), before, strict=True)]
@@ -31,14 +31,14 @@ def busy_share(seconds: float) -> float:
 
 
 def wait_calm(seconds: float = 5.0) -> None:
-    """Return when little is going on here (a node that has just started fills segments with zeros), or in `seconds`."""
+    """Wait up to `seconds` for the machine to go idle. A newly started node is busy filling segments with zeros."""
     deadline = time.monotonic() + seconds
     while time.monotonic() < deadline and busy_share(0.3) > CALM_SHARE:
         pass
 
 
 def family(pid: int) -> dict[int, str]:
-    """Return the name of the process and of all that live below it."""
+    """Return the names of a process and all its descendants, by pid."""
     parents: dict[int, tuple[int, str]] = {}
     for entry in os.scandir("/proc"):
         if entry.name.isdecimal() and (fields := _stat(int(entry.name))) is not None:
@@ -50,13 +50,13 @@ def family(pid: int) -> dict[int, str]:
 
 
 def memory_mib(pid: int) -> tuple[float, float]:
-    """Return resident memory in MiB: all of it, and the anonymous part."""
+    """Return a process's total and anonymous resident memory, in MiB."""
     sizes = dict(_memory_lines(pid))
     return sizes["VmRSS"], sizes["RssAnon"]
 
 
 def disk_mib(directory: Path) -> float:
-    """Return the blocks that files below `directory` take, in MiB."""
+    """Return the disk space allocated to the files below `directory`, in MiB."""
     return sum(path.lstat().st_blocks * 512 for path in directory.rglob("*") if path.is_file()) / _MIB
 
 
@@ -65,7 +65,7 @@ def _cpu_times() -> list[int]:
 
 
 def _stat(pid: int) -> list[str] | None:
-    """Return the fields of /proc/PID/stat behind the name, and the name at the end."""
+    """Return the fields of /proc/PID/stat that follow the name, with the name appended; None if the process is gone."""
     try:
         text = Path(f"/proc/{pid}/stat").read_text()
     except (FileNotFoundError, ProcessLookupError):

@@ -1,4 +1,4 @@
-"""`smtpraft bench`: which suites run, what is said meanwhile, the table at the end."""
+"""`smtpraft bench`: selects and runs the suites, reports progress, and prints the table of results."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ _RED, _GREEN, _BOLD, _PLAIN = "\033[31m", "\033[32m", "\033[1m", "\033[0m"
 
 
 def bench(arguments: Namespace) -> int:
-    """Run suites, print the table; FAILED if a row fails.
+    """Run the selected suites and print the results; return FAILED if a target is missed.
 
     Raises:
         CommandError: nothing could be measured.
@@ -76,10 +76,10 @@ def bench(arguments: Namespace) -> int:
 
 
 def choose(only: str | None, suites: Mapping[str, Suite]) -> dict[str, Suite]:
-    """Return the suites that were asked for.
+    """Return the suites named in the comma-separated `only`, or all of them.
 
     Raises:
-        CommandError: one is not known.
+        CommandError: a name is unknown.
     """
     names = only.split(",") if only else list(suites)
     if unknown := [name for name in names if name not in suites]:
@@ -96,10 +96,10 @@ def run(
     target: Sequence[int] = (),
     say: Callable[[str], None] | None = None,
 ) -> Figures:
-    """Run `suites`, each in a directory below `directory` (default: the system's for temporary files).
+    """Run `suites`, each in a directory below `directory` (default: the system's temporary directory).
 
     Raises:
-        CommandError: one failed.
+        CommandError: a suite failed.
     """
     figures = Figures()
     for name, prefixes in _OF_SUITE.items():
@@ -133,7 +133,7 @@ def run(
 
 
 def facts(place: Path) -> dict[str, str]:
-    """Return what the machine is, and what runs on it."""
+    """Return a description of the machine and of the software versions."""
     return {
         "when": f"{dt.datetime.now(dt.UTC):%Y-%m-%d %H:%M} UTC",
         "command": " ".join(["smtpraft", *sys.argv[1:]]),
@@ -148,7 +148,7 @@ def facts(place: Path) -> dict[str, str]:
 
 
 def show(figures: Figures, verdicts: Sequence[TargetResult], style: str) -> None:
-    """Print everything: as JSON, or the grid and the table of verdicts."""
+    """Print the results: as JSON, or as a table of measurements and a table of targets."""
     if style == "json":
         table = [
             {
@@ -183,7 +183,7 @@ def show(figures: Figures, verdicts: Sequence[TargetResult], style: str) -> None
 
 
 def grid_rows(figures: Figures) -> list[tuple[str, ...]]:
-    """Return a line for each load of the grids."""
+    """Return one table row for each load pattern measured under `grid.*`."""
     found: list[tuple[str, ...]] = []
     for name in figures.values:
         if name.startswith("grid.") and name.endswith(".rate"):
@@ -208,7 +208,7 @@ def _ports(target: str | None) -> list[int]:
     """Return the SMTP ports of `HOST:PORT,…`.
 
     Raises:
-        CommandError: that is not what was given.
+        CommandError: an item is not a loopback address with a valid port.
     """
     ports = []
     for text in target.split(",") if target else []:
@@ -245,5 +245,5 @@ def _say(line: str) -> None:
 
 
 def _terminated(number: int, frame: object) -> NoReturn:
-    """Leave as Ctrl-C does: nothing is left running."""
+    """Treat SIGTERM like Ctrl-C, so that all child processes are stopped."""
     raise KeyboardInterrupt

@@ -1,4 +1,4 @@
-"""A server that takes all mail and throws it away: `python -m smtpraft.bench.sink PORT`."""
+"""An SMTP server that accepts and discards all mail: `python -m smtpraft.bench.sink PORT`."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class _Session(asyncio.Protocol):
         self._buffer = b""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast(asyncio.Transport, transport)  # uvloop's is one by its methods only
+        self._transport = cast(asyncio.Transport, transport)  # uvloop's transport is not a subclass
         self._transport.write(b"220 sink.example ESMTP\r\n")
 
     def data_received(self, data: bytes) -> None:
@@ -58,10 +58,10 @@ class _Session(asyncio.Protocol):
 
 @contextmanager
 def sink(port: int) -> Iterator[None]:
-    """Take mail at `port`, in a process of its own.
+    """Run the sink on `port` in a child process.
 
     Raises:
-        BenchFailed: it does not start.
+        BenchFailed: the sink does not start.
     """
     process = subprocess.Popen([sys.executable, "-m", __name__, str(port)], stdout=subprocess.PIPE)
     assert process.stdout is not None

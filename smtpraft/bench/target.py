@@ -1,4 +1,4 @@
-"""What is measured: something that takes mail at some ports, and the CPU that it has used so far."""
+"""The interface of a system under test: its SMTP ports and the CPU time that it has used."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from smtpraft.errors import SmtpRaftError
 
 
 class BenchFailed(SmtpRaftError):
-    """Something did not do what it must; a figure taken here would be of something else."""
+    """The system under test misbehaved, so the measurement is invalid."""
 
 
 class Target(Protocol):
-    """A system, the nodes of it that get the load, and what becomes of the mail."""
+    """A mail system under test: the nodes that receive the load, and the recipient that selects the route."""
 
     @property
     def name(self) -> str: ...
@@ -22,13 +22,13 @@ class Target(Protocol):
     def recipient(self) -> str: ...
 
     def ports(self) -> Sequence[int]:
-        """Where the sessions go, evenly. Asked before every run: a leader is where it is."""
+        """Return the SMTP ports to spread the sessions over. Called before every run, since the leader can change."""
         ...
 
     def cpu_s(self) -> Mapping[str, float]:
-        """By node, or by the name of processes that do the same; since it started."""
+        """Return the CPU seconds since the start, by node or by process name."""
         ...
 
     def wait_delivered(self) -> None:
-        """Return when nothing is left to be delivered."""
+        """Wait until no mail is left to deliver."""
         ...

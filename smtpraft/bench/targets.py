@@ -1,4 +1,4 @@
-"""The rows of `targets.toml`, and whether they hold. A target is a ratio to something measured in the same run."""
+"""Reads the targets in `targets.toml` and checks them. Most are ratios of figures measured in the same run."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _KNOWN: Final = {"what", "figure", "over", "least", "most", "stretch", "take", "
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """One line of the table: a figure, divided by the sum of others."""
+    """One target: limits on `figure` divided by the sum of the figures in `over`."""
 
     what: str
     figure: str
@@ -27,24 +27,24 @@ class Row:
     most: float | None
     stretch: float | None
     take: str
-    """Of many values: the `median`, or the `p99`."""
+    """The statistic taken over the values: `median` or `p99`."""
     unit: str
     digits: int
 
 
 @dataclass(frozen=True, slots=True)
 class TargetResult:
-    """What became of a row."""
+    """The measured result for one target."""
 
     row: Row
     values: tuple[float, ...]
     value: float | None
     reason: str = ""
-    """Why there is no value."""
+    """The reason why `value` is None."""
 
     @property
     def word(self) -> str:
-        """PASS, FAIL, or - if nothing was measured."""
+        """PASS, FAIL, or "-" if nothing was measured."""
         if self.value is None:
             return "-"
         if self.row.least is not None:
@@ -61,7 +61,7 @@ class TargetResult:
 
     @property
     def measured(self) -> str:
-        """The value, with the least and the greatest of the rounds."""
+        """The value as text, with the minimum and maximum over the rounds."""
         if self.value is None:
             return self.reason
         text = f"{self.value:.{self.row.digits}f}{self.row.unit}"
@@ -71,16 +71,16 @@ class TargetResult:
 
     @property
     def target(self) -> str:
-        """The limit."""
+        """The limit as text, such as "≥ 6"."""
         sign, limit = ("≥", self.row.least) if self.row.least is not None else ("≤", self.row.most)
         return f"{sign} {limit:g}{self.row.unit}"
 
 
 def rows(path: Path | None = None) -> list[Row]:
-    """Return the rows of `path`, or of the file that is part of the package.
+    """Return the targets in `path`, by default those in the packaged `targets.toml`.
 
     Raises:
-        ValueError: the file is not as it must be.
+        ValueError: the file is malformed.
     """
     text = path.read_text("utf-8") if path else files(__package__).joinpath("targets.toml").read_text("utf-8")
     found = []
@@ -109,7 +109,7 @@ def rows(path: Path | None = None) -> list[Row]:
 
 
 def judge(row: Row, figures: Figures) -> TargetResult:
-    """Return the verdict on `row`. Ratios are taken within a round, where both sides have as many."""
+    """Check one target. Ratios are taken round by round if all figures have as many values, else against medians."""
     for name in (row.figure, *row.over):
         if not figures.values.get(name):
             return TargetResult(row, (), None, f"{name}: {figures.why_not(name)}")
@@ -124,7 +124,7 @@ def judge(row: Row, figures: Figures) -> TargetResult:
 
 
 def taken(values: Sequence[float], how: str) -> float:
-    """Return the median of `values`, or what 99 of 100 do not exceed."""
+    """Return the median or the 99th percentile of `values`, as `how` says."""
     if how == "median":
         return median(values)
     return sorted(values)[max(0, math.ceil(len(values) * 0.99) - 1)]
