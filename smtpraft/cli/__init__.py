@@ -1,4 +1,4 @@
-"""What an operator types: serve, status, queue, config, demo. Each imports what it needs, no more."""
+"""The command line: serve, status, queue, config, demo and the rest. Each command imports only what it needs."""
 
 from __future__ import annotations
 

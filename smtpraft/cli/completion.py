@@ -1,4 +1,4 @@
-"""`smtpraft completion bash|zsh|fish`: a script for the shell, made from the grammar of the command line."""
+"""`smtpraft completion bash|zsh|fish`: generates a shell completion script from the argument parser."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ _FILES: Final = ("FILE", "DIR", "DATA_DIR", "NEW.toml")
 
 
 def script(parser: argparse.ArgumentParser, shell: str) -> str:
-    """Return what `shell` is to source.
+    """Return the completion script for `shell`.
 
     Raises:
-        KeyError: we do not know that shell.
+        KeyError: the shell is not supported.
     """
     return {"bash": _bash, "zsh": _zsh, "fish": _fish}[shell](read(parser))
 

@@ -21,7 +21,7 @@ from smtpraft.tls.certificates import doubts, read_certificates
 
 
 def check(path: str | None, style: str) -> int:
-    """Say whether a node could start with the file at `path` and this environment."""
+    """Report whether a node could start with the configuration at `path` and the current environment."""
     loaded, problems = examine(path, as_unit=True)
     problems += secret_problems(loaded.config)
     warnings = list(loaded.warnings)
@@ -46,7 +46,7 @@ def check(path: str | None, style: str) -> int:
 
 
 def secret_problems(config: Config) -> list[str]:
-    """Return why files with secrets, keys and certificates cannot be used."""
+    """Return the problems with the cluster secret, the admin tokens and the admin API's TLS files."""
     problems: list[str] = []
     for read in (
         lambda: read_secret(config.cluster.secret_file) if config.cluster.secret_file else None,
@@ -62,7 +62,7 @@ def secret_problems(config: Config) -> list[str]:
 
 
 def show(path: str | None, style: str, *, effective: bool) -> int:
-    """Print the settings that differ from the defaults, or with `effective` all of them and where each comes from."""
+    """Print the settings that are set explicitly, or with `effective` all settings and the source of each."""
     loaded = load_or_fail(path, as_unit=True)
     tree: dict[str, dict[str, object]] = msgspec.to_builtins(loaded.config)
     rows = [

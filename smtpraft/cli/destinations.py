@@ -1,4 +1,4 @@
-"""`smtpraft queue destinations`, `suspend` and `resume`: where mail waits, and whether it may go there."""
+"""`smtpraft queue destinations`, `suspend` and `resume`: list destinations, and pause or resume delivery to them."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from smtpraft.client.output import print_json, print_rows, printable
 
 
 def list_destinations(client: ApiClient, arguments: Namespace) -> int:
-    """Print those for which most mail waits, on all nodes together, and those that are suspended."""
+    """Print the destinations with the most waiting mail across the cluster, and the suspended ones."""
     answer, _ = client.read("/v1/overview")
     if answer.status != 200:
         raise CommandError(Exit.UNAVAILABLE, f"{answer.endpoint}: {answer.error()}")
@@ -36,7 +36,7 @@ def list_destinations(client: ApiClient, arguments: Namespace) -> int:
 
 
 def suspend(client: ApiClient, arguments: Namespace) -> int:
-    """Stop the mail of a destination on all nodes, or let it go again."""
+    """Suspend or resume delivery to a destination on all nodes."""
     body = {"destination": arguments.destination}
     if arguments.action == "suspend":
         body["why"] = arguments.why

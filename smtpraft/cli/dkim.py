@@ -1,4 +1,4 @@
-"""`smtpraft dkim new DOMAIN`: a key that signs a domain's mail, its DNS record, and its place in the settings."""
+"""`smtpraft dkim new DOMAIN`: generates a DKIM signing key, its DNS record and the setting that uses it."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ FOLDER: Final = Path("/etc/smtpraft")
 
 
 def new(arguments: Namespace) -> int:
-    """Write a new key file; print what makes it known to the world and to the nodes."""
+    """Write a new key file; print the DNS record to publish and the setting to add."""
     domain = canonical_domain(arguments.domain)
     selector = arguments.selector or ("ed1" if arguments.ed25519 else "s1")
     path = Path(arguments.out or FOLDER / f"dkim-{domain}-{selector}.pem")
@@ -66,7 +66,7 @@ def _make(*, ed25519: bool) -> tuple[bytes, str]:
 
 
 def _write(path: Path, pem: bytes) -> None:
-    """Write a file that is not there yet, for this user alone; leave nothing behind if that fails."""
+    """Create a new file that only this user can read; remove it if the write fails."""
     file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     try:
         with open(file, "wb") as out:

@@ -1,4 +1,4 @@
-"""How a command asks nodes: the options that all such commands share, and the client that is made of them."""
+"""The options shared by all commands that call the admin API, and the `ApiClient` built from them."""
 
 from __future__ import annotations
 
@@ -15,7 +15,10 @@ Command = Callable[[argparse.Namespace], int]
 
 
 def add_asking(parser: argparse.ArgumentParser, patience_s: float) -> None:
-    """Add the options to `parser`. One parser for each patience: parsers made of another share its defaults."""
+    """Add the connection options to `parser`, with `patience_s` as the default timeout.
+
+    Each default timeout needs its own parent parser, because argparse shares a parent's defaults with its children.
+    """
     parser.add_argument(
         "--endpoints",
         metavar="HOST:PORT,…",
@@ -39,7 +42,7 @@ def add_asking(parser: argparse.ArgumentParser, patience_s: float) -> None:
 
 
 def with_client(command: Callable[[ApiClient, argparse.Namespace], int]) -> Command:
-    """Return `command` as one that makes its client of the options."""
+    """Wrap `command` so that it is called with an `ApiClient` built from the parsed options."""
 
     def run(arguments: argparse.Namespace) -> int:
         from smtpraft.client.api import ApiClient, endpoints_from, tls_from, token_from
@@ -60,10 +63,10 @@ def with_client(command: Callable[[ApiClient, argparse.Namespace], int]) -> Comm
 
 
 def seconds(text: str) -> float:
-    """Return a number of seconds that was typed.
+    """Parse a command-line argument as a number of seconds.
 
     Raises:
-        ArgumentTypeError: it is none, or more than a day.
+        ArgumentTypeError: the text is not a positive number, or is more than a day.
     """
     try:
         value = float(text)

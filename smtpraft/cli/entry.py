@@ -1,4 +1,4 @@
-"""The program: it reads the command line, runs one command and ends with its exit status (sysexits)."""
+"""The program's entry point: parses the command line, runs one command and returns its exit status (sysexits)."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from smtpraft.client.output import printable, take_any_text
 __all__ = ["build_parser", "main"]
 
 _LINKS: Final = {"sendmail": ("sendmail",), "mailq": ("sendmail", "-bp"), "newaliases": ("sendmail", "-bi")}
-"""Names of links to this program, where others look for them, and what they stand for."""
+"""The commands implied when the program is started through a link with one of these traditional names."""
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -32,7 +32,7 @@ def main(argv: Sequence[str] | None = None) -> int:
             arguments = build_parser().parse_args(words)
             command: Command = arguments.command
             status = int(command(arguments))
-        if sys.stdout is not None:  # it is None when nobody gave us one: `>&-`
+        if sys.stdout is not None:  # None if stdout is closed: `>&-`
             sys.stdout.flush()
         return status
     except CommandError as error:
@@ -42,12 +42,12 @@ def main(argv: Sequence[str] | None = None) -> int:
     except KeyboardInterrupt:
         return 130
     except BrokenPipeError:
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # the reader has seen enough: `| head`
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # the reader closed the pipe: `| head`
         return 141
     except OSError as error:
         if error.errno != errno.ENOSPC:
             raise
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # what is buffered would fail again at the end
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # or the flush at exit would fail again
         print(f"smtpraft: cannot write the output: {error.strerror}", file=sys.stderr)
         return int(Exit.FAILED)
 

@@ -1,4 +1,4 @@
-"""The command line's grammar as data, for completions and the manual. Standard library only: a build reads it too."""
+"""The command-line grammar as data, for completions and the man page. Standard library only: the build imports it."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Option:
-    """An option: `names` as typed, `value` (empty: it takes none), what the value may be if that is a list."""
+    """A command-line option. `value` names its argument ("" if it takes none); `choices` lists the allowed values."""
 
     names: tuple[str, ...]
     value: str
@@ -19,7 +19,7 @@ class Option:
 
 @dataclass(frozen=True, slots=True)
 class Word:
-    """A positional argument. `many`: as many as you like; `optional`: none will do."""
+    """A positional argument. If `many`, it may be repeated; if `optional`, it may be omitted."""
 
     name: str
     choices: tuple[str, ...]
@@ -30,7 +30,7 @@ class Word:
 
 @dataclass(frozen=True, slots=True)
 class Subcommand:
-    """One command; `path` is what is typed after `smtpraft`. It has either actions or words."""
+    """A command. `path` is the words after `smtpraft`. It has subcommands (`actions`) or positionals (`words`)."""
 
     path: tuple[str, ...]
     help: str
@@ -40,7 +40,7 @@ class Subcommand:
 
 
 def read(parser: argparse.ArgumentParser, path: tuple[str, ...] = (), text: str = "") -> Subcommand:
-    """Return the grammar of `parser`, all commands below it included."""
+    """Return the grammar of `parser`, including all its subcommands."""
     options: list[Option] = []
     words: list[Word] = []
     actions: list[Subcommand] = []
@@ -68,7 +68,7 @@ def read(parser: argparse.ArgumentParser, path: tuple[str, ...] = (), text: str 
 
 
 def walk(command: Subcommand) -> Iterator[Subcommand]:
-    """Yield `command` and all below it, in the order of the help."""
+    """Yield `command` and all its subcommands, recursively, in the order of the help text."""
     yield command
     for below in command.actions:
         yield from walk(below)

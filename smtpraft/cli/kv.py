@@ -18,9 +18,9 @@ PAGE_KEYS = 500
 
 
 def get(client: ApiClient, arguments: Namespace) -> int:
-    """Print a value as it is, with a line end of ours if it has none and a person reads it.
+    """Print a key's value: unchanged to a pipe or file, escaped and with a final newline on a terminal.
 
-    Without a majority it is what one node knows, and the exit status says that it is no answer to build on.
+    If no majority is available, the value is one node's and may be stale; the exit status is then TEMPFAIL.
     """
     answer, status = _read(client, _path(arguments.key), {}, arguments)
     if answer.status == 404 and status == Exit.OK:
@@ -44,7 +44,7 @@ def get(client: ApiClient, arguments: Namespace) -> int:
 
 
 def _read(client: ApiClient, path: str, query: dict[str, str], arguments: Namespace) -> tuple[HttpAnswer, Exit]:
-    """Return the answer to a read, and TEMPFAIL if it was to be a majority's and is one node's."""
+    """Return the response to a read, and TEMPFAIL if a linearizable read had to fall back to one node's state."""
     if arguments.stale:
         return client.request("GET", f"{path}?{urlencode(query | {'linearizable': '0'})}"), Exit.OK
     answer, stale = client.read(path, query)
@@ -54,7 +54,7 @@ def _read(client: ApiClient, path: str, query: dict[str, str], arguments: Namesp
 
 
 def put(client: ApiClient, arguments: Namespace) -> int:
-    """Write a value, whatever was there; `kv cas` writes only at a revision."""
+    """Write a key's value: unconditionally, or for `kv cas` only if the key is at the given revision."""
     value = arguments.value.encode("utf-8", "surrogateescape")
     if arguments.value == "-":
         if sys.stdin is None:
@@ -75,7 +75,7 @@ def put(client: ApiClient, arguments: Namespace) -> int:
 
 
 def delete(client: ApiClient, arguments: Namespace) -> int:
-    """Delete a key, with `--revision` only if it is at that one."""
+    """Delete a key; with `--revision`, only if the key is at that revision."""
     body: Json = {"delete": True}
     if arguments.revision is not None:
         body["revision"] = arguments.revision
@@ -93,7 +93,7 @@ def delete(client: ApiClient, arguments: Namespace) -> int:
 
 
 def list_keys(client: ApiClient, arguments: Namespace) -> int:
-    """Print keys with their revisions and sizes, in the order of their bytes."""
+    """Print keys with their revisions and sizes, in byte order."""
     keys: list[Json] = []
     status = Exit.OK
     after, left = "", arguments.limit
@@ -102,7 +102,7 @@ def list_keys(client: ApiClient, arguments: Namespace) -> int:
         if after:
             query["after"] = after
         answer, now = _read(client, "/v1/kv", query, arguments)
-        if now != Exit.OK:  # one node's word, not some of each
+        if now != Exit.OK:  # read all further pages from the same node
             client, status, arguments.stale = replace(client, endpoints=[answer.endpoint]), now, True
         if answer.status != 200:
             _fail(answer)

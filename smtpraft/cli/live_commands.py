@@ -1,4 +1,4 @@
-"""`smtpraft events`, `where`, `trace` and `top`: what the cluster does, and where a message is."""
+"""`smtpraft events`, `where`, `trace` and `top`: watch the cluster's activity and follow a message."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ BARS: Final = " ▁▂▃▄▅▆▇█"
 
 
 def events(client: ApiClient, arguments: Namespace) -> int:
-    """Print events as they come, from the first endpoint that answers, until it ends or Ctrl-C."""
+    """Print the event stream of the first endpoint that answers, until the stream ends or the user presses Ctrl-C."""
     after = "&after=0" if arguments.recent else ""
     for seen, (name, event) in enumerate(client.stream(f"/v1/events?topics={arguments.topics}{after}"), start=1):
         if name == "dropped":
@@ -61,7 +61,7 @@ def where(client: ApiClient, arguments: Namespace) -> int:
 
 
 def trace(client: ApiClient, arguments: Namespace) -> int:
-    """Print the life of a message, step by step."""
+    """Print the history of a message, one row per step."""
     found = _message(client.request("GET", f"/v1/queue/{_id(arguments)}/trace"))
     if arguments.write_out == "json":
         print_json(found)
@@ -105,7 +105,7 @@ def _yes(value: object) -> str:
 
 
 def top(client: ApiClient, arguments: Namespace) -> int:
-    """Show the cluster, anew each second, until `q`; once, as text, if the output is no terminal or with `--once`."""
+    """Show the cluster overview every second until `q`; print it only once with `--once` or without a terminal."""
     if arguments.write_out == "json":
         print_json(_overview(client))
         return Exit.OK
@@ -138,7 +138,7 @@ def _show(screen: curses.window, overview: Callable[[], dict[str, Any]]) -> None
             lines = [(f"no endpoint answers: {error}", "bad")]
         screen.erase()
         for row, (text, style) in enumerate([*lines, ("", ""), ("q: quit", "soft")][: height - 1]):
-            with contextlib.suppress(curses.error):  # the window has just become smaller
+            with contextlib.suppress(curses.error):  # the window may have just shrunk
                 known = text.encode(screen.encoding, "smtpraft").decode(screen.encoding)
                 screen.addnstr(row, 0, known, max(1, width - 1), styles[style])
         screen.refresh()
@@ -147,7 +147,7 @@ def _show(screen: curses.window, overview: Callable[[], dict[str, Any]]) -> None
 
 
 def lines_of(view: dict[str, Any], width: int) -> list[tuple[str, str]]:
-    """Return the lines of the screen, each with its style: `head`, `bad`, `soft` or none."""
+    """Return the lines of the `top` screen, each with its style: `head`, `bad`, `soft` or ""."""
     cluster, now, queue = view["cluster"], view["history"]["now"], view["queue"]
     whole = cluster["up"] == len(view["nodes"]) and cluster["has_quorum"]
     state = f"{cluster['up']} of {len(view['nodes'])} nodes" + ("" if cluster["has_quorum"] else ", NO MAJORITY")

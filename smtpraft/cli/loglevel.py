@@ -1,4 +1,4 @@
-"""`smtpraft log level [LEVEL]`: on every endpoint that was named."""
+"""`smtpraft log level [LEVEL]`: shows or sets the log level on every given endpoint."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from smtpraft.client.output import print_json, print_rows
 
 
 def level(client: ApiClient, arguments: argparse.Namespace) -> int:
-    """Say or set the level of each endpoint.
+    """Print or set the log level of each endpoint.
 
     Raises:
-        CommandError: one of them did not answer; the others are done all the same.
+        CommandError: an endpoint failed. The other endpoints are still handled.
     """
     rows: list[tuple[str, object]] = []
     failures = []

@@ -1,4 +1,4 @@
-"""`smtpraft manual`: the page of man(1), made from the grammar of the command line."""
+"""`smtpraft manual`: generates the man page from the argument parser."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ _FILES: Final = (
 
 
 def page(parser: argparse.ArgumentParser) -> str:
-    """Return the whole page, for troff."""
+    """Return the man page as troff source."""
     root = read(parser)
     lines = [
         f'.TH SMTPRAFT 1 "" "smtpraft {__version__}" "User Commands"',
@@ -89,6 +89,6 @@ def _escape(text: str) -> str:
 
 
 def _plain(text: str) -> str:
-    """A line of text: no leading dot or quote may make a request of it."""
+    """Escape a line of text so that troff does not take a leading dot or quote for a request."""
     text = _escape(text)
     return "\\&" + text if text[:1] in (".", "'") else text

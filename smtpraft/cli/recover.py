@@ -1,4 +1,4 @@
-"""`smtpraft recover`: when a majority is lost for good. Looks first; builds only when told that loss is accepted."""
+"""`smtpraft recover`: salvages the state after a majority is lost for good. Only reports unless --accept-data-loss."""
 
 from __future__ import annotations
 
@@ -26,12 +26,15 @@ COLUMNS: Final = ("DIRECTORY", "NODE", "TERM", "LAST TERM", "LAST", "COMMIT", "A
 
 
 def recover(arguments: argparse.Namespace) -> int:
-    """Compare the directories, say what would be lost; with --accept-data-loss build what a new cluster begins with."""
+    """Compare the surviving data directories and report what would be lost.
+
+    With --accept-data-loss, also write the snapshot from which a new cluster starts.
+    """
     target = Path(arguments.save)
     if target.exists():
         raise CommandError(Exit.FAILED, f"{target} is there already; it is not overwritten")
     if arguments.config:
-        options_of(arguments.config)  # what is wrong with it is better known before anything is made
+        options_of(arguments.config)  # fail on a bad configuration before anything is created
     try:
         workspace = tempfile.mkdtemp(prefix=".smtpraft-recover-", dir=target.parent)
         salvage = Salvage(arguments.directories, workspace, _machine)
@@ -61,7 +64,7 @@ def recover(arguments: argparse.Namespace) -> int:
         try:
             built = restore_into(str(target), arguments.config)
         except BaseException:
-            target.unlink(missing_ok=True)  # the same command is typed again, once what was wrong is right
+            target.unlink(missing_ok=True)  # so that the same command can be run again after the fix
             raise
     if arguments.write_out == "json":
         print_json(report | {"recovered": built})
@@ -80,7 +83,7 @@ def _machine(directory: str, node: NodeId, read_entry: Callable[[int], bytes]) -
 
 
 def _report(salvage: Salvage) -> dict[str, object]:
-    """Return what is known of each survivor, and what would be lost."""
+    """Return the log position of each surviving directory, and the messages that would be lost."""
     survivors = [
         {
             "directory": each.directory,

@@ -1,10 +1,10 @@
-"""`smtpraft report`: one archive for a bug report: what every endpoint says of itself, and of this machine. No secrets.
+"""`smtpraft report`: collects the status of every endpoint and of this machine in one archive for a bug report.
 
-    report-TIME/NODE/status.json, overview.json, members.json, metrics.txt, readyz.txt, events.txt, error.txt
+    report-TIME/endpoint-N/status.json, overview.json, members.json, metrics.txt, readyz.txt, events.txt, error.txt
     report-TIME/machine.json
 
-No mail, no address of a sender or recipient, no token, no key: what is asked for has none of them, and what a stranger
-may have written (the last reply of a destination) is left out.
+The archive holds no mail, sender or recipient address, token or key: the queried routes return none of these. The last
+reply of a destination is left out, because a remote server wrote it.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ EVENTS_S: Final = 1.5
 
 
 def report(client: ApiClient, arguments: Namespace) -> int:
-    """Write the archive; return UNAVAILABLE if no endpoint answered, with what is known here in it all the same."""
+    """Write the archive. If no endpoint answers, it still describes this machine, and the result is UNAVAILABLE."""
     client.check_files()
     stamp = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
     path = Path(arguments.file or f"smtpraft-report-{stamp}.tar.gz")
@@ -92,7 +92,7 @@ def _facts(client: ApiClient, endpoint: str) -> Iterator[tuple[str, str]]:
             if event_name == "cluster":
                 lines.append(json.dumps(event))
     except CommandError:
-        pass  # nothing more came within EVENTS_S
+        pass  # no further event arrived within EVENTS_S
     yield "events.txt", "".join(f"{line}\n" for line in lines)
 
 

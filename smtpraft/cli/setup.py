@@ -1,4 +1,4 @@
-"""`smtpraft setup [DIR]`: a cluster's secret and its operators' token, where `smtpraft@.service` reads them."""
+"""`smtpraft setup [DIR]`: creates the cluster secret and the admin token where `smtpraft@.service` reads them."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ FILES: Final = {"secret": "cluster.secret_file", "admin-token": "admin.token_fil
 
 
 def setup(arguments: Namespace) -> int:
-    """Make what is missing, for this user alone; what is there stays as it is."""
+    """Create the missing files, readable only by this user. Existing files are not changed."""
     directory = Path(arguments.directory)
     made: dict[str, bool] = {}
     try:
@@ -36,7 +36,7 @@ def setup(arguments: Namespace) -> int:
 
 
 def _make(path: Path) -> bool:
-    """Write 32 random bytes in hexadecimal; return False if the file is there."""
+    """Create a file with 32 random bytes in hexadecimal; return False if it already exists."""
     try:
         file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     except FileExistsError:

@@ -1,4 +1,4 @@
-"""`smtpraft simulate`: thousands of bad days, each from a seed, in virtual time."""
+"""`smtpraft simulate`: runs many fault simulations in virtual time, each determined by its seed."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ FRESH: Final = 10**9
 
 
 def simulate(arguments: argparse.Namespace) -> int:
-    """Live the days that were asked for; say what they showed. The exit status tells whether a promise was broken."""
+    """Simulate the requested seeds and print the results; return FAILED if a run violates an invariant."""
     first, count = _seeds(arguments)
     only = _faults(arguments.only)
     orders = [Order(seed, arguments.nodes, arguments.seconds, only) for seed in range(first, first + count)]
-    if arguments.fresh and arguments.write_out != "json":  # Now: a run that is killed, or hangs, reports nothing.
+    if arguments.fresh and arguments.write_out != "json":  # print now, in case the run hangs or is killed
         print(f"fresh seeds {first} to {first + count - 1}; again: --seed {first} --seeds {count}", flush=True)
     totals = Totals()
     progress = _Progress(count, quiet=arguments.write_out == "json")
@@ -44,7 +44,7 @@ def simulate(arguments: argparse.Namespace) -> int:
 
 
 def _seeds(arguments: argparse.Namespace) -> tuple[int, int]:
-    """Return the first seed and how many."""
+    """Return the first seed and the number of seeds."""
     if arguments.fresh:
         return secrets.randbelow(FRESH), arguments.seeds or 1000
     if arguments.seed is not None:
@@ -63,7 +63,7 @@ def _faults(text: str | None) -> frozenset[str] | None:
 
 
 class _Progress:
-    """One line on the terminal, rewritten once a second; nothing where nobody looks."""
+    """A progress line on stderr, updated once a second. Shown only on a terminal."""
 
     def __init__(self, count: int, *, quiet: bool) -> None:
         self._count = count
@@ -97,7 +97,7 @@ class _Progress:
 
 
 def _tell(order: Order, day: Day) -> None:
-    """One violation, so that a stranger can go on from here."""
+    """Print one violation, with its trace and the command that reproduces it."""
     print(f"VIOLATION of {day.rule} on {day.plan}, event {day.events}")
     print(f"  {day.text.rstrip()}")
     print("  last steps (seconds, node, what):")

@@ -19,11 +19,11 @@ from smtpraft.cluster.snapshot.format import SnapshotInfo
 if TYPE_CHECKING:
     from smtpraft.cluster.settings import NodeOptions
 
-MAKE_S: Final = 600.0  # the node copies its state before the first byte comes
+MAKE_S: Final = 600.0  # the node copies its state before it sends the first byte
 
 
 def save(client: ApiClient, arguments: argparse.Namespace) -> int:
-    """Save the state of the first node that answers; the file appears when all of it is there, checked and synced."""
+    """Save a snapshot from the first node that answers. The file appears only once complete, verified and synced."""
     target = Path(arguments.file)
     if target.exists():
         raise CommandError(Exit.FAILED, f"{target} is there already; a backup is never overwritten")
@@ -51,21 +51,21 @@ def save(client: ApiClient, arguments: argparse.Namespace) -> int:
 
 
 def status(arguments: argparse.Namespace) -> int:
-    """Read the whole file, and say what is in it."""
+    """Verify a snapshot file and print its metadata."""
     info, _ = checked(arguments.file)
     _print(facts(arguments.file, info), arguments.write_out)
     return Exit.OK
 
 
 def restore(arguments: argparse.Namespace) -> int:
-    """Begin a new cluster, or this node of it, with the state in the file."""
+    """Initialise this node of a new cluster from a snapshot file."""
     restored = restore_into(arguments.file, arguments.config)
     _print(restored, arguments.write_out)
     return Exit.OK
 
 
 def options_of(config_path: str | None) -> NodeOptions:
-    """Return what the node of the configuration at `config_path` is told.
+    """Return the node options from the configuration at `config_path`.
 
     Raises:
         CommandError: the configuration cannot be used.
@@ -81,10 +81,10 @@ def options_of(config_path: str | None) -> NodeOptions:
 
 
 def restore_into(file: str, config_path: str | None) -> dict[str, object]:
-    """Make the data directory of the configuration at `config_path` from `file`; return what to print.
+    """Create the data directory named in the configuration from the snapshot `file`; return the facts to print.
 
     Raises:
-        CommandError: it cannot be; the text says why. Nothing is left of what was begun.
+        CommandError: the restore failed. Anything that it had created is removed.
     """
     from smtpraft.cluster.snapshot.backup import CannotRestore
     from smtpraft.cluster.snapshot.backup import restore as restore_node
@@ -124,7 +124,7 @@ def restore_into(file: str, config_path: str | None) -> dict[str, object]:
 
 
 def _names_in(directory: str) -> frozenset[str] | None:
-    """Return what is in a directory, None if it is not there."""
+    """Return the names in a directory, or None if it does not exist."""
     try:
         return frozenset(os.listdir(directory))
     except FileNotFoundError:
@@ -132,7 +132,7 @@ def _names_in(directory: str) -> frozenset[str] | None:
 
 
 def _remove_new(directory: str, before: frozenset[str] | None) -> None:
-    """Take back what a restore has begun: a directory was new, or empty, or it would have been refused."""
+    """Remove the files that a failed restore created. `before` is the earlier listing; if None, remove `directory`."""
     for name in (_names_in(directory) or frozenset()) - (before or frozenset()):
         path = os.path.join(directory, name)
         if os.path.isdir(path) and not os.path.islink(path):
@@ -144,10 +144,10 @@ def _remove_new(directory: str, before: frozenset[str] | None) -> None:
 
 
 def checked(path: str) -> tuple[SnapshotInfo, int]:
-    """Return what `check_file` does.
+    """Verify a snapshot file and return the result of `check_file`.
 
     Raises:
-        CommandError: the file cannot be read, or is none.
+        CommandError: the file cannot be read, or is not a valid snapshot.
     """
     try:
         return check_file(path)
@@ -158,7 +158,7 @@ def checked(path: str) -> tuple[SnapshotInfo, int]:
 
 
 def facts(path: str, info: SnapshotInfo) -> dict[str, object]:
-    """Return what an operator wants to know of a snapshot."""
+    """Return the snapshot metadata that is shown to the operator."""
     return {
         "file": path,
         "cluster_id": info.cluster_id,

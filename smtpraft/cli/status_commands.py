@@ -1,4 +1,4 @@
-"""What can be typed to look at a cluster: events, top, where, trace, check, report. Nothing heavy is imported here."""
+"""The parsers of the commands that inspect a cluster: events, top, where, trace, check, report. Imports are lazy."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 def add_looking(
     commands: Any, remote: Any, patient: Any, positive: Callable[[str], int], remote_command: Callable[[Run], Any]
 ) -> None:
-    """Add these commands to the grammar; `remote_command` makes a command of what wants a client."""
+    """Add the inspection commands to `commands`. `remote_command` wraps a function that needs an `ApiClient`."""
     events = commands.add_parser("events", parents=[patient], help="what changes, as it happens")
     events.add_argument("--topics", metavar="TOPIC,…", default="cluster", help="cluster (the default), queue, or both")
     events.add_argument("--recent", action="store_true", help="begin with the last 500 of the cluster")

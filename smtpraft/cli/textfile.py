@@ -1,4 +1,4 @@
-"""Small text files as people's editors save them: with a byte-order mark, in UTF-16, with any line ends."""
+"""Reads small text files as editors save them: UTF-8 or UTF-16, with a byte-order mark, with any line endings."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ _MARKS: Final = ((codecs.BOM_UTF8, "utf-8"), (codecs.BOM_UTF16_LE, "utf-16-le"),
 
 
 def read_text(path: str, bytes_max: int) -> str:
-    """Return the text in a file (`-`: stdin), its lines ended by LF.
+    """Return the text of a file (`-` is stdin), with LF line endings.
 
     Raises:
-        CommandError: there is none. The text never holds what the file does.
+        CommandError: the file is unreadable, too long or badly encoded. The error never quotes its content.
     """
     where = "stdin" if path == "-" else path
     if path == "-" and sys.stdin is None:

@@ -1,4 +1,4 @@
-"""`smtpraft wal verify` and `wal dump`: the log of a node that is stopped."""
+"""`smtpraft wal verify` and `wal dump`: inspect the write-ahead log of a stopped node."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from smtpraft.storage.inspection import LogReport, Piece, dump, verify
 
 
 def wal_verify(arguments: Namespace) -> int:
-    """Read the whole log; exit 1 if something that had been synced is missing or damaged."""
+    """Read the whole log; exit with 1 if synced data is missing or damaged."""
     try:
         verdict = verify(_directory(arguments))
     except (SmtpRaftError, OSError) as error:
@@ -58,7 +58,7 @@ def _facts(verdict: LogReport) -> dict[str, object]:
 
 
 def wal_dump(arguments: Namespace) -> int:
-    """Print every batch, with `--entries` every entry; as JSON one object a line. Exit 1 if one of them is damaged."""
+    """Print every batch, and with `--entries` every entry (JSON: one object per line). Exit with 1 on damage."""
     damaged = False
     as_json = arguments.write_out == "json"
     if not as_json:
