@@ -1,8 +1,8 @@
-"""What the commands share, `serve` among them: standard library only, so that a command starts at once.
+"""Code shared by all commands, including `serve`. It uses only the standard library, so that commands start fast.
 
-api        the admin API's client
-own        where the node of this machine is asked
-document   a configuration file as text and as TOML
-output     how results look
+api        the client of the admin API
+own        finds the admin endpoint of the local node
+document   reads a configuration file as TOML
+output     formats results
 exits      exit statuses, and the error that carries one
 """

@@ -1,4 +1,4 @@
-"""The command line's side of the admin API: blocking, standard library only, so that a command starts at once."""
+"""The command line's client of the admin API: blocking, and standard library only so that commands start fast."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ JsonValue = str | int | float | bool | None | list["JsonValue"] | Json
 
 
 class EndpointError(Exception):
-    """One endpoint gave no answer at all. The text says which and why; `sent`: it may have got the request though."""
+    """An endpoint gave no HTTP response. `sent` is True if it may have received the request anyway."""
 
     def __init__(self, text: str, *, sent: bool = False) -> None:
         super().__init__(text)
@@ -38,19 +38,19 @@ class EndpointError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class HttpAnswer:
-    """An HTTP answer of `endpoint`."""
+    """An HTTP response from `endpoint`."""
 
     endpoint: str
     status: int
     body: bytes
     note: str = ""
-    """What keeps this user from an answer that needs a role."""
+    """Why the client has no token; appended to the error text of a 401 or 403."""
 
     def json(self) -> Json:
-        """Return the body, an object.
+        """Return the body as a JSON object.
 
         Raises:
-            CommandError: it is something else: whatever answers there is no smtpraft.
+            CommandError: the body is not a JSON object, so the server is not smtpraft.
         """
         try:
             value = json.loads(self.body)
@@ -61,7 +61,7 @@ class HttpAnswer:
         return value
 
     def error(self) -> str:
-        """Return what the endpoint said was wrong."""
+        """Return the error text in the response, or the HTTP status if it has none."""
         try:
             text = str(json.loads(self.body)["error"])
         except (ValueError, KeyError, TypeError):
@@ -69,7 +69,7 @@ class HttpAnswer:
         return f"{text} ({self.note})" if self.note and self.status in (401, 403) else text
 
     def code(self) -> str:
-        """Return the code by which programs know what was wrong, "" if there is none."""
+        """Return the machine-readable error code, or "" if the response has none."""
         try:
             return str(json.loads(self.body).get("code", ""))
         except (ValueError, AttributeError):
@@ -78,7 +78,7 @@ class HttpAnswer:
 
 @dataclass(frozen=True, slots=True)
 class Tls:
-    """Files for HTTPS endpoints: an authority to trust, a certificate of our own and its key."""
+    """The files for HTTPS endpoints: the CA certificate to trust, and the client certificate with its key."""
 
     cacert: str = ""
     cert: str = ""
@@ -99,27 +99,27 @@ class _UnixConnection(http.client.HTTPConnection):
 
 @dataclass(frozen=True, slots=True)
 class ApiClient:
-    """Talks to the first of `endpoints` that can answer."""
+    """An admin API client that uses the first of `endpoints` that can answer."""
 
     endpoints: Sequence[str]
     timeout_s: float = 5.0
     token: str = field(default="", repr=False)
     tls: Tls = Tls()
     note: str = ""
-    """Why there is no token, though this machine's configuration names one."""
+    """Why there is no token although the local configuration names a token file."""
     token_named: bool = True
-    """Somebody typed which token. One that the configuration names is not shown to Unix sockets, which need none."""
+    """True if the user chose the token. A token from the configuration is not sent to Unix sockets, which need none."""
 
     def tls_context(self) -> ssl.SSLContext:
-        """Return what HTTPS endpoints are met with.
+        """Return the TLS context for HTTPS endpoints.
 
         Raises:
-            CommandError: a file cannot be used.
+            CommandError: a certificate or key file cannot be used.
         """
         cacert, cert, key = self.tls.cacert, self.tls.cert, self.tls.key
         for option, path in (("--cacert", cacert), ("--cert", cert), ("--key", key)):
             try:
-                if path:  # ssl does not say which of its files is missing
+                if path:  # the ssl module does not say which file is missing
                     Path(path).open("rb").close()
             except OSError as error:
                 raise CommandError(Exit.CONFIG, f"{option} {path}: {error.strerror}") from None
@@ -129,7 +129,7 @@ class ApiClient:
             if cert:
                 used = f"--cert {cert} --key {key}" if key else f"--cert {cert}"
                 context.load_cert_chain(cert, key or None)
-        except OSError as error:  # ssl.SSLError is one
+        except OSError as error:  # includes ssl.SSLError
             raise CommandError(Exit.CONFIG, f"{used}: cannot be used: {error}") from None
         return context
 
@@ -138,19 +138,19 @@ class ApiClient:
         return {"Authorization": f"Bearer {self.token}"} if wanted else {}
 
     def check_files(self) -> None:
-        """Look at the files for HTTPS endpoints, if there are such: one that cannot be used is no endpoint's fault.
+        """Check the TLS files if any endpoint uses HTTPS, so that a bad file is not reported as an endpoint failure.
 
         Raises:
-            CommandError: one cannot be used.
+            CommandError: a certificate or key file cannot be used.
         """
         if any(endpoint.startswith("https://") for endpoint in self.endpoints):
             self.tls_context()
 
     def _connection(self, endpoint: str) -> http.client.HTTPConnection:
-        """Return a connection to `unix:PATH`, `https://HOST:PORT` or `[http://]HOST:PORT`, not open yet.
+        """Return an unopened connection to `unix:PATH`, `https://HOST:PORT` or `[http://]HOST:PORT`.
 
         Raises:
-            InvalidURL: the port is none.
+            InvalidURL: the port is not a number.
         """
         if endpoint.startswith("unix:"):
             return _UnixConnection(endpoint.removeprefix("unix:"), self.timeout_s)
@@ -160,10 +160,10 @@ class ApiClient:
         return http.client.HTTPConnection(endpoint.removeprefix("http://").rstrip("/"), timeout=self.timeout_s)
 
     def stream(self, path: str) -> Iterator[tuple[str, dict[str, Any]]]:
-        """Yield name and content of the server-sent events of the first endpoint that answers, until it ends them.
+        """Yield (name, data) for each server-sent event from the first endpoint that answers, until the stream ends.
 
         Raises:
-            CommandError: none answers with a stream, or it is silent for `timeout_s`.
+            CommandError: no endpoint returns a stream, or the stream breaks or is silent for `timeout_s`.
         """
         failures = []
         for endpoint in self.endpoints:
@@ -194,10 +194,10 @@ class ApiClient:
         raise CommandError(Exit.UNAVAILABLE, *failures)
 
     def ask(self, endpoint: str, method: str, path: str, body: Json | None = None) -> HttpAnswer:
-        """Return the answer of this one endpoint.
+        """Send a request to one endpoint and return its response.
 
         Raises:
-            EndpointError: there is none.
+            EndpointError: the endpoint gave no response.
         """
         host = (
             ""
@@ -234,13 +234,14 @@ class ApiClient:
     def request(
         self, method: str, path: str, body: Json | None = None, *, next_on: Sequence[int] = (503,)
     ) -> HttpAnswer:
-        """Return the first answer that is neither missing nor one of `next_on`: "not now", unless said otherwise.
+        """Try the endpoints in order; return the first response whose status is not in `next_on`.
 
-        A request that changes something goes to the next endpoint only if this one was never reached or refused it:
-        all of these requests may be repeated without harm.
+        The request must be idempotent, because it goes to the next endpoint whenever one gives no response or a status
+        in `next_on`. Use `request_once` for other requests.
 
         Raises:
-            CommandError: no endpoint could; TEMPFAIL if one was there but has no quorum, else UNAVAILABLE.
+            CommandError: every endpoint failed. The status is TEMPFAIL if one answered with a status in `next_on`
+                (503: no quorum), otherwise UNAVAILABLE.
         """
         failures = []
         status = Exit.UNAVAILABLE
@@ -258,7 +259,7 @@ class ApiClient:
         raise CommandError(status, *failures)
 
     def read(self, path: str, query: Mapping[str, str] | None = None) -> tuple[HttpAnswer, bool]:
-        """Return what a majority says; in an outage what one node knows, and True.
+        """Return (response, stale): a linearizable read, or without a majority one node's possibly stale state.
 
         Raises:
             CommandError: no endpoint answers.
@@ -295,10 +296,10 @@ class ApiClient:
         return answer
 
     def request_once(self, method: str, path: str, body: Json | None = None) -> HttpAnswer:
-        """Return an answer to what must not be done twice: the next endpoint is asked only if this one surely did not.
+        """Send a non-idempotent request. The next endpoint is tried only if this one certainly did not execute it.
 
         Raises:
-            CommandError: as `request`; TEMPFAIL too if it is not known whether it was done.
+            CommandError: as for `request`; also TEMPFAIL if the outcome is unknown.
         """
         failures = []
         status = Exit.UNAVAILABLE
@@ -320,10 +321,10 @@ class ApiClient:
         raise CommandError(status, *failures)
 
     def fetch(self, path: str, target: BinaryIO) -> str:
-        """Write the body of the first endpoint that answers with 200 to `target`, however long; return which it was.
+        """Stream the body of the first 200 response into `target`; return the endpoint that sent it.
 
         Raises:
-            CommandError: none did, or the answer broke off.
+            CommandError: no endpoint answered with 200, or the body was cut short.
             OSError: `target` cannot be written.
         """
         failures = []
@@ -372,7 +373,7 @@ class ApiClient:
             answer, stale = source.read("/v1/queue", query)
             if stale and source is self:
                 warn_stale(answer)
-                source = replace(self, endpoints=[answer.endpoint])  # one node's word, not some of each
+                source = replace(self, endpoints=[answer.endpoint])  # read all further pages from the same node
             if answer.status != 200:
                 raise CommandError(Exit.UNAVAILABLE, f"{answer.endpoint}: {answer.error()}")
             content = answer.json()
@@ -390,7 +391,7 @@ class ApiClient:
 
 
 def warn_stale(answer: HttpAnswer) -> None:
-    """Say on stderr that `answer` is what one node knows."""
+    """Warn on stderr that `answer` comes from a single node and may be stale."""
     text = f"no majority answers: this is what {answer.endpoint} knows, and may be out of date"
     print(f"smtpraft: {text}", file=sys.stderr)
 
@@ -412,9 +413,9 @@ def _reason(error: Exception) -> str:
 
 
 def endpoints_from(text: str | None, config: str | None = None) -> tuple[list[str], str]:
-    """Return the endpoints of `--endpoints`, `--config` or SMTPRAFT_ENDPOINTS, or this machine's own nodes.
+    """Return the endpoints from `--endpoints`, `--config` or SMTPRAFT_ENDPOINTS, or else those of the local nodes.
 
-    And the file with the token that these want, "" if none is known.
+    The second value is the token file for these endpoints, or "" if none is known.
 
     Raises:
         CommandError: `config` cannot be read.
@@ -428,7 +429,7 @@ def endpoints_from(text: str | None, config: str | None = None) -> tuple[list[st
 
 
 def _whole(endpoint: str) -> str:
-    """Return an endpoint as it is meant: `8025`, `:8025` and `mx1` lack something that everybody knows."""
+    """Expand a shorthand such as `8025`, `:8025`, `mx1` or a socket path into a full endpoint."""
     if endpoint.startswith(("unix:", "http://", "https://")):
         return endpoint
     return f"unix:{endpoint}" if endpoint.startswith(("/", "./")) else dialled(endpoint.rstrip("/"))
@@ -445,12 +446,14 @@ def tls_from(cacert: str | None, cert: str | None, key: str | None) -> Tls:
 
 
 def token_from(path: str | None, configured: str = "") -> tuple[str, str]:
-    """Return the bearer token in the file of `--token-file`, SMTPRAFT_TOKEN_FILE or the configuration, or nothing.
+    """Return (token, note), reading the file from `--token-file`, SMTPRAFT_TOKEN_FILE or the configuration.
 
-    And why there is none, if the one of the configuration is not for this user: some questions need none.
+    The token is "" if no file is named. If only the configuration names the file and it cannot be read, the token is ""
+    and the note says why. That is not an error, because some requests need no token.
 
     Raises:
-        CommandError: the file cannot be read, or holds no token. The text never holds what the file does.
+        CommandError: the user's file cannot be read, or a file holds no valid token. The error never quotes its
+            content.
     """
     named = path or os.environ.get("SMTPRAFT_TOKEN_FILE", "")
     if not (path := named or configured):

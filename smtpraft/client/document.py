@@ -1,6 +1,6 @@
-"""A configuration file as text and as TOML, with all of its mistakes at once, each with its line.
+"""Reads a configuration file as TOML and reports all its syntax errors at once, each with its line number.
 
-TOML is UTF-8. What marks its encoding (Windows writes UTF-16 with a mark) is read by it all the same.
+TOML is UTF-8, but a file with a byte-order mark is decoded as the mark says (Windows writes UTF-16).
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import Any, Final
 
 _MARKS: Final = (
     (codecs.BOM_UTF8, "utf-8-sig"),
-    (codecs.BOM_UTF32_LE, "utf-32"),  # before UTF-16, whose mark it begins with
+    (codecs.BOM_UTF32_LE, "utf-32"),  # before UTF-16, whose mark is a prefix of this one
     (codecs.BOM_UTF32_BE, "utf-32"),
     (codecs.BOM_UTF16_LE, "utf-16"),
     (codecs.BOM_UTF16_BE, "utf-16"),
@@ -24,9 +24,9 @@ _STATEMENT: Final = re.compile(r"""\s*([\w."'-]+)\s*([=:]?)\s*(.*?)\s*$""")
 
 
 def read_document(path: str) -> tuple[str, dict[str, Any], list[str]]:
-    """Return the text of the file at `path`, what it says, and what is wrong with it: `FILE:LINE: …`.
+    """Return the text of the file at `path`, the parsed document, and its errors as `FILE:LINE: …`.
 
-    A line that is no TOML is left out of what the file says, so that the others can be looked at as well.
+    A line that is not valid TOML is left out of the document, so that the other lines can still be checked.
     """
     try:
         text = _decoded(Path(path).read_bytes())
@@ -36,7 +36,7 @@ def read_document(path: str) -> tuple[str, dict[str, Any], list[str]]:
         line = error.object[: error.start].count(b"\n") + 1
         return "", {}, [f"{path}:{line}: not UTF-8: save the file in that encoding ({error.reason})"]
     if "\n" not in text:
-        text = text.replace("\r", "\n")  # line ends of the first Macs, which some editors still write
+        text = text.replace("\r", "\n")  # classic Mac OS line endings, which some editors still write
     lines = text.replace("\r\n", "\n").split("\n")
     problems: list[str] = []
     while True:
@@ -49,7 +49,7 @@ def read_document(path: str) -> tuple[str, dict[str, Any], list[str]]:
             hint = _hint(str(error), wrong)
             problems.append(f"{path}:{number}: not TOML: {error}{hint}")
             if not _stands_alone(wrong) or len(problems) >= MISTAKES_MAX:
-                return text, {}, problems  # what follows would be said of this mistake, not of the file
+                return text, {}, problems  # further errors would only be consequences of this one
             lines[number - 1] = ""
 
 
@@ -61,13 +61,13 @@ def _decoded(content: bytes) -> str:
 
 
 def _stands_alone(line: str) -> bool:
-    """True if a mistake in `line` says nothing of the lines around it: `key = value`, and no bracket left open."""
+    """True if `line` can be skipped without affecting other lines: `key = value`, with no bracket left open."""
     opened = sum(map(line.count, "[{")) - sum(map(line.count, "]}"))
     return bool(line.strip()) and not line.lstrip().startswith("[") and not opened and '"""' not in line
 
 
 def _hint(error: str, line: str) -> str:
-    """Return what to write instead of the usual mistakes, "" if this is none of them."""
+    """Return advice for a common TOML mistake, or "" if the error is not a known one."""
     if "Cannot overwrite" in error or "Cannot declare" in error:
         return f": {line.strip()!r} is there twice"
     if any(quote in line for quote in "\u201c\u201d\u201e\u2018\u2019"):

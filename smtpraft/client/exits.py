@@ -1,4 +1,4 @@
-"""Exit statuses (sysexits.h, as sendmail made them familiar) and the error that carries one."""
+"""Exit statuses (from sendmail's sysexits.h) and the error that carries one."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import enum
 
 
 class Exit(enum.IntEnum):
-    """What a process tells its caller."""
+    """The exit status of a command."""
 
     OK = 0
     FAILED = 1
@@ -20,7 +20,7 @@ class Exit(enum.IntEnum):
 
 
 class CommandError(Exception):
-    """The command cannot go on: `lines` go to stderr, `status` to the caller."""
+    """A command failed: `lines` are printed to stderr, and `status` is the exit status."""
 
     def __init__(self, status: Exit, *lines: str) -> None:
         super().__init__("\n".join(lines))

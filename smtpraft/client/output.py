@@ -1,4 +1,4 @@
-"""How results look: aligned columns, a ruled table, or JSON."""
+"""Prints results as aligned columns, a ruled table, or JSON."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def print_json(value: object) -> None:
 
 
 def as_json(value: object, indent: int | None = None) -> str:
-    """Return `value` as JSON in which what a terminal would obey, or cannot show, is escaped: the value is the same."""
+    """Return `value` as JSON, escaping control characters and any that stdout cannot encode."""
     text = json.dumps(value, ensure_ascii=False, indent=indent)
     if not text.replace("\n", "").isprintable():
         unseen = {character for character in text if not character.isprintable()} - {"\n"}
@@ -43,12 +43,12 @@ def as_json(value: object, indent: int | None = None) -> str:
 
 
 def printable(text: str) -> str:
-    """Return `text` with control characters escaped: it came from a stranger and goes to a terminal."""
+    """Return `text` with control characters escaped, so that untrusted text is safe to print on a terminal."""
     return "".join(character if character.isprintable() else ascii(character)[1:-1] for character in text)
 
 
 def write_content(content: bytes) -> None:
-    """Write bytes as they are; on a terminal as text that it shows and does not obey."""
+    """Write `content` to stdout unchanged, or on a terminal as text with control characters escaped."""
     if sys.stdout is None:
         return
     sys.stdout.flush()
@@ -62,7 +62,7 @@ def write_content(content: bytes) -> None:
 
 
 def take_any_text() -> None:
-    """Let stdout and stderr show what their encoding lacks as something near to it, and never fail for it."""
+    """Make stdout and stderr print a substitute for a character that their encoding lacks, instead of failing."""
     codecs.register_error("smtpraft", _nearly)
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper) and stream.errors in ("strict", "surrogateescape", "backslashreplace"):
@@ -87,6 +87,6 @@ def _nearly(error: UnicodeError) -> tuple[str, int]:
 
 
 def _escaped(character: str) -> str:
-    """Return a character as TOML and Python write it in ASCII."""
+    """Return the ASCII escape sequence for a character, as TOML and Python write it."""
     number = ord(character)
     return f"\\u{number:04x}" if number < 0x10000 else f"\\U{number:08x}"

@@ -1,11 +1,11 @@
-"""Where the node of this machine is asked: what its configuration says, read by the standard library alone.
+"""Finds the admin endpoint of the local node by reading its configuration, with the standard library only.
 
-    --config, SMTPRAFT_CONFIG      the node of that file
-    SMTPRAFT_ADMIN__LISTEN, …      the node that these variables make, in a container
+    --config, SMTPRAFT_CONFIG      the node configured in that file
+    SMTPRAFT_ADMIN__LISTEN, …      the node configured by these variables, as in a container
     /etc/smtpraft/*.toml           the nodes that smtpraft@.service runs
     none of these                  127.0.0.1:8025
 
-A node is asked through its Unix socket where this user may open that, else at `admin.listen`.
+The endpoint is the node's Unix socket if this user can open it, otherwise `admin.listen`.
 """
 
 from __future__ import annotations
@@ -36,12 +36,12 @@ DEFAULTS: Final[dict[str, str | list[str]]] = {
     "smtp.proxy_protocol": [],
     "tls.cert_file": "",
 }
-"""As in `smtpraft.config`, which takes too long to import for a command that looks."""
+"""A copy of the defaults in `smtpraft.config`, which is too slow to import for a client command."""
 
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """Where a node is asked, and the file with the token that it wants, "" for none."""
+    """A node's admin endpoint and the file with its token ("" if it needs none)."""
 
     endpoint: str
     token_file: str = ""
@@ -49,18 +49,18 @@ class Place:
 
 @dataclass(frozen=True, slots=True)
 class OwnNode:
-    """What is known of a node of this machine: its file, None if it has none, what that says, and the environment."""
+    """A local node's configuration: the file (None if it has none), the parsed document, and the environment."""
 
     path: Path | None
     document: Mapping[str, Any]
     environ: Mapping[str, str]
 
     def setting(self, name: str) -> str:
-        """Return one of `DEFAULTS` that is a text."""
+        """Return the value of a string setting listed in `DEFAULTS`."""
         return str(self._given(name))
 
     def items(self, name: str) -> list[str]:
-        """Return one of `DEFAULTS` that is a list."""
+        """Return the value of a list setting listed in `DEFAULTS`."""
         given = self._given(name)
         if isinstance(given, str):
             with contextlib.suppress(tomllib.TOMLDecodeError):
@@ -76,10 +76,10 @@ class OwnNode:
 
 
 def own_nodes(config: str | None, environ: Mapping[str, str]) -> list[OwnNode]:
-    """Return the nodes of this machine; if none is configured, one with the defaults.
+    """Return the local nodes. If none is configured, return one with the default settings.
 
     Raises:
-        CommandError: the file that was named cannot be read.
+        CommandError: the given configuration file cannot be read.
     """
     path = config or environ.get("SMTPRAFT_CONFIG", "")
     if path:
@@ -98,19 +98,19 @@ def own_nodes(config: str | None, environ: Mapping[str, str]) -> list[OwnNode]:
 
 
 def own_places(config: str | None, environ: Mapping[str, str]) -> list[Place]:
-    """Return where to ask the nodes of this machine.
+    """Return the admin endpoints of the local nodes.
 
     Raises:
-        CommandError: the file that was named cannot be read.
+        CommandError: the given configuration file cannot be read.
     """
     return [_place(node) for node in own_nodes(config, environ)]
 
 
 def unit_variables(path: str | None) -> dict[str, str]:
-    """Return what `smtpraft@.service` sets for the file at `path` beside what stands in it, as variables.
+    """Return the environment variables that `smtpraft@.service` adds to the configuration file at `path`.
 
-    For a file of `etc/smtpraft`, also of another machine's disk that is mounted here, where that unit is installed or
-    has run; else nothing.
+    The result is empty unless the file is in `etc/smtpraft` and the unit is installed or has run on that system. The
+    system may be another machine's disk that is mounted here.
     """
     folder = Path(path or "").resolve().parent
     if path is None or folder.parts[-2:] != ETC.parts[-2:]:
@@ -118,7 +118,7 @@ def unit_variables(path: str | None) -> dict[str, str]:
     root = folder.parents[1]
     state = root / "var/lib/smtpraft"
     units = (root / at / "systemd/system/smtpraft@.service" for at in ("etc", "lib", "usr/lib"))
-    if not any(map(os.path.exists, (state, *units))):  # unlike Path's, it fails for no user who may not look there
+    if not any(map(os.path.exists, (state, *units))):  # unlike Path.exists, it never raises PermissionError
         return {}
     name = Path(path).stem
     variables = {"SMTPRAFT_NODE__ID": name, "SMTPRAFT_NODE__DATA_DIR": str(state / name)}
@@ -140,7 +140,7 @@ def _variable(name: str) -> str:
 
 
 def _place(node: OwnNode) -> Place:
-    """Return where a node is asked."""
+    """Return a node's admin endpoint: its Unix socket if that accepts a connection, otherwise `admin.listen`."""
     beneath = unit_variables(str(node.path)) if node.path is not None else {}
     for data_dir in dict.fromkeys((node.setting("node.data_dir"), beneath.get(_variable("node.data_dir"), ""))):
         path_here = os.path.abspath(os.path.join(data_dir, node.setting("admin.socket")))
@@ -151,7 +151,7 @@ def _place(node: OwnNode) -> Place:
 
 
 def _listens(path: str) -> bool:
-    """True if this user can open the Unix socket at `path`, and a node is behind it."""
+    """True if this user can connect to the Unix socket at `path`."""
     with socket.socket(socket.AF_UNIX) as asking:
         asking.settimeout(0.2)
         try:
@@ -162,7 +162,7 @@ def _listens(path: str) -> bool:
 
 
 def dialled(text: str) -> str:
-    """Return the address to dial for one that was typed or listened on: a bare port, and any address, mean loopback."""
+    """Return HOST:PORT to connect to for a typed or listening address. A bare port or a wildcard means loopback."""
     host, port = text, ""
     if text.startswith("["):
         inner, _, rest = text[1:].partition("]")
