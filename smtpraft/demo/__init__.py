@@ -1,4 +1,4 @@
-"""`smtpraft demo`: real nodes on this machine, real mail, leaders killed in mid-flight, and the count."""
+"""`smtpraft demo`: sends mail through a real local cluster, kills its leaders, and checks that nothing is lost."""
 
 from __future__ import annotations
 

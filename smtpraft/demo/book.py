@@ -1,7 +1,7 @@
-"""Who promised what: every attempt to send, every reply to it, every copy that arrived. The verdict comes from here.
+"""Records every send attempt, its reply and every delivered copy. The demo's result is computed from this record.
 
-Each attempt carries an id of its own in its first header field, so that a repeat by the cluster (one id, twice at the
-sink) is told from a message that its sender sent again (two ids).
+Each attempt carries a unique id in its first header field. That distinguishes a duplicate delivery by the cluster (one
+id arrives twice) from a message that the client sent again (two ids).
 """
 
 from __future__ import annotations
@@ -19,21 +19,21 @@ _TRACE_ONLY: Final = re.compile(rb"(?:Received:[^\r\n]*\r\n(?:[ \t][^\r\n]*\r\n)
 
 
 class MessageFate(enum.Enum):
-    """What the sender knows of an attempt."""
+    """The outcome of a send attempt, as the client sees it."""
 
     OPEN = "open"
     ACKNOWLEDGED = "acknowledged"
     REFUSED = "refused"
-    """A 4yz or 5yz reply: it must never arrive (RFC 5321 §4.2.5)."""
+    """The reply was 4yz or 5yz: the message must never be delivered (RFC 5321 §4.2.5)."""
     BROKEN_OFF = "broken off"
-    """The connection broke before the first content byte: it must never arrive either."""
+    """The connection broke before the first content byte: the message must never be delivered."""
     UNKNOWN = "unknown"
-    """The connection broke between the first content byte and the reply: it may arrive or not."""
+    """The connection broke between the first content byte and the reply: the message may or may not be delivered."""
 
 
 @dataclass(slots=True)
 class SendAttempt:
-    """One try to hand one message over."""
+    """One attempt to submit one message."""
 
     digest: bytes
     recipients: tuple[str, ...]
@@ -47,7 +47,7 @@ class SendAttempt:
 
 @dataclass(slots=True)
 class Kill:
-    """A node was killed `at`; `seconds` later a message that was sent after it got its 250."""
+    """A node kill at time `at`. `seconds` is the delay until the first 250 for a message sent after it."""
 
     node: str
     at: float
@@ -55,7 +55,7 @@ class Kill:
 
 
 class Book:
-    """All attempts by id, and the counts."""
+    """All send attempts by id, and the demo's counters."""
 
     def __init__(self) -> None:
         self.attempts: dict[str, SendAttempt] = {}
@@ -69,12 +69,12 @@ class Book:
         self.undelivered = 0
 
     def open(self, attempt_id: str, content: bytes, recipients: tuple[str, ...]) -> None:
-        """Note that `content` is about to be sent under `attempt_id`."""
+        """Record that `content` is about to be sent under `attempt_id`."""
         assert attempt_id not in self.attempts
         self.attempts[attempt_id] = SendAttempt(hashlib.sha256(content).digest(), recipients)
 
     def close(self, attempt_id: str, outcome: MessageFate, sent_at: float = 0.0) -> None:
-        """Note how an attempt ended; `sent_at` is when its final dot left."""
+        """Record the outcome of an attempt. `sent_at` is the time when its final dot was sent."""
         attempt = self.attempts[attempt_id]
         assert attempt.outcome is MessageFate.OPEN
         attempt.outcome = outcome
@@ -87,7 +87,7 @@ class Book:
                     kill.seconds = now - kill.at
 
     def arrived(self, recipients: list[str], content: bytes) -> None:
-        """Note a copy at the sink: it must be what was sent, byte for byte, below `Received:` fields."""
+        """Record a delivery at the sink. Below the `Received:` fields, it must match the sent message byte for byte."""
         trace = _TRACE_ONLY.match(content)
         start = trace.end() if trace else 0
         own = content[start:]
@@ -109,22 +109,22 @@ class Book:
             self.undelivered -= 1
 
     def of(self, outcome: MessageFate) -> list[SendAttempt]:
-        """Return the attempts that ended so."""
+        """Return the attempts with the given outcome."""
         return [attempt for attempt in self.attempts.values() if attempt.outcome is outcome]
 
     @property
     def lost(self) -> int:
-        """Acknowledged, and not at the sink for every recipient."""
+        """The number of acknowledged messages that have not reached every recipient."""
         return sum(not attempt.delivered for attempt in self.of(MessageFate.ACKNOWLEDGED))
 
     @property
     def refused_but_delivered(self) -> int:
-        """Refused or not even handed over, and at the sink all the same."""
+        """The number of messages that were delivered although they were refused or their content was never sent."""
         return sum(
             bool(attempt.copies) for attempt in [*self.of(MessageFate.REFUSED), *self.of(MessageFate.BROKEN_OFF)]
         )
 
     @property
     def repeated(self) -> int:
-        """Copies beyond the first, by attempt and recipient."""
+        """The number of duplicate deliveries, counted per attempt and recipient."""
         return sum(count - 1 for attempt in self.attempts.values() for count in attempt.copies.values())

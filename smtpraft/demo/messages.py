@@ -1,4 +1,4 @@
-"""The mail that the demo sends: CPython's sample messages where they are installed, and generated ones to 1 MB."""
+"""The demo's messages: CPython's sample messages, if installed, and generated ones of up to 1 MB."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from smtpraft.delivery.content.header import mended
 from smtpraft.delivery.content.lines import any_long
 from smtpraft.demo.book import ID_FIELD
 
-_GENERATED: Final = ((60, 1_000, 16_000), (37, 16_000, 100_000), (3, 100_000, 1_000_000))  # weight, sizes from, to
+_GENERATED: Final = ((60, 1_000, 16_000), (37, 16_000, 100_000), (3, 100_000, 1_000_000))  # weight, min, max bytes
 
 
 def sample_messages() -> list[bytes]:
-    """Return those messages of `test.test_email` that leave as they came, behind an id, with CRLF line ends.
+    """Return the samples in `test.test_email` that smtpraft relays unchanged below an id field, with CRLF endings.
 
-    None where Python comes without its tests.
+    The list is empty if Python is installed without its test suite.
     """
     try:
         package = importlib.util.find_spec("test.test_email")
@@ -54,7 +54,7 @@ def generate_message(source: random.Random) -> bytes:
 
 
 def demo_messages(seed: int) -> Iterator[bytes]:
-    """Yield messages without end, the same ones for the same seed: samples and generated ones in turn."""
+    """Yield an endless random mix of sample and generated messages, the same for the same seed."""
     source = random.Random(seed)
     samples = sample_messages()
     while True:

@@ -27,12 +27,12 @@ _LIBC: Final = ctypes.CDLL(None) if sys.platform == "linux" else None
 
 
 class NodeFailed(Exception):
-    """A node did not do what it must; the text has the end of its log."""
+    """A node failed. The error text includes the end of its log."""
 
 
 @dataclass
 class DemoNode:
-    """One node, running or not."""
+    """One node of the demo cluster, running or stopped."""
 
     id: str
     directory: Path
@@ -41,14 +41,14 @@ class DemoNode:
     admin_port: int
     process: subprocess.Popen[bytes] | None = field(default=None, repr=False)
     launcher: Sequence[str] = ()
-    """A command that becomes the node's, such as `nice`."""
+    """A command prefix that execs the node, such as `nice`."""
 
     @property
     def running(self) -> bool:
         return self.process is not None and self.process.poll() is None
 
     def start(self, environ: Mapping[str, str]) -> None:
-        """Run it. Its log goes to `log` in its directory, appended."""
+        """Start the node's process. Its output is appended to the file `log` in its directory."""
         command = [sys.executable, "-m", "smtpraft", "serve", "--config", str(self.directory / "smtpraft.toml")]
         with (self.directory / "log").open("ab") as log:
             self.process = subprocess.Popen(
@@ -57,18 +57,18 @@ class DemoNode:
                 stdout=log,
                 stderr=log,
                 env=dict(environ),
-                start_new_session=True,  # Ctrl-C is for the demo; it stops its nodes itself
+                start_new_session=True,  # Ctrl-C must reach only the demo, which stops its nodes itself
                 preexec_fn=_die_with_parent if _LIBC else None,
             )
 
     def kill(self) -> None:
-        """SIGKILL, as the power would fail: nothing is tidied up."""
+        """Kill the node with SIGKILL, so that it cannot clean up."""
         if self.process is not None:
             self.process.kill()
             self.process.wait()
 
     def status(self) -> Json | None:
-        """Return what `/v1/status` says, None if there is no answer."""
+        """Return the node's `/v1/status`, or None if it does not answer."""
         try:
             answer = ApiClient([], timeout_s=2.0).ask(f"127.0.0.1:{self.admin_port}", "GET", "/v1/status")
         except EndpointError:
@@ -83,7 +83,7 @@ class DemoNode:
             return False
 
     def last_words(self, lines: int = 15) -> str:
-        """Return the end of its log."""
+        """Return the last lines of the node's log."""
         try:
             text = (self.directory / "log").read_text("utf-8", "replace")
         except OSError:
@@ -97,10 +97,10 @@ def _die_with_parent() -> None:
 
 
 class DemoCluster:
-    """Nodes in one directory that deliver everything to one sink."""
+    """A cluster whose nodes share one parent directory and deliver all mail to one sink."""
 
     def __init__(self, directory: Path, count: int, sink_port: int, ports: Sequence[int] = ()) -> None:
-        """`ports`: three a node for it to use; without them any that are free now."""
+        """`ports` holds three ports per node (cluster, SMTP, admin). By default, free ports are chosen."""
         self.directory = directory
         ports = ports or free_ports(3 * count)
         self.nodes = [
@@ -147,7 +147,7 @@ listen = "127.0.0.1:{node.admin_port}"
         """Start all nodes and wait until each can commit.
 
         Raises:
-            NodeFailed: one cannot.
+            NodeFailed: a node exited, or was not ready in time.
         """
         for node in self.nodes:
             node.start(self._environ)
@@ -163,7 +163,7 @@ listen = "127.0.0.1:{node.admin_port}"
         """Wait until `node` can commit.
 
         Raises:
-            NodeFailed: it ended, or took too long.
+            NodeFailed: the node exited, or was not ready in time.
         """
         deadline = time.monotonic() + START_TIMEOUT_S
         while not await asyncio.to_thread(node.ready):
@@ -175,10 +175,10 @@ listen = "127.0.0.1:{node.admin_port}"
             await asyncio.sleep(0.1)
 
     async def leader(self) -> DemoNode:
-        """Return the node that leads in the highest term.
+        """Return the leader with the highest term.
 
         Raises:
-            NodeFailed: none does for too long.
+            NodeFailed: no node became leader in time.
         """
         deadline = time.monotonic() + START_TIMEOUT_S
         while time.monotonic() < deadline:
@@ -198,7 +198,7 @@ listen = "127.0.0.1:{node.admin_port}"
         return list(zip(self.nodes, answers, strict=True))
 
     async def stop(self) -> dict[str, int]:
-        """Send SIGTERM to all at once; return exit statuses (-9 for one that did not end in time)."""
+        """Send SIGTERM to all nodes at once; return their exit statuses (-9 for a node that did not exit in time)."""
         for node in self.nodes:
             if node.running and node.process:
                 node.process.terminate()
@@ -211,7 +211,7 @@ listen = "127.0.0.1:{node.admin_port}"
         return {node.id: node.process.returncode for node in self.nodes if node.process}
 
     def kill(self) -> None:
-        """End all of them now."""
+        """Kill all nodes with SIGKILL."""
         for node in self.nodes:
             node.kill()
 

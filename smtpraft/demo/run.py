@@ -1,4 +1,4 @@
-"""The demo from start to verdict: start, send, kill the leader twice, wait for the mail, count, tidy up."""
+"""Runs the demo: start a cluster, send mail, kill the leader twice, wait for delivery, count and clean up."""
 
 from __future__ import annotations
 
@@ -28,10 +28,10 @@ SESSIONS: Final = 30
 PHASES: Final = (
     (0.25, 0.5),
     (0.75, 1.0),
-)  # kill at this share acknowledged, while this share may be sent at full speed
+)  # per phase: the share of messages acknowledged at the kill, and the share that may be sent at full speed
 DOWN_S: Final = 1.0
-NEXT_REPLY_S: Final = 15.0  # so long a failover may take before the demo gives up on it
-QUIET_S: Final = 20.0  # no copy arrives for so long: what is missing now is missing
+NEXT_REPLY_S: Final = 15.0  # the longest failover that the demo waits for
+QUIET_S: Final = 20.0  # after this long without a delivery, missing messages count as lost
 SENDING_S: Final = 85.0
 SETTLE_S: Final = 10.0
 PROGRESS_S: Final = 0.5
@@ -40,7 +40,7 @@ PROGRESS_LINE_S: Final = 5.0
 
 @dataclass
 class DemoResult:
-    """What the demo found; `good` decides the exit status."""
+    """The demo's result; `good` decides the exit status."""
 
     nodes: int
     taken: int
@@ -59,7 +59,7 @@ class DemoResult:
         return not any(bad) and complete and not any(self.exits.values()) and len(set(self.digests.values())) <= 1
 
     def facts(self) -> dict[str, object]:
-        """Return the table as a JSON object."""
+        """Return the result table as a JSON object."""
         book = self.book
         waits = [kill.seconds for kill in book.kills if kill.seconds is not None]
         return {
@@ -86,7 +86,7 @@ class DemoResult:
 
 
 def demo(*, nodes: int, messages: int, seed: int, keep: bool, write_out: str) -> int:
-    """Run the demo and print the verdict; 0 if every promise was kept, else 1."""
+    """Run the demo and print the result; return 0 if all checks pass, otherwise 1."""
     directory = Path(tempfile.mkdtemp(prefix="smtpraft-demo-"))
     try:
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
@@ -105,7 +105,7 @@ def demo(*, nodes: int, messages: int, seed: int, keep: bool, write_out: str) ->
 
 
 async def _interruptible(directory: Path, nodes: int, messages: int, seed: int) -> DemoResult:
-    """Run the demo; SIGTERM ends it as Ctrl-C does, tidying up."""
+    """Run the demo. SIGTERM and SIGHUP cancel it like Ctrl-C, so that it cleans up."""
     task = asyncio.current_task()
     assert task is not None
     for signal_number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
@@ -168,7 +168,7 @@ class _Demo:
             raise group.exceptions[0] from None
 
     async def _kill_leaders(self) -> None:
-        """Kill a leader at the height of each phase. The supply waits for it: no kill comes when all is sent."""
+        """Kill the leader in the middle of each phase. Clients keep sending until the last kill is over."""
         try:
             for number, (kill_at, release) in enumerate(PHASES, start=1):
                 self.supply.released = round(release * self.messages)
@@ -199,12 +199,15 @@ class _Demo:
             await asyncio.sleep(0.02)
 
     async def _wait_delivered(self) -> None:
-        """Wait until all that was acknowledged has arrived, or nothing arrives any more."""
+        """Wait until every acknowledged message is delivered, or none has arrived for `QUIET_S`."""
         self.last_arrival = time.monotonic()
         await _wait_until(lambda: not self.book.undelivered or time.monotonic() - self.last_arrival > QUIET_S)
 
     async def _compare(self) -> tuple[dict[str, str], bool]:
-        """Wait until the queue is empty everywhere (an unknown message may still be on its way); return the digests."""
+        """Wait until all queues are empty; return the nodes' state digests and whether all nodes run compiled code.
+
+        A message whose outcome is unknown to its client may still be queued when this is called.
+        """
         deadline = time.monotonic() + SETTLE_S
         digests: dict[str, str] = {}
         compiled = True

@@ -1,4 +1,4 @@
-"""An SMTP client that writes down every reply: the demo's customers."""
+"""The demo's SMTP client, which records the outcome of every attempt."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Final
 
 from smtpraft.demo.book import ID_FIELD, Book, MessageFate
 
-REPLY_TIMEOUT_S: Final = 60.0  # a real client waits ten minutes (RFC 5321 §4.5.3.2.6); a demo has two
+REPLY_TIMEOUT_S: Final = 60.0  # RFC 5321 §4.5.3.2.6 asks for ten minutes, but the whole demo has only two
 CONNECT_TIMEOUT_S: Final = 5.0
 RETRY_S: Final = 0.2
 RECONNECT_S: Final = 0.05
@@ -18,7 +18,7 @@ TRICKLE_S: Final = 0.25
 
 
 class Supply:
-    """Messages to send: `count` of them, and more for as long as `wants_more`; at full speed up to `released`."""
+    """The messages to send: `count` of them, and more while `wants_more`. The first `released` go at full speed."""
 
     def __init__(self, messages: Iterator[bytes], count: int) -> None:
         self._messages = messages
@@ -35,7 +35,7 @@ class Supply:
         return TRICKLE_S if self.taken >= self.released and not self._again else 0.0
 
     def take(self) -> tuple[int, bytes] | None:
-        """Return the next message and its number, None when there is nothing to send (now)."""
+        """Return the next message's number and content, or None if there is nothing to send now."""
         if self._again:
             self._under_way += 1
             return self._again.popleft()
@@ -46,12 +46,12 @@ class Supply:
         return self.taken, next(self._messages)
 
     def put_back(self, number: int, content: bytes) -> None:
-        """Send this one again, as a new attempt."""
+        """Queue a message to be sent again, as a new attempt."""
         self._under_way -= 1
         self._again.append((number, content))
 
     def done(self) -> None:
-        """One message has its 250, or was refused for good."""
+        """Record that one message was accepted or permanently refused."""
         self._under_way -= 1
 
     @property
@@ -67,7 +67,7 @@ class _Refused(Exception):
 
 
 class DemoClient:
-    """One session at a time with one node; when it breaks, a session with the next node."""
+    """An SMTP client that keeps one session with one node, and moves to the next node when the session breaks."""
 
     def __init__(
         self,
@@ -77,7 +77,7 @@ class DemoClient:
         book: Book,
         trouble: Callable[[Exception], None] = lambda error: None,
     ) -> None:
-        """`trouble` hears of every refusal and of every session that broke."""
+        """`trouble` is called with the error for every refusal and every broken session."""
         self._number = number
         self._ports = ports
         self._choice = number
@@ -88,7 +88,7 @@ class DemoClient:
         self._waits_since: float | None = None
 
     async def run(self) -> None:
-        """Send until everything is sent."""
+        """Send messages until the supply is finished."""
         while not self._supply.finished:
             try:
                 await self._session(self._ports[self._choice % len(self._ports)])
@@ -108,7 +108,7 @@ class DemoClient:
                     await asyncio.sleep(pace_s)
                 item = self._supply.take()
                 if item is None:
-                    await asyncio.sleep(RETRY_S)  # others still wait for replies; one of theirs may come back to us
+                    await asyncio.sleep(RETRY_S)  # another client's message may fail and be put back
                 else:
                     await self._send(*item)
             await self._command("QUIT", "2")
@@ -175,7 +175,7 @@ class DemoClient:
             raise _Refused(reply)
 
     async def _reply(self) -> str:
-        """Return the last line of a reply. A pause goes on over a lost connection, until somebody says something."""
+        """Return the last line of a reply. The measured pause continues across reconnects until a reply arrives."""
         if self._waits_since is None:
             self._waits_since = time.monotonic()
         async with asyncio.timeout(REPLY_TIMEOUT_S):

@@ -1,4 +1,4 @@
-"""An SMTP server that accepts everything and keeps the bytes exactly: where the demo's mail must arrive."""
+"""The demo's destination: an SMTP server that accepts all mail and passes its exact bytes to a callback."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ COMMAND_BYTES_MAX: Final = 4096
 
 
 class SinkSession(asyncio.Protocol):
-    """One connection: commands in, replies out, PIPELINING included."""
+    """One SMTP connection to the sink. Supports PIPELINING."""
 
     def __init__(self, arrived: Callable[[list[str], bytes], None]) -> None:
         self._arrived = arrived
@@ -22,10 +22,10 @@ class SinkSession(asyncio.Protocol):
         self._in_data = False
         self._recipients: list[str] = []
         self.helo = ""
-        """What the client said its name was."""
+        """The name that the client gave in EHLO."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast(asyncio.Transport, transport)  # uvloop's is one by its methods only
+        self._transport = cast(asyncio.Transport, transport)  # uvloop's transport is not a subclass
         self._transport.write(b"220 sink.example ESMTP demo\r\n")
 
     def data_received(self, data: bytes) -> None:
@@ -39,7 +39,7 @@ class SinkSession(asyncio.Protocol):
             self._transport.close()
 
     def _take_content(self, replies: list[bytes]) -> bool:
-        # The buffer begins with the CRLF of the DATA line, so that a dot at once is found too.
+        # The buffer starts with the CRLF of the DATA line, so that the final dot of an empty message is found too.
         end = self._buffer.find(_END, self._scanned)
         if end < 0:
             self._scanned = max(0, len(self._buffer) - len(_END) + 1)
@@ -87,5 +87,5 @@ class SinkSession(asyncio.Protocol):
 
 
 async def start_sink(port: int, arrived: Callable[[list[str], bytes], None]) -> asyncio.Server:
-    """Listen on a loopback port; call `arrived(recipients, content)` for each message before its 250 leaves."""
+    """Listen on a loopback port; call `arrived(recipients, content)` for each message before replying 250."""
     return await asyncio.get_running_loop().create_server(lambda: SinkSession(arrived), "127.0.0.1", port)
