@@ -1,7 +1,8 @@
-"""Whole clusters in virtual time, from a seed: the real consensus core, log, sessions and spool on bad machines.
+"""Deterministic simulation of whole clusters: the real consensus core, log, sessions and spool on faulty machines.
 
-`live` is one day of one cluster, `Plan.draw` says what breaks on it, `Invariants` what must hold whatever breaks. The
-judges of histories (`linearizability`) are here as well.
+A run takes place in virtual time and is determined by its seed. `live` executes one run of one cluster, `Plan.draw`
+chooses its faults, and `Invariants` checks the properties that must hold under any fault. The checker of client
+histories (`linearizability`) is here as well.
 """
 
 from __future__ import annotations

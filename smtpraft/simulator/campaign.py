@@ -1,4 +1,4 @@
-"""Many days, on one core or several, and what they add up to."""
+"""Executes many simulation runs, on one core or several, and adds up their results."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ HOUR_S: Final = 3600
 
 @dataclass(frozen=True, slots=True)
 class Order:
-    """Which day to live: what `Plan.draw` takes."""
+    """The parameters of one simulation run: the arguments of `Plan.draw`."""
 
     seed: int
     nodes: int | None = None
@@ -26,7 +26,7 @@ class Order:
     only: frozenset[str] | None = None
 
     def replay(self) -> str:
-        """Return the command that lives this day again."""
+        """Return the command line that reproduces this run."""
         parts = [f"smtpraft simulate --seed {self.seed} --seconds {self.seconds}"]
         if self.nodes is not None:
             parts.append(f"--nodes {self.nodes}")
@@ -37,7 +37,7 @@ class Order:
 
 @dataclass(slots=True)
 class Totals:
-    """All days so far."""
+    """The sums over all runs so far."""
 
     seeds: int = 0
     failed: int = 0
@@ -53,7 +53,7 @@ class Totals:
     faults: Counter[str] = field(default_factory=Counter)
 
     def add(self, day: Day) -> None:
-        """Count one more."""
+        """Add the result of one run."""
         self.seeds += 1
         self.failed += day.failed
         self.simulated_s += day.simulated_us / S
@@ -69,17 +69,17 @@ class Totals:
 
     @property
     def speed(self) -> float:
-        """Simulated seconds in a second of one core."""
+        """Simulated seconds per CPU second."""
         return self.simulated_s / self.cpu_s if self.cpu_s else 0.0
 
     @property
     def faults_per_hour(self) -> float:
-        """Faults in an hour of simulated time."""
+        """Faults per hour of simulated time."""
         return sum(self.faults.values()) * HOUR_S / self.simulated_s if self.simulated_s else 0.0
 
 
 def live_order(order: Order) -> tuple[Order, Day]:
-    """Live one day. What nodes log on a bad day is of no interest, and costs time."""
+    """Execute one run with the nodes' logging turned off: it is only noise here, and costs time."""
     logger = logging.getLogger("smtpraft")
     level = logger.level
     logger.setLevel(logging.CRITICAL + 1)
@@ -92,7 +92,7 @@ def live_order(order: Order) -> tuple[Order, Day]:
 def live_all(
     orders: Sequence[Order], jobs: int = 1, *, run: Callable[[Order], tuple[Order, Day]] = live_order
 ) -> Iterator[tuple[Order, Day]]:
-    """Live all days, `jobs` at a time; yield each as it ends, in the order of `orders`."""
+    """Execute all runs, `jobs` at a time; yield the results in the order of `orders`."""
     if jobs <= 1:
         yield from map(run, orders)
         return

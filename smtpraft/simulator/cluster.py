@@ -1,4 +1,4 @@
-"""The machines of one simulated cluster with what is around them, and what they tell."""
+"""A simulated cluster: its hosts, network and checkers, and the record of the run's history."""
 
 from __future__ import annotations
 
@@ -34,13 +34,13 @@ from smtpraft.types import NodeId
 
 TRACE_EVENTS: Final = 400
 SPARE_NODES: Final = 3
-"""Machines that may become members, on days on which members change."""
+"""The number of extra hosts that can join the cluster in runs with membership changes."""
 
 _MIX: Final = struct.Struct(">QBQQQ")
 
 
 class Cluster:
-    """The nodes, the network, and who judges them."""
+    """The hosts, the network and the checkers of one run."""
 
     def __init__(self, plan: Plan, directory: str) -> None:
         self.plan = plan
@@ -58,20 +58,20 @@ class Cluster:
         self.leases = Leases(plan, lambda: self.timeline.now)
         self.snapshots = SnapshotJudge()
         self._opened: dict[NodeId, tuple[bytes, int]] = {}
-        """Each node's open session: what it was opened with, and its number."""
+        """Each node's open session: the nonce that opened it, and its number."""
         self.mail_judge = MailJudge(lambda: self.timeline.now) if plan.has("mail") else None
-        """Nobody sends mail on the other days."""
+        """None in runs without SMTP traffic."""
         self.poison = PoisonBug()
         self.calm = False
-        """The second phase has begun: nothing new breaks."""
+        """True in the recovery phase, in which no new faults are injected."""
         self._history: list[bytes] = []
-        """A checksum over the whole history: two runs of one seed have the same, or something is not determined."""
+        """The input of the history checksum. Two runs of one seed that differ here reveal nondeterminism."""
         self.trace: deque[tuple[int, str, str, str]] = deque(maxlen=TRACE_EVENTS)
         self.faults_seen: Counter[str] = Counter()
         self.lane_used: Counter[str] = Counter()
-        """What the compiled parts have done, as `Day.lane` has it."""
+        """Usage counts of the compiled fast path; see `Day.lane`."""
         self.smtp_statistics: list[SmtpStatistics] = []
-        """Of every process that has taken mail."""
+        """The statistics of every process that has run an SMTP server."""
         self.elections = 0
         names = [NodeId(f"n{number}") for number in range(1, plan.nodes + 1)]
         conf_state = ConfState(voters=tuple(names))
@@ -82,61 +82,61 @@ class Cluster:
                 name = NodeId(f"n{number + 1}")
                 self.hosts[name] = Host(self, name, number, ConfState())
         self.founders = {name: self.hosts[name].member for name in names}
-        """Which data directories the cluster was founded with."""
+        """The founding members, with the identity of each one's data directory."""
         for name in names:
             self.hosts[name].found(self.founders)
 
-    # Who is there.
+    # Membership.
 
     def members(self) -> ConfState:
-        """Return who the members are, as far as any node has applied the log."""
+        """Return the newest membership that any node has applied."""
         return max(self.hosts.values(), key=lambda host: host.conf_index).conf_state
 
     def is_member(self, host: Host) -> bool:
-        """True if this node is sent entries."""
+        """True if the host is a voter or learner, so that the leader replicates to it."""
         if host.stranger:
             return False
         state = self.members()
         return host.id in {*state.voters, *state.learners, *state.voters_outgoing}
 
     def arrive(self, sender: NodeId, to: NodeId, frame: Frame) -> None:
-        """A frame has come to a machine."""
+        """Deliver a frame to the process on host `to`, if one is running."""
         host = self.hosts[to]
         process = host.process
         if process is not None:
             host.run(process, process.receive, sender, frame)
 
     def compare(self, node: NodeId, machine: SpoolMachine, index: int) -> None:
-        """D7: the spool of `node`, which says that it has applied `index`, is what so many entries make."""
+        """Check D7: the spool of `node`, which has applied `index`, equals the reference spool at that index."""
         self.reference.compare(node, machine, index)
 
-    # What is told.
+    # Events that the nodes report.
 
     @property
     def digest(self) -> int:
-        """The history's checksum: the same for the same seed, always."""
+        """The checksum of the run's history. It is always the same for the same seed."""
         return zlib.crc32(b"".join(self._history))
 
     def mix(self, number: int, *facts: int) -> None:
-        """Make a moment part of the history's checksum."""
+        """Add an event, with the current time, to the history checksum."""
         self._history.append(_MIX.pack(self.timeline.now, number, *facts))
 
     def note(self, node: str, kind: str, text: str) -> None:
-        """Remember a step for the trace, and mix it into the checksum."""
+        """Record a step in the trace and in the history checksum."""
         self.trace.append((self.timeline.now, node, kind, text))
         self._history.append(f"{self.timeline.now} {node} {kind} {text}".encode())
 
     def fault(self, node: str, kind: str, text: str = "") -> None:
-        """Something breaks, or heals."""
+        """Record that a fault was injected or healed."""
         self.faults_seen[kind] += 1
         self.note(node, "fault", f"{kind} {text}".rstrip())
 
     def led(self, node: NodeId) -> None:
-        """A node has become leader."""
+        """Record that a node has become leader."""
         self.elections += 1
 
     def applying(self, process: facts.Process, entries: Sequence[Committed]) -> None:
-        """A node is about to apply these."""
+        """Pass the entries that a node is about to apply to the checkers."""
         new = self.invariants.applied_index
         self.invariants.applying(process, entries)
         for entry in entries:
@@ -148,12 +148,12 @@ class Cluster:
                         self._down(envelope.decode_down(entry.payload)[0])
                     case envelope.OPEN if self.mail_judge is not None:
                         nonce, node = envelope.decode_open(entry.payload)
-                        if self._opened.get(node, (b"", 0))[0] != nonce:  # Else it is a repeat, and opens nothing.
+                        if self._opened.get(node, (b"", 0))[0] != nonce:  # Otherwise it is a duplicate OPEN.
                             self._opened[node] = nonce, entry.at
                             self.mail_judge.joined(node, entry.at)
 
     def _down(self, session: int) -> None:
-        """A session has ended: others take over the work of its node."""
+        """Record that a session has ended, so that other nodes take over its node's work."""
         self.clocks.ended_sessions.add(session)
         self._opened = {node: opened for node, opened in self._opened.items() if opened[1] != session}
         if self.mail_judge is not None:
@@ -166,5 +166,5 @@ class Cluster:
             self.note(host.id, "down", f"session {session}")
 
     def stopped(self, node: NodeId, error: BaseException) -> None:
-        """A node stops by itself: with sound disks that is never right."""
+        """Raise a Violation for a node that stopped by itself, which is always a bug if its disk is healthy."""
         raise Violation("STOP", f"{node} stops: {type(error).__name__}: {error}") from error

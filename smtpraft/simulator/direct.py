@@ -1,7 +1,7 @@
-"""The compiled round as a real node runs it: it hands entries to the log's writer and frames to connections by itself.
+"""Runs the compiled `Round` as a real node does: it passes entries to the log writer and frames to connections itself.
 
-Here are the writer and the connections that it needs for that, on the simulated disk and network. One thing differs: no
-writer's thread acknowledges (`cluster.network.acknowledging`), so every acknowledgement leaves through the loop.
+This module provides the writer and the connections that it needs, on the simulated disk and network. One difference
+remains: no writer thread sends acknowledgements (`cluster.network.acknowledging`), so they all leave through the loop.
 """
 
 from __future__ import annotations
@@ -28,14 +28,14 @@ FRAME_BYTES_MAX: Final = 1 << 24
 
 
 class DirectRound:
-    """The round of one process.
+    """The compiled `Round` of one simulated process, together with the log writer interface that it uses.
 
-    `storing` is given the first index and the entries of a write before it begins, `written` the round's callback when
-    it has ended.
+    `storing` is called with the first index and the entries before a write begins. `written` is called with the round's
+    completion callback when the write has finished.
     """
 
     acknowledged: Final = False
-    """As `CompiledWalWriter.acknowledged`."""
+    """See `CompiledWalWriter.acknowledged`."""
 
     def __init__(
         self,
@@ -52,15 +52,18 @@ class DirectRound:
         self._piece_bytes = host.world.plan.piece_bytes
         self._used = host.world.lane_used
         links = {node: SimpleNamespace(outgoing={Channel.BULK: _Wire(host, driver, node)}) for node in host.world.hosts}
-        make = cast(Callable[..., Round], type(driver._round))  # The driver has made one that is not direct.
+        make = cast(Callable[..., Round], type(driver._round))  # The driver's own round is not direct.
         self._round = make(driver, driver._outbound, driver._acknowledging, self, links, driver.core.handed_out)
 
     def take(self, peer: NodeId, kind: int, head: bytes, tail: bytes) -> bool:
-        """As `Round.take`."""
+        """Pass a received frame to `Round.take`."""
         return self._round.take(peer, kind, head, tail)
 
     def turn(self) -> bool:
-        """As `Round.turn`, which declines what is written in pieces. It knows only a real node's size of a piece."""
+        """Run `Round.turn`, unless the new entries exceed the plan's piece size and must be written in pieces.
+
+        `Round.turn` declines such writes too, but it knows only the piece size of a real node.
+        """
         raftlog = self._raftlog
         first, last = raftlog.handed_index + 1, raftlog.last_index
         if (
@@ -83,14 +86,14 @@ class DirectRound:
         done: Callable[[], None],
         ack: bytes,
     ) -> None:
-        """As `CompiledWalWriter.submit`."""
+        """Submit a write to the simulated log writer, with the interface of `CompiledWalWriter.submit`."""
         assert not ack, "there is no connection for it"
         self._storing(first, spans)
         self._driver.writer.submit(spans, first, last, hard_state, sync, partial(self._written, done))
 
 
 class _Wire(Connection):
-    """Takes frames for the simulated network: it has no descriptor, so the round leaves all bytes to `write_rest`."""
+    """A connection to the simulated network. It has no descriptor, so the round passes all bytes to `write_rest`."""
 
     def __init__(self, host: Host, driver: Driver, peer: NodeId) -> None:
         self._fd = -1

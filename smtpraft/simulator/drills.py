@@ -1,10 +1,10 @@
-"""One fault at a time in a cluster that is well, and how soon the cluster must be over it.
+"""Injects one fault at a time into a healthy cluster, and checks how quickly the cluster recovers.
 
-L9   A killed leader has a successor before any election timeout ends, in the very next term. Three or more survivors
-     may split the vote, if a request is slower than another's round trip: then one election timeout more is allowed.
-L10  A firewall that resets one follower's connections to the leader costs no election.
-L11  A follower that is cut off from the leader alone commits again within `BROKEN_LINK_S`.
-L12  A leader that is far from all others hands over, once.
+L9   A killed leader has a successor in the very next term, before any election timeout expires. Three or more survivors
+     may split the vote if one request is slower than another's round trip; then one more election timeout is allowed.
+L10  A firewall that resets one follower's connections to the leader causes no election.
+L11  A follower that is cut off from only the leader commits again within `BROKEN_LINK_S`.
+L12  A leader that is far from all other nodes transfers its leadership, exactly once.
 """
 
 from __future__ import annotations
@@ -20,26 +20,26 @@ from smtpraft.simulator.timeline import MS, S
 from smtpraft.simulator.violation import Violation
 from smtpraft.simulator.workload import Workload
 
-ELECTION_US: Final = 30 * MS  # some round trips and syncs of a calm day
+ELECTION_US: Final = 30 * MS  # a few round trips and syncs on a fault-free network
 BROKEN_LINK_S: Final = 3
 FAR_US: Final = 25 * MS
 SURVEYS_US: Final = int((placement.SURVEYS + 1) * placement.SURVEY_EVERY_S * S)
 
 
 class Drills:
-    """The drills of one cluster. Each raises Violation if its rule does not hold."""
+    """The single-fault tests of one cluster. Each raises Violation if its rule does not hold."""
 
     def __init__(self, world: Cluster, workload: Workload) -> None:
         self._world = world
         self._workload = workload
 
     def run(self) -> None:
-        """Hold all drills, if all machines are voters and one of them can be spared."""
+        """Run all drills, provided that the running nodes are exactly the voters and there are at least three."""
         world = self._world
         up = {host.id for host in world.hosts.values() if host.process is not None}
         if len(up) < 3 or up != set(world.members().voters):
             return
-        if not world.plan.lease_reads:  # A promise to the leader is kept to its end.
+        if not world.plan.lease_reads:  # With read leases, followers must wait for the lease to expire.
             self._kill_leader()
         self._break_link()
         self._move_leader_away()
@@ -48,11 +48,11 @@ class Drills:
         world = self._world
         term, leader = self._leader()
         leader.paused_until = world.timeline.now + ELECTION_US
-        self._wait(ELECTION_US // 2)  # What it has sent arrives before its resets do.
+        self._wait(ELECTION_US // 2)  # Let its last frames arrive before its connections reset.
         leader.crash("crash", power=False, back_us=1 * S)
         for host in world.hosts.values():
             if host.process is not None:
-                host.run(host.process, host.process.wires.look)  # All at once, so that their requests cross.
+                host.run(host.process, host.process.wires.look)  # All at once, so that their vote requests cross.
         self._wait(ELECTION_US)
         if self._is_split(term + 1):
             term += 1
@@ -62,7 +62,7 @@ class Drills:
         self._wait(3 * S)
 
     def _is_split(self, term: int) -> bool:
-        """True if nobody leads, and several of more than two survivors stand for election in `term`."""
+        """True if the vote in `term` is split: no leader, and several candidates among three or more nodes."""
         cores = [host.process.core for host in self._world.hosts.values() if host.process is not None]
         standing = [core for core in cores if core.role is Role.CANDIDATE and core.term == term]
         return len(cores) > 2 and len(standing) > 1 and not self._leaders()

@@ -1,8 +1,8 @@
-"""Connections between simulated nodes and those who speak to them from outside: clients and destinations of mail.
+"""Simulated TCP connections between nodes and the outside world: SMTP clients and mail destinations.
 
-A node has its end as asyncio gives it a socket: a transport, and a protocol of its own. Who is outside is a `Party`,
-which hears what comes and says what it likes, in virtual time and without a loop. Bytes arrive late, whole and in
-order. When a process dies, so do its connections, and the parties hear it.
+The node's end looks like an asyncio socket, with a transport and a protocol. The outside end is a `Party`: a set of
+callbacks that run in virtual time, without an event loop. Bytes arrive delayed, but complete and in order. When a
+process dies, its connections close and their parties are notified.
 """
 
 from __future__ import annotations
@@ -17,48 +17,48 @@ from smtpraft.simulator.timeline import Timeline
 
 Address = tuple[str, int]
 PIECE_BYTES: Final = 16 * 1024
-"""More than this does not come in one read."""
+"""The maximum number of bytes that one read delivers."""
 
 
 class Party:
-    """Somebody outside, at the other end of a connection."""
+    """The outside end of a connection to a node: an SMTP client or a destination server."""
 
     line: VirtualConnection
-    """Set before anything is heard."""
+    """The connection; set before `met` or `heard` is called."""
 
     def met(self) -> None:
-        """The connection is there."""
+        """Called when a node's connection to this party is established."""
 
     def heard(self, data: bytes, told_by: object) -> None:
-        """Something has come; `told_by`: what the node's process said of itself when it sent that."""
+        """Called with received data. `told_by` is the result of the sender's `Loop.introduce` when it sent the data."""
 
     def left(self) -> None:
-        """The node has closed, or its process has died."""
+        """Called when the node has closed the connection, or its process has died."""
 
 
 SILENCE: Final = Party()
-"""Nobody: who calls hears neither yes nor no."""
+"""A destination that drops packets: a connection attempt neither succeeds nor fails."""
 
 
 class Loop(Protocol):
-    """What a connection needs of the loop of its node's process."""
+    """The interface that a connection needs from the event loop of a simulated process."""
 
     closed: bool
     connections: dict[VirtualConnection, None]
-    """Those that are open."""
+    """The open connections, as an ordered set."""
 
     def enter(self, act: Callable[..., object], *arguments: object) -> None:
-        """Do something on the loop now, if the process still runs; when it goes on, if it stands still."""
+        """Run `act` on the loop now, or when the process resumes if it is paused. Do nothing if it is dead."""
 
     def call_soon(self, callback: Callable[..., object], *args: Any) -> Any:
-        """Do something at the end of this event."""
+        """Schedule `callback` for the end of the current event."""
 
     def introduce(self) -> object:
-        """Return what its process says of itself now."""
+        """Return a description of the process's current state, which is passed to `Party.heard` with the data."""
 
 
 class VirtualConnection(asyncio.Transport):
-    """One connection: the transport of the node's end, and what the party has."""
+    """One connection: an asyncio transport for the node, and `say`, `hang_up` and `reset` for the party."""
 
     def __init__(self, timeline: Timeline, loop: Loop, party: Party, peer: Address, delay_us: int) -> None:
         super().__init__()
@@ -70,17 +70,17 @@ class VirtualConnection(asyncio.Transport):
         self._protocol: asyncio.Protocol | asyncio.BufferedProtocol | None = None
         self._closing = False
         self._over = False
-        """The party has closed, or heard that the node has."""
+        """True once the party has closed, or has been notified that the node has."""
         self._heard_until = 0
-        """When the last of what was said to the node arrives."""
+        """The time at which the last data sent to the node arrives."""
         self._reading = True
         self._unread: list[tuple[bytes | None, Callable[[], object] | None]] = []
-        """What came while the node did not read, and who hears when it does; None: the party has said all."""
+        """Data that arrived while reading was paused, each with its `was_read` callback. None as data means EOF."""
 
     # The node's end.
 
     def begin(self, protocol: asyncio.BaseProtocol) -> None:
-        """Let the node's protocol have its end."""
+        """Attach the node's protocol to this connection."""
         self._loop.connections[self] = None
         self._protocol = cast(asyncio.Protocol, protocol)
         protocol.connection_made(self)
@@ -96,7 +96,7 @@ class VirtualConnection(asyncio.Transport):
         self.write(b"".join(list_of_data))
 
     def write_eof(self) -> None:
-        """What follows is read and thrown away: the party may take it for the end."""
+        """Half-close. The party may treat this as a close, because the node discards whatever it reads afterwards."""
         self._timeline.after(self._delay_us, self._leave)
 
     def can_write_eof(self) -> bool:
@@ -106,7 +106,7 @@ class VirtualConnection(asyncio.Transport):
         return 0
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        """The network takes all at once."""
+        """Do nothing: the simulated network accepts all data at once."""
 
     def pause_reading(self) -> None:
         self._reading = False
@@ -170,20 +170,20 @@ class VirtualConnection(asyncio.Transport):
     # The party's end.
 
     def say(self, data: bytes, pause_us: int = 0, was_read: Callable[[], object] | None = None) -> None:
-        """Send something to the node, after a pause; `was_read` is called when its process reads the end of it."""
+        """Send `data` to the node after `pause_us`. `was_read` is called when the node reads the last piece."""
         last = (len(data) - 1) // PIECE_BYTES
         for number in range(last + 1):
             piece = data[number * PIECE_BYTES : (number + 1) * PIECE_BYTES]
             self._to_node(pause_us, self._arrived, piece, was_read if number == last else None)
 
     def hang_up(self) -> None:
-        """Close it: the node reads what was said before, and then that there is no more."""
+        """Close the party's end: the node reads the data sent so far, and then EOF."""
         if not self._over:
             self._over = True
             self._to_node(0, self._arrived, None, None)
 
     def reset(self) -> None:
-        """Cut it: the node may not have read all that was said."""
+        """Reset the connection: the node may lose data that it has not read yet."""
         if not self._over:
             self._over = True
             self._to_node(0, self._broken)
@@ -207,13 +207,13 @@ class VirtualConnection(asyncio.Transport):
             self._party.left()
 
     def die(self) -> None:
-        """The node's process is dead."""
+        """Close the connection because the node's process has died."""
         self._closing = True
         self._timeline.after(self._delay_us, self._leave)
 
 
 class VirtualListener:
-    """Where a node's process listens, as asyncio has it."""
+    """A node's listening socket, with the interface of an asyncio server."""
 
     def __init__(self, loop: Loop, address: Address, factory: Callable[[], asyncio.BaseProtocol]) -> None:
         self.loop = loop
@@ -223,27 +223,27 @@ class VirtualListener:
 
     @property
     def sockets(self) -> Sequence[VirtualListener]:
-        """Return itself: there is one."""
+        """Return the listener itself as its only socket."""
         return (self,)
 
     def getsockname(self) -> Address:
-        """Return where it listens."""
+        """Return the listening address."""
         return self._address
 
     def meet(self, connection: VirtualConnection) -> None:
-        """Let somebody in who has called."""
+        """Accept an incoming connection, or close it if the listener is closed."""
         if self.is_open:
             connection.begin(self._factory())
         else:
             connection.close()
 
     def close(self) -> None:
-        """Let nobody in any more."""
+        """Stop accepting connections."""
         self.is_open = False
 
 
 class VirtualInternet:
-    """Who can be reached from where: nodes by parties, and parties by nodes."""
+    """Connects outside parties to listening nodes, and nodes to outside parties, by address."""
 
     def __init__(self, timeline: Timeline, draw_delay_us: Callable[[], int]) -> None:
         self._timeline = timeline
@@ -254,17 +254,17 @@ class VirtualInternet:
     # Nodes.
 
     def listen(self, loop: Loop, address: Address, factory: Callable[[], asyncio.BaseProtocol]) -> VirtualListener:
-        """Let the process of `loop` listen there, in the place of the one before it."""
+        """Register a listener for the process of `loop` at `address`, replacing any earlier one."""
         listener = self._listeners[address] = VirtualListener(loop, address, factory)
         return listener
 
     async def connect(
         self, loop: Loop, factory: Callable[[], asyncio.BaseProtocol], address: Address
     ) -> tuple[VirtualConnection, asyncio.BaseProtocol]:
-        """Connect a node to whoever answers at `address`.
+        """Connect a node to the party at `address`.
 
         Raises:
-            ConnectionRefusedError: nobody does.
+            ConnectionRefusedError: the address refuses the connection.
         """
         delay_us = self._draw_delay_us()
         await asyncio.sleep(2 * delay_us / 1e6)
@@ -283,11 +283,11 @@ class VirtualInternet:
     # Parties.
 
     def answer(self, address: Address, called: Callable[[], Party | None]) -> None:
-        """Have `called` say who speaks with a node that connects there: nobody (None), or not even that (`SILENCE`)."""
+        """Register a destination. For each connection, `called` returns a party, None to refuse, or `SILENCE`."""
         self._parties[address] = called
 
     def call(self, party: Party, peer: Address, address: Address) -> None:
-        """Connect `party`, whose address is `peer`, to the node at `address`; it has `left` if none listens."""
+        """Connect `party`, from address `peer`, to the node at `address`. If none listens, `party.left` is called."""
         delay_us = self._draw_delay_us()
         listener = self._listeners.get(address)
         if listener is None or listener.loop.closed:

@@ -1,7 +1,7 @@
-"""The event loop of one process, in virtual time, and its threads. What runs on it is asyncio's own: tasks, futures.
+"""The event loop and threads of one simulated process, in virtual time. Real asyncio tasks and futures run on it.
 
-A callback runs at the end of the event that asked for it, as a real loop runs it in its next pass. When the process is
-gone, so is all that waited.
+A callback runs at the end of the event that scheduled it, as a real loop runs it in its next iteration. When the
+process dies, all its pending callbacks are dropped.
 """
 
 from __future__ import annotations
@@ -23,33 +23,33 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 ENDS = (Crash, PowerCut, Violation)
-"""What ends a process, or the day, wherever it is raised."""
+"""The exceptions that end a process or the whole run, wherever they are raised."""
 
 
 class LoopHost(Protocol):
-    """What a loop needs of the machine that its process runs on."""
+    """The interface that a virtual loop needs from the machine on which its process runs."""
 
     timeline: Timeline
 
     @property
     def internet(self) -> VirtualInternet:
-        """What is outside."""
+        """The network to SMTP clients and destinations."""
 
     def monotonic_s(self) -> float:
-        """Return its monotonic time."""
+        """Return the machine's monotonic clock."""
 
     def timeline_us(self, seconds: float) -> int:
-        """Return how long the timeline takes for so many seconds of its own."""
+        """Convert seconds on the machine's own clock to microseconds of simulated time."""
 
     def read_latency_us(self) -> int:
-        """Return how long a thread takes for a job."""
+        """Return how long one job takes on a worker thread."""
 
     def enter(self, loop: VirtualLoop, act: Callable[..., object], *arguments: object) -> None:
-        """Do something on `loop`, if its process still runs."""
+        """Run `act` on `loop`, if its process is still alive."""
 
 
 class Call:
-    """One callback that is to run."""
+    """A scheduled callback, like `asyncio.Handle`."""
 
     __slots__ = ("arguments", "callback")
 
@@ -58,61 +58,61 @@ class Call:
         self.arguments = arguments
 
     def cancel(self) -> None:
-        """Do not run it."""
+        """Cancel the callback."""
         self.callback = None
         self.arguments = ()
 
     def cancelled(self) -> bool:
-        """True if it will not run."""
+        """True if the callback was cancelled."""
         return self.callback is None
 
     def run(self) -> None:
-        """Run it."""
+        """Run the callback unless it was cancelled."""
         if self.callback is not None:
             self.callback(*self.arguments)
 
 
 class VirtualLoop:
-    """As much of an event loop as a node uses."""
+    """The subset of the asyncio event loop that a node uses, in virtual time."""
 
     def __init__(self, host: LoopHost, number: int = 0) -> None:
         self._host = host
         self.number = number
-        """Of all processes of the day."""
+        """The process's sequence number within the run."""
         self._ready: deque[Call] = deque()
         self._tasks: dict[asyncio.Task[Any], None] = {}
         self._threads: dict[Executor | None, Threads] = {}
         self.connections: dict[VirtualConnection, None] = {}
-        """With those outside."""
+        """The open connections to SMTP clients and destinations."""
         self.introduce: Callable[[], object] = lambda: None
-        """What the process says of itself to who hears it outside."""
+        """Returns a description of the process's state, which outside parties receive with its data."""
         self.closed = False
         self.face = cast(asyncio.AbstractEventLoop, self)
-        """As asyncio takes it."""
+        """This loop, cast to the type that asyncio expects."""
         self.put_off = False
-        """What is ready now waits for the next event: by then more has come in."""
+        """True if ready callbacks wait for the next event, so that more input can accumulate first."""
 
     def after_us(self, delay_us: int, act: Callable[..., object], *arguments: object) -> None:
-        """Do something on this loop later, if the process still runs then."""
+        """Run `act` on this loop after `delay_us`, if the process is still alive then."""
         self._host.timeline.after(delay_us, self._host.enter, self, act, *arguments)
 
     @property
     def now_us(self) -> int:
-        """The moment, by the timeline."""
+        """The current simulated time."""
         return self._host.timeline.now
 
     def enter(self, act: Callable[..., object], *arguments: object) -> None:
-        """Do something on this loop now, if the process runs; when it goes on, if it stands still."""
+        """Run `act` on this loop now, or when the process resumes if it is paused. Do nothing if it is dead."""
         self._host.enter(self, act, *arguments)
 
     def work(self) -> None:
-        """Run what is ready, and what that makes ready."""
+        """Run the ready callbacks, including those that they schedule."""
         ready = self._ready
         while ready:
             ready.popleft().run()
 
     def abandon(self) -> None:
-        """The process is dead."""
+        """Drop all callbacks and close all connections, because the process has died."""
         self.closed = True
         self._ready.clear()
         for connection in self.connections:
@@ -120,15 +120,15 @@ class VirtualLoop:
         self.connections.clear()
 
     def forget(self) -> None:
-        """Let go of tasks that will never end, so that nobody complains about them."""
-        set_running_loop(self.face)  # What tidies up may begin something: that ends here, too.
+        """Close the tasks that will never finish, so that asyncio does not warn about them."""
+        set_running_loop(self.face)  # Cleanup code may create new tasks; this loop closes those too.
         while self._tasks:
             task, _ = self._tasks.popitem()
             task._log_destroy_pending = False  # type: ignore[attr-defined]
             with contextlib.suppress(RuntimeError, BaseExceptionGroup):
                 task.get_coro().close()
 
-    # What asyncio and the node ask of a loop.
+    # The event loop interface that asyncio and the node use.
 
     def time(self) -> float:
         return self._host.monotonic_s()
@@ -144,7 +144,7 @@ class VirtualLoop:
     def call_later(self, delay: float, callback: Callable[..., object], *args: Any, context: object = None) -> Any:
         call = Call(callback, args)
         if not self.closed:
-            # Never at once what is to come later: who looks at the clock, and waits on, would do so for ever.
+            # A positive delay takes at least 1 µs, or code that sleeps until a deadline would loop for ever.
             self.after_us(max(self._host.timeline_us(delay), 1 if delay > 0 else 0), call.run)
         return call
 
@@ -168,7 +168,7 @@ class VirtualLoop:
             raise error
 
     def run_in_executor(self, executor: Executor | None, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:
-        if not isinstance(executor, Threads):  # a pool of the node's own, none of whose threads may run here
+        if not isinstance(executor, Threads):  # a real thread pool: replace it, because no real thread may run here
             threads = self._threads.get(executor)
             if threads is None:
                 threads = self._threads[executor] = Threads(self, 1, self._host.read_latency_us)
@@ -195,21 +195,21 @@ class VirtualLoop:
         return False
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
-        """A future that failed, and whom nobody asked: its client died."""
+        """Ignore the report of a future whose exception was never retrieved: its client has died."""
 
 
 class Threads(Executor):
-    """Threads of one process: each job takes a while, and then is done at once."""
+    """A simulated thread pool: each job waits for a simulated latency, and then runs in a single step."""
 
     def __init__(self, loop: VirtualLoop, count: int, latency_us: Callable[[], int], late_us: int = 0) -> None:
-        """`late_us`: the result of a job comes so long after the job has looked at the node."""
+        """`late_us` is the delay between running a job and delivering its result."""
         self._late_us = late_us
         self._loop = loop
         self._latency_us = latency_us
         self._free_at = [0] * count
 
     def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
-        """Have it done, after what was submitted before if there is one thread."""
+        """Schedule a job on the thread that is free first. With one thread, jobs run in submission order."""
         future: Future[T] = Future()
         now = self._loop.now_us
         thread = min(range(len(self._free_at)), key=self._free_at.__getitem__)
@@ -235,4 +235,4 @@ class Threads(Executor):
         return future
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
-        """Nothing is left to be stopped."""
+        """Do nothing: there are no real threads to stop."""

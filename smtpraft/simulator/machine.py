@@ -1,6 +1,6 @@
-"""The machine under a simulated node: what writes its log and applies it, in virtual time, with crashes aimed at both.
+"""The log writer, applier and storage of a simulated node, in virtual time and with crash injection.
 
-Order, grouping and failures are the real parts'; only their threads are not here.
+Ordering, batching and error handling are the production code's; only its threads are replaced.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ SNAPSHOTS: Final = "snapshot"
 
 
 class VirtualWriter(WalWriter):
-    """Group commit on a disk that takes as long as it likes."""
+    """The group-commit log writer, on a simulated disk with arbitrary latency."""
 
     def __init__(self, host: Host, wal: Wal, loop: VirtualLoop, *, on_failure: Callable[[BaseException], None]) -> None:
         self._host = host
@@ -45,9 +45,9 @@ class VirtualWriter(WalWriter):
         self._busy = False
         self._vouch_number = 0
         self.in_flight: list[WriteRequest] | None = None
-        """What is being written."""
+        """The requests that are being written."""
         self.begun = False
-        """Some of that is handed to the disk already."""
+        """True if part of `in_flight` has already been passed to the disk."""
         super().__init__(wal, deliver=loop.call_soon, on_failure=on_failure, clock=host.monotonic_s)
 
     def _begin(self) -> None:
@@ -83,11 +83,11 @@ class VirtualWriter(WalWriter):
         self._loop.after_us(self._host.disk_latency_us(), self._write, group, self._clock())
 
     def _write(self, group: list[WriteRequest], began: float) -> None:
-        """The disk is done, or dies, or has no room."""
+        """Write a group once its latency has passed. The write succeeds, crashes, or finds the disk full."""
         host, wal, plan = self._host, self._wal, self._host.world.plan
         segment = wal._segments[-1]
         vouched, number = host.vouched, wal._number
-        if wal._durable == wal._number:  # No mark lies between, which nothing vouches for.
+        if wal._durable == wal._number:  # The log does not end in a mark; a mark is never confirmed as durable.
             vouched = (segment.name, segment.end_offset)
         job = group[0].job is not None
         large = sum(item.size_bytes for item in group) > SECTOR_BYTES
@@ -111,13 +111,13 @@ class VirtualWriter(WalWriter):
         self.begun = self._waiting_for_room = False
         self.in_flight = None
         self.pace.took(self._clock() - began)
-        if wal._number != number:  # A group that wanted nothing but its turn writes none.
-            host.vouched = vouched  # By the header of the batch that was written now.
+        if wal._number != number:  # A group without data writes no batch.
+            host.vouched = vouched  # The new batch's header confirms the earlier batches as durable.
             host.received = (wal._segments[-1].name, wal._segments[-1].end_offset)
         if job:
             host.installed()
         host.world.invariants.synced(host, [self._batches.popleft() for _ in group])
-        # Where more waits for its turn, it is often the rest of what goes in pieces.
+        # Crash more often if requests are queued: they are often the rest of a write that was split into pieces.
         host.aim("crash-persist", times=10 if len(self._unfinished) > len(group) else 1)
         host.wrote()
         self._finish(group)
@@ -136,7 +136,7 @@ class VirtualWriter(WalWriter):
             promise = wal._promises.current if wal._promises is not None else None
             if promise is not None and promise.durable == wal._durable and wal._marked == wal._number:
                 segment = wal._segments[-1]
-                # Not the mark itself: nobody misses it.
+                # Exclude the mark itself: its loss cannot be detected.
                 self._host.vouched = (segment.name, segment.end_offset - MARK_BYTES)
 
     def _prepare_spares(self) -> None:
@@ -145,14 +145,15 @@ class VirtualWriter(WalWriter):
 
 
 class VirtualApplier(Applier):
-    """The thread of the state machine: it comes when it is called, and does all there is to do."""
+    """The applier without its thread: when summoned, it does the pending work after a simulated latency."""
 
     def __init__(self, host: Host, loop: VirtualLoop, *arguments: Any, **named: Any) -> None:
         self._host = host
         self._loop = loop
         self._called = False
         super().__init__(*arguments, **named)
-        # What may wait does so for as long on either half, though only one reads runs: a seed has one history.
+        # Batch alike in the compiled and pure-Python implementations, although only one of them can apply a run of
+        # entries in bulk, so that a seed has the same history in both.
         self._is_urgent = None
         self._periods_max = BUSY_PERIODS
         self._lazy_bytes_max, self._batch_bytes_max = LAZY_BYTES_MAX, APPLY_BATCH_BYTES
@@ -192,7 +193,7 @@ class VirtualApplier(Applier):
             spans = batch.spans if batch.spans is not None else [self._read_entries(batch.first, batch.last)]
             host.applying(records.committed(spans))
         super()._apply(batches)
-        host.aim("crash-apply")  # The machine has committed its transaction, and nobody knows.
+        host.aim("crash-apply")  # The state machine has committed its transaction but not yet reported it.
 
     def do(self, job: Callable[[], T]) -> T:
         future = self.run(job)
@@ -206,7 +207,7 @@ class VirtualApplier(Applier):
 
 
 class ObservedWal(Wal):
-    """The log of a simulated node: judges hear what it lets go of, and what is whole again."""
+    """The log of a simulated node. It reports compactions and completed repairs to the checkers."""
 
     host: Host
 
@@ -227,7 +228,7 @@ class ObservedWal(Wal):
 
 
 class ObservedMachine(SpoolMachine):
-    """The queue of a simulated node: judges hear how much of it would survive a loss of power."""
+    """The spool of a simulated node. It reports to the checkers how much of it would survive a power loss."""
 
     host: Host
 
@@ -250,7 +251,7 @@ class ObservedMachine(SpoolMachine):
 
 
 class Files(SnapshotFiles):
-    """Snapshots on their way in are on the simulated disk. What the machine reads or writes itself are real files."""
+    """The snapshot files of a simulated node. Incoming snapshots are on the simulated disk; SQLite's files are real."""
 
     def __init__(self, host: Host) -> None:
         super().__init__(host.disk, SNAPSHOTS)
@@ -267,7 +268,7 @@ class Files(SnapshotFiles):
 
     @property
     def ready_path(self) -> str:
-        """Put what was received whole where SQLite can take it."""
+        """Copy the completely received snapshot to a real file that SQLite can open, and return its path."""
         path = f"{self._host.spool_path}.snap"
         with open(path, "wb") as file:
             file.write(self._host.disk.contents(f"{SNAPSHOTS}/{READY}"))

@@ -1,6 +1,6 @@
-"""The fault `mute`: a follower is not heard until its session has ended, and then proposes before it knows that.
+"""The fault `mute`: drops a follower's outgoing frames until its session ends, then has it propose before it knows.
 
-Its commands stand right behind the end of their session in the log, and it learns of both commits at once.
+Its commands land in the log right after the entry that ends their session, and it learns of both commits at once.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from smtpraft.simulator.workload import Workload
 MUTE_US_MAX: Final = 4 * S
 LOOK_US: Final = 10 * MS
 WRITES: Final = 6
-"""One write in six takes the lane."""
+"""The number of writes after the mute; about one in six takes the fast path."""
 
 
 class Muting:
@@ -26,7 +26,7 @@ class Muting:
         self._workload = workload
 
     def mute(self) -> None:
-        """Let nobody hear a follower that has a session. It still hears its leader, and so keeps it."""
+        """Drop all frames from a follower that has a session. It still receives heartbeats, so it keeps its leader."""
         world = self._world
         host = world.random.choice(list(world.hosts.values()))
         process = host.process
@@ -34,7 +34,7 @@ class Muting:
             return
         until = world.timeline.now + MUTE_US_MAX
         world.network.separate([host.id], list(world.hosts), both_ways=False)
-        self._workload.rest_until(until)  # So that one append brings it all that it lacks.
+        self._workload.rest_until(until)  # So that a single append brings the follower up to date.
         world.timeline.after(LOOK_US, self._look, host, process.proposals.session, until)
         world.fault(host.id, "mute")
 
@@ -48,7 +48,7 @@ class Muting:
         world.network.mend(host.id)
         self._workload.rest_until(world.timeline.now)
         if host.process is not None:
-            host.run(host.process, host.process.wires.look)  # A new connection empties the lane: that comes first.
+            host.run(host.process, host.process.wires.look)  # Reconnect first: that empties the fast path.
         for _ in range(WRITES):
             if host.process is not None:
                 self._workload.write(host, 3.0)

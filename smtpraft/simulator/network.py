@@ -1,7 +1,7 @@
-"""The network between the nodes: late, lossy, twice, out of order, cut in one direction or in both.
+"""The network between nodes. It delays, drops, duplicates and reorders frames, and cuts links in one or both ways.
 
-Frames are bytes, as on a real wire, so nobody shares an object with anybody. TCP would hide some of this; the core must
-not need that.
+Frames are bytes, as on a real wire, so nodes share no objects. TCP would hide some of these faults, but the core must
+not depend on that.
 """
 
 from __future__ import annotations
@@ -22,17 +22,17 @@ CALM_US: Final = 1000
 
 
 class Frame(NamedTuple):
-    """One message on its way; `kind` and `head` as in `cluster.wire`."""
+    """One message in transit; `kind` and `head` are as in `cluster.network.wire`."""
 
     kind: int
     head: bytes
     tail: bytes
     directories: tuple[int, int]
-    """Of whom it is, and for whom it is; 0: for whoever has that name."""
+    """The data directory ids of the sender and the intended receiver; 0 accepts any receiver with that name."""
 
 
 class Network:
-    """Takes frames, and hands them to `arrive(sender, to, frame)` later, or never."""
+    """Accepts frames, and later passes them to `arrive(sender, to, frame)` unless they are lost."""
 
     def __init__(
         self, timeline: Timeline, random: Random, plan: Plan, arrive: Callable[[NodeId, NodeId, Frame], object]
@@ -47,30 +47,31 @@ class Network:
         self.loss_ppm = plan.loss_ppm
         self.repeat_ppm = plan.repeat_ppm
         self.cut: set[tuple[NodeId, NodeId]] = set()
-        """(from, to) that let nothing through. Asked for membership alone: a set has no order that could be told."""
+        """The (from, to) links that drop everything. Use only for membership tests: set order is not deterministic."""
         self._leads = ""
-        """The only one whose word as a leader counts; empty: everybody's does."""
+        """If set, the only node whose appends and heartbeats are delivered."""
         self._reached: set[NodeId] = set()
-        """Whom its entries reach; its heartbeats reach all."""
+        """The nodes that receive the appends of `_leads`; its heartbeats reach all nodes."""
         self.late_us: dict[NodeId, int] = {}
-        """How much later all that is sent to a node arrives."""
+        """The extra delay of all frames sent to a node."""
         self.late_link: tuple[NodeId, NodeId] | None = None
         self.late_link_us = 0
-        """How much later what is sent over that one arrives."""
+        """The extra delay of frames on `late_link`."""
         self._late_mail = plan.has("late-mail")
         self.sent = self.lost = self.repeated = 0
         self.version = 0
-        """Changes whenever somebody may reach another one, or not reach him any more."""
+        """Incremented whenever connectivity may have changed."""
 
     def send(self, sender: NodeId, to: NodeId, frame: Frame) -> bool:
-        """Put a frame on its way; return whether the sender believes that it went."""
+        """Send a frame; return whether the send appears to the sender to have succeeded."""
         self.sent += 1
         link = (sender, to)
         if link in self.cut:
             self.lost += 1
             return False
         if self._leads and frame.kind in LEADING and self._is_not_heard(link, frame.kind):
-            # Often its sender knows: it begins again with what it knows to be there, which is much less than is.
+            # Half of the time the sender notices, and resends from the match index that it knows, which may be far
+            # behind.
             self.lost += 1
             return self._random.random() < 0.5
         chance = self._random.random
@@ -85,14 +86,14 @@ class Network:
 
     def _deliver(self, link: tuple[NodeId, NodeId], frame: Frame) -> None:
         draw = self._random.random()
-        # Most are quick, a few take ten times as long.
+        # Most frames are quick; a few get ten times the jitter.
         delay = self.delay_us + int(draw * self.jitter_us * (10 if draw > 0.97 else 1))
         if self.late_us:
             delay += self.late_us.get(link[1], 0)
         if self.late_link == link:
             delay += self.late_link_us
         if self._late_mail and frame.kind == FRAME_PROP and self._random.random() < 0.4:
-            # About when whoever wants it gives it up: at times it comes behind its own withdrawal.
+            # Delay a proposal until about when its proposer gives up, so that it may arrive after its own cancellation.
             delay += self._random.randrange(200 * MS, 1500 * MS)
         elif self._in_order:
             now = self._timeline.now
@@ -102,7 +103,7 @@ class Network:
         self._timeline.after(delay, self._arrived, link, frame)
 
     def _arrived(self, link: tuple[NodeId, NodeId], frame: Frame) -> None:
-        if link in self.cut:  # What was on its way goes down with the link.
+        if link in self.cut:  # Frames in transit are lost when the link is cut.
             self.lost += 1
             return
         self._arrive(link[0], link[1], frame)
@@ -112,11 +113,11 @@ class Network:
         return (one, other) not in self.cut and (other, one) not in self.cut
 
     def round_trip_us(self, one: NodeId, other: NodeId) -> int:
-        """Return the time there and back, without jitter."""
+        """Return the round-trip time, without jitter."""
         return 2 * self.delay_us + self.late_us.get(one, 0) + self.late_us.get(other, 0)
 
     def separate(self, ones: Iterable[NodeId], others: Iterable[NodeId], *, both_ways: bool = True) -> None:
-        """Let nothing through from `ones` to `others`, nor back if `both_ways`."""
+        """Cut the links from `ones` to `others`, and the reverse links if `both_ways`."""
         self.version += 1
         others = list(others)
         for one in ones:
@@ -127,7 +128,7 @@ class Network:
                         self.cut.add((other, one))
 
     def storm(self, plan: Plan) -> None:
-        """Be as bad as the plan says, with every link whole."""
+        """Restore every link, and set delay, loss and duplication to the plan's values."""
         self.heal()
         self.late_us.clear()
         self.late_link = None
@@ -136,7 +137,7 @@ class Network:
         self.loss_ppm, self.repeat_ppm = plan.loss_ppm, plan.repeat_ppm
 
     def calm(self) -> None:
-        """Be a good network from now on, but for the links that are cut."""
+        """Stop all loss, duplication and extra delay. Links that are cut stay cut."""
         self.let_all_lead()
         self.late_us.clear()
         self.late_link = None
@@ -145,7 +146,7 @@ class Network:
         self.delay_us = self.jitter_us = CALM_US
 
     def mend(self, node: NodeId) -> None:
-        """Mend the links of one node."""
+        """Restore all links to and from one node."""
         self.version += 1
         self.cut.difference_update([link for link in self.cut if node in link])
 
@@ -154,14 +155,14 @@ class Network:
         return sender != self._leads or (kind == FRAME_APP and to not in self._reached)
 
     def let_lead(self, sender: NodeId, reached: set[NodeId]) -> None:
-        """Let `sender` alone be heard as a leader, its entries by these nodes only."""
+        """Drop the appends and heartbeats of all nodes but `sender`, and deliver its appends only to `reached`."""
         self._leads, self._reached = sender, reached
 
     def let_all_lead(self) -> None:
-        """Let everybody's word count again."""
+        """Undo `let_lead`: deliver the appends and heartbeats of every node again."""
         self._leads = ""
 
     def heal(self) -> None:
-        """Mend every link."""
+        """Restore every link."""
         self.version += 1
         self.cut.clear()

@@ -1,4 +1,4 @@
-"""The commands that simulated clients send: each carries a number of its own, so that it can be found in the log."""
+"""Generates the commands of simulated clients. Each carries a unique number, by which it can be found in the log."""
 
 from __future__ import annotations
 
@@ -23,39 +23,39 @@ from smtpraft.spool.types import (
 KEYS: Final = ("a", "b", "c")
 _OUTCOME_TEXT: Final = "so it is"
 _MARK: Final = 2**60
-"""Message numbers above it name no message: an operator's command carries its own number so."""
+"""No real message number is this high; an operator command carries its own number as `_MARK + number`."""
 
 
 @dataclass(slots=True)
 class Wanted:
-    """One command. `key` and `expected` are of the key-value map; `value` is what it puts there, None deletes."""
+    """A command to submit. `key`, `value` and `expected` describe a key-value operation; `value` None is a delete."""
 
     command: bytes
     key: str = ""
     value: bytes | None = None
     expected: int | None = None
     foreseen: Callable[[int], object] | None = None
-    """What the machine will answer, given the index of the entry; as `spool.client` says it."""
+    """Computes the command's result from its log index, as `spool.client` does."""
     patient: bool = False
-    """True if the client waits only for the commit, not for the answer. As `spool.reports` is."""
+    """True if the client waits only for the commit and not for the result, as `spool.reports` does."""
     undelivered: MessageId | None = None
-    """The message of a result that is no delivery: it counts only if the node that accepted the message reports it."""
+    """The message of a deferred or failed outcome, which counts only if the node that accepted it reports it."""
 
 
 @dataclass(slots=True)
 class Knowledge:
-    """What all clients together know of the queue and the map, and use for what they want next."""
+    """The clients' shared knowledge of the queue and the map, from which they choose their next commands."""
 
     messages: list[MessageId] = field(default_factory=list)
     attempts: dict[MessageId, int] = field(default_factory=dict)
     revisions: dict[str, int] = field(default_factory=dict)
     uploads: int = 0
     has_mail: bool = False
-    """Clients bring mail by SMTP, and nodes deliver it: nobody here meddles with messages."""
+    """True if the run has real SMTP traffic and delivery; these clients then leave messages alone."""
 
 
 def want(number: int, known: Knowledge, random: Random) -> Wanted:
-    """Return the next command, with `number` in it."""
+    """Return a random next command that carries `number`."""
     wanted = _want(number, known, random)
     wanted.patient = wanted.foreseen is None and random.random() < 0.6
     return wanted
@@ -115,7 +115,7 @@ def _operate(number: int, known: Knowledge, random: Random) -> bytes:
 
 
 def number_in(command: bytes) -> int | None:
-    """Return the number of a command; None if it has none, as a deletion of a key, and all that real mail brings."""
+    """Return the number that a command carries, or None for key deletions and the commands of SMTP traffic."""
     decoded = commands.decode(command)
     assert not isinstance(decoded, commands.Refusal), decoded
     op, header, body_offset = decoded

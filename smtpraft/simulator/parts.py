@@ -1,6 +1,6 @@
-"""What a simulated node needs of the machine under it, and of the cluster around that.
+"""The interfaces that a simulated node needs from its host and from the cluster.
 
-Both know the node: they are in `host` and `cluster`, above it.
+The implementations, in `host` and `cluster`, import the node; these protocols avoid an import cycle.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ from smtpraft.types import NodeId
 
 
 class Wires(Protocol):
-    """A node's connections to the others."""
+    """A node's connections to its peers."""
 
     directory: int
     takes_part: bool
@@ -47,7 +47,7 @@ class Wires(Protocol):
 
 
 class Process(facts.Process, Protocol):
-    """What runs on a machine, as the others see it."""
+    """A running node, as other nodes see it."""
 
     loop: VirtualLoop
 
@@ -58,7 +58,7 @@ class Process(facts.Process, Protocol):
 
 
 class Cluster(Protocol):
-    """The day, and who else is there."""
+    """The shared state of a run: its plan, network, hosts and checkers."""
 
     plan: Plan
     random: Random
@@ -92,7 +92,7 @@ class Cluster(Protocol):
 
 
 class Host(facts.Machine, Protocol):
-    """A machine. What these do is said in `host`."""
+    """A simulated machine. The methods are documented in `host`."""
 
     number: int
     random: Random

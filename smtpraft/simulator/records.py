@@ -1,4 +1,4 @@
-"""Reading encoded entries by their headers, as the log holds them; what a record is says `fastlog`."""
+"""Parses encoded log entries by their headers. `fastlog` defines the record format."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ Span = bytes | memoryview
 
 
 class Mark(NamedTuple):
-    """What tells one entry from another of the same index: its term, and the checksum of its bytes."""
+    """The term and checksum of an entry, which distinguish it from other entries at the same index."""
 
     term: int
     crc: int
@@ -32,7 +32,7 @@ def marks(spans: Sequence[Span]) -> Iterator[tuple[int, Mark]]:
 
 
 def changes(spans: Sequence[Span]) -> list[int]:
-    """Return the indexes of the records that change the members."""
+    """Return the indexes of the membership change records."""
     found = []
     for span in spans:
         at, end = 0, len(span)
@@ -55,7 +55,7 @@ class Committed(NamedTuple):
 
 
 def committed(spans: Sequence[Span]) -> Iterator[Committed]:
-    """Yield each record whole."""
+    """Yield each record with its payload."""
     unpack = _RECORD.unpack_from
     for span in spans:
         at, end = 0, len(span)

@@ -1,4 +1,4 @@
-"""Run seeds: each a world of its own, in a directory that is gone afterwards."""
+"""Executes one simulation run in a temporary directory."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from smtpraft.spool import commands, uploads
 
 TRACE_SHOWN: Final = 60
 VFS: Final = "unix-excl"
-"""No other process looks into a simulated spool, so SQLite need not lock it, nor share an index of its log."""
+"""No other process opens a simulated spool, so SQLite needs no file locking and no shared WAL index."""
 
 _SOONER: Final = (
     (retention, "PRESENT_S", 0.3),
@@ -36,21 +36,21 @@ _SOONER: Final = (
     (snapshot_sender, "STALL_S", 1.0),
     (snapshot_sender, "PAUSE_MAX_S", 0.5),
 )
-"""What a node waits for before others need a snapshot, and while they get it. Days on which that counts are short."""
+"""Shorter timeouts for log retention and snapshot transfer, because runs with snapshot faults are short."""
 
 _SMALLER: Final = ((commands, "ONE_ENTRY_BYTES_MAX", 800), (uploads, "CHUNK_BYTES", 400))
-"""So that one letter in twelve travels in parts, on days with mail."""
+"""Smaller size limits for runs with mail, so that one message in twelve is uploaded in chunks."""
 
-_MEMORY: Final = Path("/dev/shm")  # noqa: S108 -- the files of a simulated day need no disk, and it would be slow
+_MEMORY: Final = Path("/dev/shm")  # noqa: S108 -- a run's files need no real disk, which would be slow
 
 
 @dataclass(slots=True)
 class Day:
-    """What came of one seed."""
+    """The result of one simulation run."""
 
     plan: Plan
     rule: str = ""
-    """The invariant that was broken; empty if none was."""
+    """The name of the violated invariant; empty if there was none."""
     text: str = ""
     simulated_us: int = 0
     real_s: float = 0.0
@@ -64,23 +64,26 @@ class Day:
     elections: int = 0
     hand_overs: int = 0
     letters: int = 0
-    """Those that were answered 250."""
+    """The number of messages that were answered with 250."""
     repeats: int = 0
-    """Letters that came to somebody more than once."""
+    """The number of (message, recipient) pairs that were delivered more than once."""
     lane: Counter[str] = field(default_factory=Counter)
-    """What the compiled parts did: `front` messages it answered, `lane` commands it took, `round` turns,
-    `ledger` messages it accepted or ended. Empty if the lane is off."""
+    """Usage counts of the compiled fast path; empty if it is off.
+
+    `front` counts the messages answered, `lane` the commands submitted, `round` the turns, and `ledger` the messages
+    accepted or finished.
+    """
     faults: Counter[str] = field(default_factory=Counter)
     trace: list[str] = field(default_factory=list)
 
     @property
     def failed(self) -> bool:
-        """True if a promise was broken."""
+        """True if an invariant was violated."""
         return bool(self.rule)
 
 
 def live(plan: Plan, directory: str | None = None) -> Day:
-    """Live through one day and return what came of it; a violation is a result, not an error."""
+    """Execute one run and return its result. A violation is reported in the result, not raised."""
     base = directory or (str(_MEMORY) if _MEMORY.is_dir() else None)
     work = tempfile.mkdtemp(prefix="smtpraft-simulate-", dir=base)
     day = Day(plan)
@@ -93,7 +96,7 @@ def live(plan: Plan, directory: str | None = None) -> Day:
         setattr(module, name, value)
     world = World(plan, work)
     collects = gc.isenabled()
-    gc.disable()  # A day is short, and most of what it makes stays until its end: looking for cycles finds little.
+    gc.disable()  # A run is short and most of its objects live to its end, so the collector would find little.
     try:
         try:
             with CaughtErrors() as caught:
@@ -105,7 +108,7 @@ def live(plan: Plan, directory: str | None = None) -> Day:
             if cause is not None:
                 day.text += "\n" + "".join(traceback.format_exception(cause)[-6:])
         except Exception as error:
-            # An assertion of ours, or a bug of the simulator: either is worth a look.
+            # A failed assertion in the product, or a bug in the simulator: report either.
             day.rule, day.text = "ERROR", "".join(traceback.format_exception(error))
     finally:
         world.close()

@@ -1,8 +1,8 @@
-"""The file of one node's spool, and what a crash leaves of it.
+"""A simulated node's spool database file, and the effect of a crash on it.
 
-SQLite's write-ahead log has checksums that chain: a loss of power leaves some first part of what was not synced, never
-a later part without it. So a crash leaves the files as they are, or with the log cut somewhere behind what was synced.
-(That SQLite itself survives torn and reordered sectors is its makers' to test, and they do.)
+The checksums in SQLite's write-ahead log are chained, so a power loss keeps a prefix of the unsynced frames and never a
+later frame without the earlier ones. A simulated crash therefore leaves the files unchanged, or truncates the WAL
+somewhere after the synced part. Torn and reordered sectors are not simulated; SQLite's own tests cover those.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _FRAME_BYTES: Final = _FRAME_HEADER_BYTES + _PAGE_BYTES
 
 
 class SpoolFile:
-    """A database below `stem`; after each crash under another name, and closed: SQLite knows it by more than that."""
+    """A database file named after `stem`. A crash closes and renames it; SQLite also tracks open files by inode."""
 
     def __init__(self, stem: str) -> None:
         self._stem = stem
@@ -38,24 +38,24 @@ class SpoolFile:
 
     @property
     def path(self) -> str:
-        """The database."""
+        """The current path of the database."""
         return f"{self._stem}-{self._generation}.db"
 
     def machine(self, node: NodeId, monotonic: Callable[[], float]) -> ObservedMachine:
-        """Return the machine of a new process; it opens the file itself."""
+        """Return the state machine for a new process. The machine opens the file itself."""
         machine = self._machine = ObservedMachine(self.path, node, monotonic=monotonic, background=False)
         return machine
 
     def close(self) -> None:
-        """Let go of the file as the end of the process would, which may never have got as far as to open it."""
+        """Close the database as a process exit would. The process may never have opened it."""
         if self._machine is not None:
             close_as_it_is(self._machine)
             self._machine = None
 
     def look(self, machine: SpoolMachine) -> None:
-        """Look whether it was synced: if so, all that was committed so far would survive a loss of power.
+        """Record the durable extent of the WAL if the machine has synced since the last call.
 
-        The machine says that it was by its count of syncs, each of which is a commit that SQLite syncs.
+        A sync shows as a change of the machine's sync counter. All that was committed before it survives a power loss.
         """
         syncs = str(machine._store.cursor().execute("SELECT syncs FROM meta").fetchall())
         if syncs != self._syncs:
@@ -63,7 +63,7 @@ class SpoolFile:
             self._salt, self._synced = self._extent()
 
     def crash(self, power: bool, random: Random) -> None:
-        """Go on with what a crash now leaves."""
+        """Simulate a crash; with `power`, also lose a random tail of the unsynced WAL."""
         self.close()
         old = self.path
         salt, end = self._extent()
@@ -75,23 +75,23 @@ class SpoolFile:
             os.rename(old + "-wal", self.path + "-wal")
             if power:
                 synced = self._synced if salt == self._salt else _HEADER_BYTES
-                self._syncs = ""  # The count may have gone back, and reach the same number once more.
+                self._syncs = ""  # The counter may go back and then reach the same value again.
                 os.truncate(self.path + "-wal", random.randint(synced, max(synced, end)))
         _remove(old)
 
     def replaced(self) -> None:
-        """The database is another one, with a count of syncs of its own."""
+        """Record that the database was replaced by one with a different sync counter."""
         self._syncs = ""
 
     def wipe(self) -> None:
-        """Go on with nothing."""
+        """Delete the database, as if the data directory were lost."""
         self.close()
         _remove(self.path)
         self._generation += 1
         self._salt, self._synced, self._syncs = b"", _HEADER_BYTES, ""
 
     def _extent(self) -> tuple[bytes, int]:
-        """Return the salt of SQLite's log, and where its last frame ends."""
+        """Return the salt of SQLite's WAL and the offset at which its last frame ends."""
         try:
             fd = os.open(self.path + "-wal", os.O_RDONLY | os.O_CLOEXEC)
         except FileNotFoundError:
@@ -107,7 +107,7 @@ class SpoolFile:
 
 
 def close_as_it_is(machine: SpoolMachine) -> None:
-    """Close the database as the end of its process would: SQLite does not tidy up first."""
+    """Close the database as a process exit would, without SQLite's final checkpoint."""
     connection = machine._store._connection
     if connection is not None:
         connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)

@@ -1,4 +1,4 @@
-"""Virtual time: events in the order of their moments. One process, one thread; nothing waits."""
+"""Virtual time: a queue of events that run in time order, in one thread and without real waiting."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from typing import Any, Final
 US: Final = 1
 MS: Final = 1000
 S: Final = 1_000_000
-"""Moments and durations are whole microseconds: additions of these are exact on every machine."""
+"""Times and durations are whole microseconds, so that arithmetic is exact on every machine."""
 
 
 class Timeline:
-    """What is going to happen. Events of one moment happen in the order in which they were asked for."""
+    """The queue of future events. Events at the same time run in the order in which they were scheduled."""
 
     __slots__ = ("_events", "_number", "events_done", "now")
 
@@ -24,13 +24,13 @@ class Timeline:
         self._events: list[tuple[int, int, Callable[..., object], tuple[Any, ...]]] = []
 
     def after(self, delay_us: int, act: Callable[..., object], *arguments: object) -> None:
-        """Do `act` so much later; never in the past."""
+        """Schedule `act` to run after `delay_us`. A negative delay counts as zero."""
         self._number += 1
         at = self.now + delay_us if delay_us > 0 else self.now
         heappush(self._events, (at, self._number, act, arguments))
 
     def run_until(self, end_us: int, *, stop: Callable[[], bool] | None = None) -> bool:
-        """Live until then; or until `stop`, asked after each event, says so. Return whether it did."""
+        """Run events until `end_us`, or until `stop` returns True after an event. Return True if `stop` ended it."""
         events, done = self._events, 0
         try:
             while events and events[0][0] <= end_us:

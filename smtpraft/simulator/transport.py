@@ -1,6 +1,6 @@
-"""What `cluster.transport` is, for a simulated node: frames go to the simulated network, whole, and may be lost there.
+"""The simulated counterpart of `cluster.network.transport`: whole frames go to a network that may lose them.
 
-Who is let in is what the handshake lets in (`cluster.handshake`, `cluster.link`): by name and data directory.
+Peers are admitted by name and data directory, as in the real handshake (`handshake` and `link` in `cluster.network`).
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ from smtpraft.simulator.parts import Host, Wires
 from smtpraft.simulator.timeline import S
 from smtpraft.types import NodeId
 
-_KIND_AT: Final = 6  # of a frame: after its length and the length of its head
+_KIND_AT: Final = 6  # the offset of a frame's type, after its length and the length of its head
 
 
 class VirtualTransport:
-    """All connections of one node."""
+    """All peer connections of one simulated node."""
 
     def __init__(self, host: Host, *, receiver: Driver, directory: int, takes_part: bool, **_: object) -> None:
         self._host = host
@@ -45,16 +45,16 @@ class VirtualTransport:
         self._started = False
         self.identity = None
         self.is_listening = False
-        self._looked_at = -1  # of the network's versions
+        self._looked_at = -1  # the network version at the last `look`
 
     async def start(self) -> None:
-        """Begin to take part."""
+        """Start sending and accepting frames."""
         self._started = self.is_listening = True
 
-    # Who the peers are.
+    # Peers.
 
     def set_peer(self, peer: Peer, directory: int = 0) -> None:
-        """Speak to `peer`, if it has that directory; 0: any."""
+        """Add or update `peer`, which must have the data directory `directory` (0: any)."""
         link = self._links.get(peer.id)
         self._looked_at = -1
         if link is None:
@@ -63,7 +63,7 @@ class VirtualTransport:
             link.peer, link.directory = peer, directory
 
     def drop_peer(self, node: NodeId) -> None:
-        """Speak to it no more."""
+        """Remove a peer and its link."""
         link = self._links.get(node)
         if link is not None and link.told(0, self.removed):
             del self._links[node]
@@ -71,25 +71,25 @@ class VirtualTransport:
             self._receiver.peer_lost(node, False)
 
     def take_part(self) -> None:
-        """This node is more than fresh."""
+        """Record that this node is no longer fresh: it takes part in the cluster."""
         self.takes_part = True
 
     def need(self, version: int) -> None:
-        """All nodes are of one release here."""
+        """Do nothing: all simulated nodes run the same release."""
 
     def knows_us(self, peer: NodeId) -> bool:
-        """True if `peer` has asked for the very data directory that this node has."""
+        """True if `peer` expected this node's current data directory when it connected."""
         return peer in self._known_by
 
     def who(self, peer: NodeId) -> Established | None:
-        """Return what is known of a peer that is connected."""
+        """Return the handshake result for a connected peer, or None if it is not connected."""
         other = self._other(peer)
         if other is None or not self.connected(peer):
             return None
         return Established(peer, 1, LEVEL, Channel.CONTROL, b"", other.directory, other.takes_part)
 
     def lets_in(self, peer: NodeId, directory: int, wanted: int) -> bool:
-        """True if `peer`, which has `directory` and expects `wanted` here, may connect. 0: any."""
+        """True if `peer` may connect. It has `directory`, and expects this node to have `wanted` (0: any)."""
         if wanted not in (0, self.directory):
             return False
         if index := self.removed.get((peer, directory)):
@@ -102,7 +102,7 @@ class VirtualTransport:
             member = self._world.hosts[peer].member
             self.set_peer(Peer(peer, member.host, member.port), directory)
         elif link.directory not in (0, directory):
-            # Only a log can have told the peer of this directory, and that is longer than ours (`Link.takes`).
+            # A peer that knows our directory learned it from a log that is ahead of ours (`Link.takes`).
             if not wanted:
                 return False
             link.directory, link.ahead = directory, True
@@ -112,7 +112,7 @@ class VirtualTransport:
     # Sending.
 
     def send(self, peer: NodeId, type: int, head: bytes, spans: Sequence[bytes | memoryview] = ()) -> bool:
-        """Put a frame on its way. False: it could not be, and the node knows; often it does not."""
+        """Send a frame. False means that the send failed; a frame can also be lost after True."""
         link = self._links.get(peer)
         if link is None or not self._started:
             return False
@@ -120,29 +120,29 @@ class VirtualTransport:
         return self._network.send(self._host.id, peer, frame) or self._host.random.random() < 0.5
 
     def send_control(self, peer: NodeId, frame: bytes) -> bool:
-        """As `send`, for a frame that is whole."""
+        """Send an already encoded frame; the result is as for `send`."""
         kind, head = frame[_KIND_AT], frame[fastlog.FRAME_HEADER_BYTES :]
         if kind == fastlog.FRAME_HEARTBEAT:
             self._world.leases.heartbeat_sent(self._receiver, peer, head)
         return self.send(peer, kind, head)
 
     def backlog_bytes(self, peer: NodeId) -> int:
-        """Nothing ever waits here."""
+        """Return 0: the simulated transport has no send buffer."""
         return 0
 
     async def open_channel(self, peer: NodeId, channel: Channel) -> Pipe | None:
-        """Return a connection of its own for a snapshot; None if that fails now."""
+        """Open a separate connection for a snapshot; return None if the peer is unreachable."""
         link = self._links.get(peer)
         return Pipe(self._host, peer, (self.directory, link.directory)) if link and self.connected(peer) else None
 
-    # Who is there.
+    # Connectivity.
 
     def connected(self, peer: NodeId) -> bool:
-        """True if both ends take the link to be up."""
+        """True if the peer is known and running, and the link works in both directions."""
         return peer in self._links and self._network.connected(self._host.id, peer) and self._other(peer) is not None
 
     def look(self) -> None:
-        """Tell the node whom it reaches and whom it has lost since it looked last."""
+        """Report to the node which peers have connected or disconnected since the last call."""
         if self._looked_at == self._network.version:
             return
         self._looked_at = self._network.version
@@ -159,7 +159,7 @@ class VirtualTransport:
                     self._receiver.peer_gone(peer)
 
     def _is_refused(self, peer: NodeId) -> bool:
-        """True if a new connection is refused: by the machine of a dead process, or by a firewall on a cut link."""
+        """True if a reconnect is refused, by the host of a dead process or by a firewall on a cut link."""
         dead = self._network.connected(self._host.id, peer)
         return self._world.calm or self._host.random.random() < (0.5 if dead else 0.2)
 
@@ -168,11 +168,11 @@ class VirtualTransport:
         return process.wires if process is not None else None
 
     def stats(self, peer: NodeId) -> PeerStats:
-        """Return counters that count nothing."""
+        """Return the peer's traffic counters, which the simulator never increments."""
         return self._links[peer].stats()
 
     def traffic(self) -> dict[NodeId, PeerStats]:
-        """Return the round trip to each peer that is connected: the quickest that a ping could find now."""
+        """Return the round-trip time to each connected peer: the minimum that a ping could measure now."""
         me, round_trip_us = self._host.id, self._network.round_trip_us
         return {peer: _with_round_trip(round_trip_us(me, peer)) for peer in self._links if peer in self._up}
 
@@ -183,7 +183,7 @@ def _with_round_trip(round_trip_us: int) -> PeerStats:
 
 
 class Pipe:
-    """One connection for one snapshot: nothing is lost on it, or it is over. It may crawl."""
+    """A connection for one snapshot transfer. It may be very slow, but it loses no frame unless it breaks."""
 
     def __init__(self, host: Host, peer: NodeId, directories: tuple[int, int]) -> None:
         self._host = host
@@ -195,14 +195,14 @@ class Pipe:
         self._free_at = 0
 
     def send(self, type: int, head: bytes, spans: Sequence[bytes | memoryview]) -> bool:
-        """Send a frame; False if the connection is over."""
+        """Send a frame; return False if the connection is closed."""
         if self.failure:
             return False
         world = self._host.world
         frame = Frame(type, head, b"".join(spans), self._directories)
         delay = world.network.delay_us
         if world.plan.has("crawl") and not world.calm and self._host.random.random() < 0.5:
-            # A slow one: meanwhile the log may bring the same, and more.
+            # A slow transfer: meanwhile log replication may overtake the snapshot.
             delay += self._host.random.randrange(1 * S)
         now = world.timeline.now
         self._free_at = max(now + delay, self._free_at)
@@ -219,6 +219,6 @@ class Pipe:
             host.enter(process.loop, self.abort, "the connection is lost")
 
     def abort(self, failure: str, *, tell: bool = True) -> None:
-        """End it."""
+        """Close the connection, with `failure` as the reason."""
         self.failure = self.failure or failure
         self.closed.set()

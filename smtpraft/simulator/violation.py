@@ -1,10 +1,10 @@
-"""What is raised in a simulated day: a broken promise, and the end of a process."""
+"""The exceptions of a simulation run: a violated invariant, and a process crash."""
 
 from __future__ import annotations
 
 
 class Violation(AssertionError):
-    """`rule` is the name of an invariant (`R1` to `R16`, `D1` to `D9`, `S1`, `S2`, `L1` to `L8`, `Q…`; `TLA`)."""
+    """A violated invariant. `rule` is its name, such as `R1`, `D7`, `S2`, `L4`, `Q3` or `TLA`."""
 
     def __init__(self, rule: str, text: str) -> None:
         self.rule = rule
@@ -13,9 +13,9 @@ class Violation(AssertionError):
 
 
 class Crash(Exception):
-    """The process dies here: raised at a place where crashes are aimed, caught by its host.
+    """Kills a simulated process: raised at a crash injection point, and caught by the process's host.
 
-    `power`: with the machine's power, None if that is to be drawn. `back`: False if it never comes back.
+    `power` says whether the machine loses power too; None chooses at random. If `back` is False, it never restarts.
     """
 
     def __init__(self, fault: str, *, power: bool | None = None, back: bool = True) -> None:

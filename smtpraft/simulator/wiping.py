@@ -1,8 +1,9 @@
-"""Machines that lose their data directory and come back as strangers; and the operator who has them replaced.
+"""Simulates machines that lose their data directory, and the operator who replaces them in the cluster.
 
-Between two nodes that is let through which the handshake lets through (`cluster.handshake`): who lost its directory is
-another one, whatever its name. The operator does what `smtpraft member replace` does: the lost directory is let go, the
-new one admitted as a learner, and that gets a vote once it has caught up (`cluster.changes`, `cluster.leader_duties`).
+As in the real handshake (`cluster.network.handshake`), a node that lost its directory counts as a different node, even
+under the same name. The operator does what `smtpraft member replace` does: the lost directory is removed from the
+membership, and the new one is added as a learner and promoted once it has caught up (`changes` and `leader_duties` in
+`cluster.membership`).
 """
 
 from __future__ import annotations
@@ -20,13 +21,13 @@ LOOK_EVERY_US: Final = 500 * MS
 
 
 class Wipes:
-    """What is done to the disks of one cluster, and for them."""
+    """Wipes the disks of one cluster's nodes, and has the wiped nodes replaced."""
 
     def __init__(self, world: Cluster) -> None:
         self._world = world
 
     def wipe(self) -> None:
-        """One node of a majority that is whole loses all it has. Not before the one before it votes again."""
+        """Wipe a random voter's data, if a healthy majority remains and the previously wiped node votes again."""
         world = self._world
         leader = self._leader()
         if leader is None or world.plan.has("membership") or any(host.replaced for host in world.hosts.values()):
@@ -50,7 +51,7 @@ class Wipes:
         return max(leaders, key=lambda process: process.core.term, default=None)
 
     def _replace(self, host: Host) -> None:
-        """The operator looks, and says at any other node what is to be done, until the new directory votes."""
+        """Act as the operator: keep sending the needed member command to another node until `host` is a voter again."""
         leader, random = self._leader(), self._world.random
         if leader is not None and leader.host is not host and leader.roster.founded:
             known = leader.roster.members.get(host.id)

@@ -1,9 +1,9 @@
-"""What clients want of the cluster, and what they were told.
+"""Simulated clients: they submit writes and reads, and check the replies against the log.
 
-Every command carries a number of its own. So each that was answered with success, or called committed, was applied,
-once; each that was refused never is (RFC 5321 §4.2.5), and none is refused that was called committed; a read sees every
-write that was answered, or called committed, before it began; and the key-value map passes for one map, on which one
-thing happens after the other (`linearizability`).
+Every command carries a unique number, so the following can be checked. A command that succeeded or was reported as
+committed is applied exactly once. A refused command is never applied (RFC 5321 §4.2.5), and a command reported as
+committed is never refused. A read sees every write that was answered or reported as committed before the read began.
+The key-value map is linearizable (`linearizability`).
 """
 
 from __future__ import annotations
@@ -45,10 +45,10 @@ STEPS_MAX: Final = 30_000
 
 @dataclass(slots=True)
 class ClientWrite:
-    """One command of a client. `outcome`: open, done, refused or unknown.
+    """One client command. `outcome` is open, done, refused or unknown.
 
-    `certain_at`: when its client was told that it is committed, before the machine had applied it; and `certain_by`:
-    what its node knew to be committed then. 0: it was not.
+    `certain_at` is the time at which the client was told of the commit, before the command was applied. `certain_by` is
+    its node's commit index at that time. Both are 0 if the client was not told.
     """
 
     number: int
@@ -75,14 +75,14 @@ class Workload:
         self._open: Counter[NodeId] = Counter()
         self._accepted_by: dict[MessageId, NodeId] = {}
         self._seen_index = 0
-        """The highest index that a client has seen the effect of: later reads must see it too."""
+        """The highest index whose effect a client has seen; later reads must see it too."""
         self._on: list[Host] = list(world.hosts.values())
         self._going = True
         self._last: ClientWrite | None = None
         self._rests_until = 0
 
     def start(self) -> None:
-        """Begin to want things."""
+        """Start sending random writes and reads."""
         self._going = True
         self._last = None
         self._on = list(self.world.hosts.values())
@@ -91,17 +91,17 @@ class Workload:
         timeline.after(self.random.randrange(plan.read_every_us), self._read_again)
 
     def stop_on(self, hosts: list[Host]) -> None:
-        """Want nothing more; what is asked from now on is asked of `hosts`."""
+        """Stop the random writes and reads; only `hosts` have to answer from now on."""
         self._going = False
         self._on = hosts
 
     def rest_until(self, moment_us: int) -> None:
-        """Write nothing until then."""
+        """Send no random writes until `moment_us`."""
         self._rests_until = moment_us
 
     @property
     def settled(self) -> bool:
-        """True if every client of a running node has its answer."""
+        """True if every client of a running member has its reply."""
         if self._last is not None and self._last.outcome != "done":
             return False
         return not any(self._waits(host) and self.world.is_member(host) for host in self._on)
@@ -110,11 +110,11 @@ class Workload:
         return bool(self._open[host.id]) or (host.process is not None and host.process.reading > 0)
 
     def open_text(self) -> str:
-        """Return who still waits."""
+        """Return a description of the clients that are still waiting."""
         return f"waiting clients: {dict(self._open)}"
 
     def last_write(self, hosts: list[Host]) -> None:
-        """Want one more thing, which must succeed; again and again until it does."""
+        """Submit one final write, and retry it until it succeeds."""
         if self._last is None or self._last.outcome in ("refused", "unknown"):
             up = [host for host in hosts if host.process is not None and self.world.is_member(host)]
             if up:
@@ -123,7 +123,7 @@ class Workload:
             self.world.timeline.after(200 * MS, self.last_write, hosts)
 
     def last_read(self, host: Host) -> None:
-        """Read at this node."""
+        """Submit a final read at `host`."""
         if host.process is not None:
             host.run(host.process, self._ask, host.process)
 
@@ -138,7 +138,7 @@ class Workload:
             self.write(host, self.random.choice(DEADLINES_S))
 
     def write(self, host: Host, deadline_s: float) -> ClientWrite:
-        """Let a client of this node's, which runs, ask for something."""
+        """Submit a random write at `host`, which must be running."""
         assert host.process is not None
         number = len(self.writes)
         write = ClientWrite(number, host.id, want(number, self._known, self.random), self.world.timeline.now)
@@ -152,7 +152,8 @@ class Workload:
         committed = partial(self._certain, process, write) if wanted.patient else None
         now, foreseen = process.host.monotonic_s(), wanted.foreseen
         try:
-            # Every second message takes the lane, so that it and `Proposals` have open numbers at the same time.
+            # Every second message takes the fast path, so that it and `Proposals` both have open sequence numbers at
+            # the same time.
             if foreseen and write.number % 2 and proposals.lane.submit(wanted.command, done, foreseen, deadline_s):
                 self.world.lane_used["lane"] += lane.COMPILED
             else:
@@ -168,7 +169,7 @@ class Workload:
             process.put_off()
 
     def _certain(self, process: Process, write: ClientWrite) -> None:
-        """Its command is committed, and counts: whoever asks from now on, anywhere, must see what it did."""
+        """Handle the report that a write is committed: every later read, on any node, must see its effect."""
         process.look()
         commit = process.core.commit_index
         if write.outcome != "open" or write.certain_by:
@@ -189,7 +190,7 @@ class Workload:
         match error:
             case None:
                 write.outcome, write.answer = "done", answer
-                # Its command is applied here, or committed: a read that begins now, anywhere, must see it.
+                # The command is applied here, or committed: any read that begins now must see it.
                 self._seen_index = max(self._seen_index, process.applier.applied_index)
                 if isinstance(write.answer, str):
                     process.look()
@@ -213,7 +214,7 @@ class Workload:
         self.world.mix(255, write.number, len(write.outcome), len(self._known.messages))
 
     def _read_at_leader(self, process: Process) -> None:
-        """A follower has answered a write that its leader has not committed: a read there must see it all the same."""
+        """Read at the leader if a follower has answered a write that the leader has not committed yet."""
         leader = self.world.hosts.get(process.core.leader_id)
         if leader is not None and leader.process is not None and leader.process.core.commit_index < self._seen_index:
             self.world.timeline.after(0, self._ask_one, leader)
@@ -234,7 +235,7 @@ class Workload:
         self._history.append(Operation(wanted.key, call, write.called_at, returned_at, write.node))
 
     def ask_often(self, host: Host, duration_us: int) -> None:
-        """Ask much of one node for a while: it may lead no longer, and not know it; and write at the others."""
+        """For `duration_us`, read often at `host`, which may be a deposed leader, and write at the other nodes."""
         for _ in range(6):
             self.world.timeline.after(self.random.randrange(duration_us), self._ask_one, host)
             self.world.timeline.after(self.random.randrange(duration_us), self._write_elsewhere, host)
@@ -280,14 +281,15 @@ class Workload:
         call = Get(found.value, found.revision) if found is not None else Get(None, ABSENT)
         self._history.append(Operation(key, call, called_at, self.world.timeline.now, process.id))
 
-    # The end.
+    # Final checks.
 
     def judge(self, hosts: list[Host], commands: list[tuple[int, Command]]) -> None:
-        """Compare what clients were told with what the log made of it: `commands`, each with its session.
+        """Compare the clients' replies with `commands`, the applied commands of the log with their sessions.
 
         Raises:
-            Violation: Q1 (an answered write is not there), Q2 (a refused one is), Q7 (one is there twice), Q8 (one that
-                was called committed is not there, or later), S2 (the map was no map), Q6 (a body is another one).
+            Violation: Q1 (an acknowledged write is missing), Q2 (a refused write was applied), Q7 (a write was applied
+                twice), Q8 (a write reported as committed is missing or has a later index), S2 (the map is not
+                linearizable), Q6 (a body differs).
         """
         applied: dict[int, int] = {}
         for _, command in commands:
@@ -320,7 +322,7 @@ class Workload:
                 self._bodies(host.process)
 
     def _bodies(self, process: Process) -> None:
-        """Q6: the body of every queued message can be read here, and is what was accepted."""
+        """Check Q6: this node can read the body of every queued message, and it equals the accepted body."""
         for message in process.machine.reader.page(0, 1_000_000):
             for part in message.parts:
                 index = part.number >> ORDINAL_BITS

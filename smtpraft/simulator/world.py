@@ -1,4 +1,4 @@
-"""One cluster, one seed, one history: first everything may break, then a majority is healed and must go on."""
+"""One simulation run: a phase of random faults, after which a majority is healed and must make progress."""
 
 from __future__ import annotations
 
@@ -23,30 +23,30 @@ from smtpraft.simulator.workload import Workload
 from smtpraft.types import NodeId
 
 CONVERGE_S: Final = 20
-"""Simulated seconds after which a healed majority must have converged; half of it is usually enough by far."""
+"""The simulated seconds within which a healed majority must converge; it normally needs far less than half."""
 
 DELIVERED_S: Final = 30
-"""Simulated seconds after which a healed majority must have delivered everything."""
+"""The simulated seconds within which a healed majority must deliver all mail."""
 
 
 class World(Cluster):
-    """The nodes, the network, the clients, the faults, and the judges."""
+    """A simulated cluster together with its clients, fault injector and checkers."""
 
     def __init__(self, plan: Plan, directory: str) -> None:
         super().__init__(plan, directory)
         self.hand_overs = 0
-        """Leaders that were asked to hand over in calm."""
+        """The number of leadership transfers requested in recovery phases."""
         self.post = Post(self, self.mail_judge) if self.mail_judge is not None else None
         self.workload = Workload(self)
         self.faults = Faults(self, self.workload)
 
-    # What happens.
+    # The phases of a run.
 
     def run(self) -> None:
-        """Live through the day, then see whether a majority recovers.
+        """Inject faults, then check that a healed majority recovers; repeat for each round of the plan.
 
         Raises:
-            Violation: a promise was broken.
+            Violation: an invariant was violated.
         """
         core: list[Host] = []
         for _ in range(self.plan.rounds):
@@ -70,7 +70,7 @@ class World(Cluster):
             self.post.judge_all(commands)
 
     def _commands(self) -> list[tuple[int, Command]]:
-        """Return every command that counts, and its session, as the log has them from its beginning."""
+        """Return every command that took effect, with its session, by replaying the whole log."""
         sessions, commands = Sessions(), []
         for index in range(1, self.invariants.applied_index + 1):
             entry = self.invariants.entry(index)
@@ -81,7 +81,7 @@ class World(Cluster):
         return commands
 
     def close(self) -> None:
-        """Let go of every file."""
+        """Close all databases and drop all processes."""
         for host in self.hosts.values():
             host.spool.close()
             host.process = None
@@ -91,7 +91,7 @@ class World(Cluster):
         self.reference.close()
 
     def _converge(self) -> list[Host]:
-        """L1 to L6: a random majority is healed, the others are broken for good; then it must get on, and agree."""
+        """Check L1 to L6: heal a random majority, leave the rest broken, and require progress and agreement."""
         core = self.faults.heal_a_majority()
         self.calm = True
         self.workload.stop_on(core)
@@ -116,12 +116,12 @@ class World(Cluster):
         return core
 
     def _deliver(self, post: Post) -> None:
-        """M1: every letter that was taken comes to its end."""
+        """Check M1: every accepted message reaches a final state."""
         if not self.timeline.run_until(self.timeline.now + DELIVERED_S * S, stop=lambda: post.settled):
             raise Violation("M1", f"after {DELIVERED_S} s nobody has heard of the letter to {post.judge.owed_text()}")
 
     def _hand_over_to_nobody(self, core: list[Host]) -> None:
-        """Perhaps ask the leader to hand over to a node that is broken for good: that holds it up for a while only."""
+        """If the plan has transfers, request one to a permanently broken node. It may stall the leader only briefly."""
         broken = [host for host in self.hosts.values() if host not in core and self.is_member(host)]
         if not self.plan.has("transfer") or not broken:
             return
@@ -132,7 +132,7 @@ class World(Cluster):
                 host.run(host.process, host.process.transfer, to)
 
     def _hand_over(self, core: list[Host]) -> None:
-        """L2: leadership is handed over while nobody writes; a read is answered all the same."""
+        """Check L2: after a leadership transfer with no writes in progress, a read is still answered."""
         leaders = [host for host in core if host.process is not None and host.process.core.role is Role.LEADER]
         to = self.random.choice([host for host in core if host.id in self.members().voters and not host.stranger])
         if leaders and leaders[0].process is not None:
@@ -148,7 +148,7 @@ class World(Cluster):
         return any(host.process is not None and host.process.core.role is Role.LEADER for host in core)
 
     def _agree(self, core: list[Host]) -> bool:
-        """True if all entries are committed and applied everywhere, and all clients answered."""
+        """True if all entries are committed and applied on every healed member, and all clients have their replies."""
         if not self.workload.settled:
             return False
         state = self.members()

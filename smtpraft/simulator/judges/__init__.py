@@ -1,3 +1,3 @@
-"""Judges of simulated days: what must hold whatever breaks. They are told facts, and know no part of the simulator."""
+"""Checkers of the properties that must hold under any fault. They are passed events, and do not drive the simulator."""
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What a judge may ask of a node: a machine with its disk, and the process on it."""
+"""The checkers' view of a node: the machine with its disk, and the process that runs on it."""
 
 from __future__ import annotations
 
@@ -16,27 +16,27 @@ from smtpraft.types import NodeId
 
 
 class Machine(Protocol):
-    """What outlives the process."""
+    """A simulated machine: the state that survives a crash of its process."""
 
     id: NodeId
     mirror: Mirror
     member: Member
     damaged: bool
-    """Its disk lost something by itself, and not all of it is back."""
+    """True if its disk has lost synced data that is not fully restored yet."""
     stranger: bool
-    """Its directory is none that it has ever read of as a member's."""
+    """True if it has a new data directory, and has not yet learned that this directory is a member."""
     write_failed: bool
     applied: int
     replays_to: int
-    """Up to here its machine is given entries again: its log had lost some of what it has."""
+    """Entries up to this index are applied again, because the log lost entries that the state machine has."""
 
     @property
     def process(self) -> Process | None:
-        """What runs on it."""
+        """The running process, or None if the node is down."""
 
 
 class Process(Protocol):
-    """A node as it runs. What judges have seen of it, they note on it."""
+    """A running node. The checkers store the last values that they observed in its attributes."""
 
     id: NodeId
     core: RawNode
@@ -49,12 +49,12 @@ class Process(Protocol):
 
     @property
     def host(self) -> Machine:
-        """Where it runs."""
+        """The machine on which the process runs."""
 
 
 @dataclass(slots=True)
 class LogWrite:
-    """What one submission to the log's writer holds."""
+    """The content of one submission to the log writer."""
 
     hard_state: HardState | None
     first: int
@@ -62,7 +62,7 @@ class LogWrite:
 
 
 class Before:
-    """A node as it was when a request for its vote came. `silence_ticks`: since it heard its leader."""
+    """A node's state just before it handles a vote request. `silence_ticks` counts from its last leader contact."""
 
     __slots__ = ("last", "leader", "silence_ticks", "term", "vote")
 
@@ -74,35 +74,35 @@ class Before:
 
 @dataclass(slots=True)
 class Mirror:
-    """One node's log as seen from outside: as handed to its disk, and as synced. Both begin after `base`."""
+    """The checkers' copy of a node's log: the entries submitted to disk, and those synced. Both begin after `base`."""
 
     base: int = 0
     base_term: int = 0
     log_base: int = 0
-    """Before this a snapshot is on its way to the disk; else as `base`."""
+    """The base of `log`. It equals `base`, except while a snapshot is on its way to the disk."""
     log_base_term: int = 0
     installing: tuple[int, int, HardState] | None = None
-    """The log is about to begin after this index of this term: after a crash it does, or it does not."""
+    """Index, term and hard state of a snapshot being installed. After a crash the install may or may not be done."""
     log: dict[int, Mark] = field(default_factory=dict)
     log_last: int = 0
     durable: dict[int, Mark] = field(default_factory=dict)
     durable_last: int = 0
     hard_state: HardState = field(default_factory=HardState)
     reached: dict[int, int] = field(default_factory=dict)
-    """By term: the last index that was durable when that was this node's term, and had not been replaced in it."""
+    """By term: the last index that was durable, and not overwritten, while the node was in that term."""
     writing: tuple[LogWrite, ...] = ()
-    """What is being written: after a crash it is there, or it is not."""
+    """The writes in progress. After a crash they may or may not be on the disk."""
     lost: dict[int, Mark] = field(default_factory=dict)
-    """What was synced, and the disk has lost by itself: until it is back this node helps to elect nobody."""
+    """Synced entries that the disk has lost. Until they are restored, the node does not vote."""
     lost_base: int = 0
-    """So was all up to here."""
+    """All entries up to this index were also synced and then lost."""
     applied_durable: int = 0
-    """What the state machine had vouched for when the log was cut."""
+    """The highest index that the state machine has made durable; the log must not be compacted beyond it."""
 
     def has_durable(self, index: int, mark: Mark) -> bool:
         """True if this node would have the entry after a crash."""
         return index <= self.base or self.durable.get(index) == mark
 
     def vouches_for(self, index: int, mark: Mark) -> bool:
-        """True if this node can vote for no candidate that lacks the entry."""
+        """True if this node cannot vote for a candidate that lacks the entry."""
         return self.has_durable(index, mark) or self.lost.get(index) == mark or index <= self.lost_base

@@ -1,4 +1,4 @@
-"""L8: a leader whose disk hangs asks another node to lead, if it knows one whose disk does not."""
+"""Checks L8: a leader whose disk hangs transfers leadership, if it knows a voter with a working disk."""
 
 from __future__ import annotations
 
@@ -9,19 +9,19 @@ from smtpraft.simulator.violation import Violation
 
 
 class HangingLeader:
-    """Watches one node, tick by tick."""
+    """Checks one node for L8 at every tick."""
 
     def __init__(self, node: Driver) -> None:
         self._node = node
         self._ticks = 0
-        """So long it could have handed over, and has not asked anybody."""
+        """The ticks for which the leader could have started a transfer but has not."""
         self._asked = 0
 
     def look(self) -> None:
-        """A tick has passed.
+        """Check the node after a tick.
 
         Raises:
-            Violation: it has led on for two election timeouts.
+            Violation: the leader has not started a transfer for two election timeouts.
         """
         node, core = self._node, self._node.core
         assert isinstance(core, SpecifiedNode)

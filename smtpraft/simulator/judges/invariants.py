@@ -1,14 +1,15 @@
-"""What must be true after every event, whatever breaks. Each check looks at what changed and at nothing else.
+"""The invariants that must hold after every event, under any fault. Each check examines only what has changed.
 
-R1 to R17 are Raft's promises (Figure 3; §5, §8; thesis §4), D1 to D7 those of the disk, S1 that all machines are the
-same, S2 that reads are linearizable, S3 that a lease to read outlives no election, Q what a client was told. They are
-judged from outside: what a node handed to its disk, what was there after the sync, what it said to whom. What a node
-believes of itself counts for nothing; but for S3, which asks a leader whether it would read by its lease.
+R1 to R17 are Raft's guarantees (Figure 3; §5, §8; thesis §4), and D1 to D7 cover durability. S1 says that all state
+machines agree, S2 that reads are linearizable, and S3 that no read lease outlives an election. The Q rules cover
+replies to clients. All are checked from outside the node: from what it submitted to its disk, what was on the disk
+after the sync, and which messages it sent. A node's own view is not trusted, except by S3, which asks a leader whether
+it would serve a lease read.
 
-R7 and R8 say that what a message tells of a term, a vote or an entry is durable before it leaves. Two kinds of message
-are exempt. A VOTE or PRE_VOTE request promises nothing: the vote that counts is the answer. A HEARTBEAT_RESP says only
-that its sender follows this term now; a read or a lease that rests on it does not outlive a later term's election,
-which needs durable votes.
+R7 and R8 say that the term, vote or entry that a message reports is durable before the message is sent. Two kinds of
+message are exempt. A VOTE or PRE_VOTE request promises nothing: only the response counts as a vote. A HEARTBEAT_RESP
+says only that its sender currently follows this term; a read or lease based on it does not outlive the election of a
+later term, which needs durable votes.
 """
 
 from __future__ import annotations
@@ -33,40 +34,40 @@ VOTE, VOTE_RESP = MessageType.VOTE, MessageType.VOTE_RESP
 PRE_VOTE, PRE_VOTE_RESP = MessageType.PRE_VOTE, MessageType.PRE_VOTE_RESP
 
 PROMISES: Final = frozenset({APP, APP_RESP, HEARTBEAT, SNAP, TIMEOUT_NOW, VOTE_RESP})
-"""Messages whose term must be durable at their sender."""
+"""The message types whose term must be durable on the sender before they are sent."""
 
 
 class Invariants:
-    """The judge of one cluster."""
+    """The checker of the Raft and durability invariants for one cluster."""
 
     def __init__(self, hosts: Mapping[NodeId, Machine]) -> None:
         self._hosts = hosts
         self.checks = 0
         self._leaders: dict[int, NodeId] = {}
         self._entries: dict[tuple[int, int], tuple[int, int]] = {}
-        """(index, term) to (checksum, term before it) of every entry that was ever in a log (R3)."""
+        """Maps (index, term) to (checksum, previous entry's term) for every entry that was ever in a log (R3)."""
         self.committed: list[Mark] = [Mark(0, 0)]
         self._committed_by: list[Membership] = [Membership()]
         self._committed_in: list[int] = [0]
         """The term of the leader that committed each index."""
         self._changes: set[tuple[int, int]] = set()
-        """Index and term of every entry that changes the members."""
+        """The index and term of every membership change entry."""
         self._told: dict[tuple[int, NodeId], list[tuple[int, Membership]]] = {}
-        """By term and follower: each index that the leader called synced, with the leader's membership of then."""
+        """By term and follower: each index that the leader reported as synced, with its membership at that time."""
         self._applied: dict[int, Committed] = {}
         self._digests: dict[int, int] = {}
         self.votes: dict[tuple[int, NodeId, int], NodeId] = {}
-        """By term, node and data directory."""
+        """The candidate voted for, by term, node and data directory."""
 
     @property
     def commit_index(self) -> int:
-        """The highest index that any node took for committed."""
+        """The highest index that any node has considered committed."""
         return len(self.committed) - 1
 
-    # What goes to the disk, and what is there.
+    # Disk writes and recovery.
 
     def handed_out(self, process: Process, batch: LogWrite) -> None:
-        """The core wants entries stored: what the log held from `batch.first` on is replaced."""
+        """Record and check entries that the core submits for storage. They replace the log from `batch.first` on."""
         mirror, first = process.host.mirror, batch.first
         log = mirror.log
         if first > mirror.log_last + 1 or first <= mirror.log_base:
@@ -91,7 +92,7 @@ class Invariants:
         self.checks += len(batch.entries)
 
     def change_handed_out(self, process: Process, index: int) -> None:
-        """R15: the entry just handed out changes the members. A leader has one such at a time (thesis §4.1)."""
+        """Check R15 for a submitted membership change: a leader has at most one unapplied change (thesis §4.1)."""
         core, log = process.core, process.host.mirror.log
         self._changes.add((index, log[index].term))
         if core.role is not Role.LEADER or log[index].term != core.term:
@@ -101,9 +102,11 @@ class Invariants:
                 raise Violation("R15", f"{process.id} begins change {index}, and has not applied change {other}")
 
     def _campaigns(self, process: Process) -> None:
-        """R15: who has a change committed and not applied might ask the wrong voters.
+        """Check that a node may campaign.
 
-        R17: who lost its data directory has no part in anything under its name until it is admitted anew.
+        R15: a node with a committed but unapplied membership change must not campaign; it might ask the wrong voters.
+
+        R17: a node that lost its data directory must not take part under its old name until it is admitted again.
         """
         core = process.core
         if process.host.stranger:
@@ -123,7 +126,7 @@ class Invariants:
             raise Violation("R2", f"{process.id} leads term {process.led_term} and replaces its entry {first}")
 
     def synced(self, host: Machine, batches: Sequence[LogWrite]) -> None:
-        """The write of these has returned from its sync."""
+        """Record that these writes have been synced, and check R9 for any committed entry that they overwrite."""
         mirror = host.mirror
         durable = mirror.durable
         lost: list[int] = []
@@ -151,13 +154,13 @@ class Invariants:
             self._still_durable(index, f"{host.id} replaced it")
 
     def _still_durable(self, index: int, why: str) -> None:
-        """R9, for ever after: an entry that one node gave up is still on a majority's disks."""
+        """Check R9 after the commit: the entry is still durable on a majority, even if one node has dropped it."""
         mark = self.committed[index]
         if self._lacking(index, mark, self._committed_by[index]):
             raise Violation("R9", f"entry {index} was committed and is on no majority's disks any more: {why}")
 
     def _lacking(self, index: int, mark: Mark, membership: Membership) -> str:
-        """Return which voters do not have the entry on a majority's disks; nothing if all do."""
+        """Return "" if the entry is durable on a majority of each voter set, otherwise a text with the shortfall."""
         for voters in (membership.incoming, membership.outgoing):
             have = sum(self._hosts[node].mirror.vouches_for(index, mark) for node in voters)
             if voters and have <= len(voters) // 2:
@@ -167,9 +170,10 @@ class Invariants:
     def recovered(
         self, host: Machine, hard_state: HardState, log: Log, found: Iterable[tuple[int, Mark]], *, abstains: bool
     ) -> None:
-        """D1, R6, R7, R8: what comes back is what was synced, or that and what was being written; nothing else.
+        """Check D1, R6, R7, R8: a node recovers exactly what was synced, possibly plus the writes in progress.
 
-        D5: unless the disk lost some of it by itself, and the node knows: then it is what once was, in a new term.
+        D5 is the exception: the disk lost synced data, and the node has detected that. It must then recover only
+        entries that once existed, and come back in a new term.
         """
         mirror = host.mirror
         if mirror.installing is not None and (log.prev_index, log.last_index) == (mirror.installing[0],) * 2:
@@ -182,12 +186,12 @@ class Invariants:
                 raise Violation("D1", f"{host.id} reads entry {index} back as another than is on its disk")
         if log.prev_index > mirror.base:
             raise Violation("D1", f"{host.id}: its log begins after {log.prev_index}, not after {mirror.base}")
-        # A compaction that a crash cut short may bring entries back that were not needed any more.
+        # A compaction interrupted by a crash may bring back entries that are no longer needed.
         here = {index: mark for index, mark in entries.items() if index > mirror.base}
         states = [(mirror.durable, mirror.durable_last, old)]
         if mirror.writing:
             after = _after(mirror, mirror.writing)
-            # Terms and votes are promised in a place of their own as well, before the log has them.
+            # Term and vote are also stored in a separate file, before the log has them.
             states += [after, (mirror.durable, mirror.durable_last, after[2])]
         if mirror.installing is not None:
             states.append((mirror.durable, mirror.durable_last, mirror.installing[2]))
@@ -201,7 +205,7 @@ class Invariants:
                 raise Violation("D1", _difference(host, hard_state, log, here, states))
             self._damaged(host, hard_state, here)
             if log.last_index < mirror.base:
-                # Segments that were to be recycled were still there, and it is back in one of those.
+                # The recovered log ends in a compacted segment that had not been recycled yet.
                 lost = range(log.last_index + 1, mirror.base + 1)
                 mirror.lost.update({index: self.committed[index] for index in lost})
                 mirror.base = mirror.log_base = log.prev_index
@@ -227,7 +231,7 @@ class Invariants:
         mirror.lost.update({index: mark for index, mark in mirror.durable.items() if here.get(index) != mark})
 
     def healed(self, host: Machine) -> None:
-        """D5: the node says that what its disk had lost is back: all of it that was committed."""
+        """Check D5: a node that reports its log as repaired has every committed entry that its disk had lost."""
         mirror = host.mirror
         for index, mark in mirror.lost.items():
             committed = index <= self.commit_index and self.committed[index] == mark
@@ -236,10 +240,10 @@ class Invariants:
         mirror.lost.clear()
 
     def compacted(self, host: Machine, to_index: int, mark: Mark) -> None:
-        """The node let go of its entries up to `to_index`, which is `mark`."""
+        """Record a compaction of the log up to `to_index`, the entry `mark`, and check that it is committed (D8)."""
         mirror = host.mirror
         if to_index <= mirror.base:
-            return  # A crash had brought back what was cut before.
+            return  # A crash had brought back entries that were already compacted.
         if to_index > self.commit_index or mark != self.committed[to_index]:
             raise Violation("D8", f"{host.id} cuts its log at {to_index}, which is not committed")
         for index in range(mirror.base + 1, to_index + 1):
@@ -252,7 +256,7 @@ class Invariants:
     # Snapshots.
 
     def restores(self, process: Process, meta: SnapshotMeta) -> None:
-        """R16: a snapshot takes the place of a log that has less; it is of what is committed."""
+        """Check R16: a snapshot covers only committed entries, and only replaces a log that has committed fewer."""
         mirror, index = process.host.mirror, meta.index
         if index <= process.seen_commit:
             raise Violation("R16", f"{process.id} restores from {index}, committed there is {process.seen_commit}")
@@ -264,7 +268,7 @@ class Invariants:
         self.checks += 1
 
     def installed(self, host: Machine) -> None:
-        """The log on the disk begins behind the snapshot."""
+        """Record that a snapshot is installed: the log on disk now begins after it."""
         mirror = host.mirror
         assert mirror.installing is not None
         mirror.base, mirror.base_term, mirror.hard_state = mirror.installing
@@ -274,17 +278,17 @@ class Invariants:
         mirror.installing = None
 
     def completed(self, host: Machine) -> None:
-        """As `installed`, of an install that a crash had interrupted: at the start, when there is no log but this."""
+        """Record that an install interrupted by a crash was completed at startup; the in-memory log is reset too."""
         self.installed(host)
         mirror = host.mirror
         mirror.log.clear()
         mirror.log_last = mirror.log_base = mirror.base
         mirror.log_base_term = mirror.base_term
 
-    # What is said.
+    # Messages.
 
     def sent(self, process: Process, message: Message) -> None:
-        """A message is about to leave (R7, R8)."""
+        """Check a message that is about to be sent (R7, R8)."""
         self.checks += 1
         kind = message.type
         mirror = process.host.mirror
@@ -313,7 +317,7 @@ class Invariants:
     def _acknowledged(self, process: Process, message: Message) -> None:
         mirror, index = process.host.mirror, message.index
         if message.term < mirror.hard_state.term and index <= mirror.reached.get(message.term, 0):
-            return  # True when it was written; only what has come since has replaced it. The network is as late.
+            return  # It was true in its term and was overwritten only later: the same as a delay in the network.
         if index > mirror.durable_last:
             raise Violation("R8", f"{process.id} confirms {index}, durable is {mirror.durable_last}")
         leader = self._hosts.get(message.to)
@@ -325,7 +329,7 @@ class Invariants:
                     raise Violation("R8", f"{process.id} confirms {index}, but has another entry than {message.to}")
 
     def voted(self, process: Process, candidate: NodeId, term: int) -> None:
-        """A vote leaves, or is counted by its own node: durable, and the only one of this term."""
+        """Check R7 for a vote that is sent, or counted by its own node: it is durable and the only one in its term."""
         durable = process.host.mirror.hard_state
         if (durable.term == term and durable.vote != candidate) or durable.term < term:
             raise Violation(
@@ -338,7 +342,7 @@ class Invariants:
             raise Violation("R7", f"{process.id} votes for {other} and for {candidate} in term {term}")
 
     def answered(self, process: Process, message: Message, before: Before) -> None:
-        """R12: a request for a vote was taken in. L6: who hears its leader lets nobody disturb it (thesis §4.2.3)."""
+        """Check a handled vote request: R12, and L6: a node with a live leader ignores it (thesis §4.2.3)."""
         core = process.core
         term, vote = before.term, before.vote
         changed = (core.term, core.vote) != (term, vote)
@@ -353,10 +357,10 @@ class Invariants:
         if granted and (message.log_term, message.index) < before.last:
             raise Violation("R12", f"{process.id} votes for {message.sender}, whose log is older than its own")
 
-    # What a node is and knows.
+    # Node state.
 
     def after_turn(self, process: Process) -> None:
-        """A node has done something."""
+        """Check a node's term, role, commit index and log after it has processed an event."""
         self.checks += 1
         raft = process.core.raft
         raftlog, mirror = raft.raftlog, process.host.mirror
@@ -380,7 +384,7 @@ class Invariants:
             raise Violation("R11", f"{process.id}: applied, commit, last index are not in this order")
 
     def stored(self, process: Process) -> None:
-        """D1: the entry that the core takes for stored is on the disk."""
+        """Check D1: the last entry that the core considers stable is on the disk."""
         raftlog, mirror = process.core.raft.raftlog, process.host.mirror
         stable = raftlog.stable_index
         if stable > mirror.base and raftlog.snapshot is None:
@@ -411,10 +415,10 @@ class Invariants:
             raise Violation("R4", f"{process.id} leads term {term} without {index}, which is committed")
 
     def _leases_are_over(self, process: Process, term: int) -> None:
-        """S3: who may answer reads on its word alone is the only leader there is that can commit (thesis §6.4.1).
+        """Check S3: a leader that may serve lease reads is the only leader that can commit (thesis §6.4.1).
 
-        One of an older term may be elected late, by votes that waited while it stood still. It can commit nothing: of
-        each majority somebody is in the newer term.
+        A leader of an older term may be elected late, by votes that were queued while it was paused. It cannot commit
+        anything, because every majority has a node in the newer term.
         """
         if not process.plan.lease_reads:
             return
@@ -444,7 +448,7 @@ class Invariants:
         process.seen_commit = commit
 
     def _committed_first(self, process: Process, index: int, *, leading: bool) -> None:
-        """R9: at the moment of commit the entry is durable on majorities of the configuration that commits it."""
+        """Check R9: at the moment of commit, the entry is durable on a majority of each voter set that commits it."""
         mark = process.host.mirror.log.get(index)
         if mark is None:
             raise Violation("R9", f"{process.id} commits {index}, which it has handed to no disk")
@@ -458,9 +462,9 @@ class Invariants:
         self._committed_in.append(term)
 
     def _commits_for_leader(self, process: Process, index: int, mark: Mark) -> tuple[int, Membership]:
-        """R9: a follower is the first to commit only what its leader has called synced, and no change of members.
+        """Check R9 for a follower that is the first to commit an entry; return its leader's term and membership.
 
-        Return term and membership of that leader.
+        The leader must have reported the entry as synced, and the entry must not be a membership change.
         """
         if (index, mark.term) in self._changes:
             raise Violation("R9", f"{process.id} commits the change of members {index} before its leader does")
@@ -473,12 +477,12 @@ class Invariants:
     # The state machine.
 
     def applying(self, process: Process, entries: Iterable[Committed]) -> None:
-        """R5: no two nodes apply different entries, nothing is left out, and only what is committed and durable."""
+        """Check R5: all nodes apply the same entries, without gaps, and only those that are committed and durable."""
         host = process.host
         for entry in entries:
             index = entry.at
             if index <= host.replays_to and self.committed[index] == entry.mark:
-                continue  # Its log was behind its machine, which passes it over.
+                continue  # A replay: the state machine already has this entry and skips it.
             if index != host.applied + 1:
                 raise Violation("R5", f"{process.id} applies {index} after {host.applied}")
             if index > process.core.commit_index or index > self.commit_index:
@@ -490,7 +494,7 @@ class Invariants:
             host.applied = index
 
     def answered_at(self, process: Process, index: int) -> None:
-        """D1: what a client is told is committed, and on a majority's disks."""
+        """Check D1: an entry that is acknowledged to a client is committed, and durable on a majority."""
         if index > self.commit_index:
             raise Violation("D1", f"{process.id} answers for entry {index}, which is not committed")
         self._still_durable(index, f"{process.id} answers for it")
@@ -505,12 +509,12 @@ class Invariants:
         return self._applied[index]
 
     def digest(self, node: NodeId, index: int, digest: int) -> None:
-        """S1: machines that applied the same entries are the same."""
+        """Check S1: state machines that have applied the same entries have the same digest."""
         if index and self._digests.setdefault(index, digest) != digest:
             raise Violation("S1", f"{node} differs from others at index {index}")
 
     def vote_of(self, process: Process, message: Message) -> None:
-        """A node counts its own vote."""
+        """Check `message` as a vote if it is the node's vote for itself."""
         if message.type is VOTE_RESP and message.to == process.id and not message.reject:
             self.voted(process, process.id, message.term)
 

@@ -1,11 +1,11 @@
-"""What leases rest on, by the timeline's clock and the heartbeats that really arrived.
+"""Checks the preconditions of leases against simulated time and the heartbeats that actually arrived.
 
-A lease that is too long does harm only in a narrow window (Q3, S3), so its premises are judged at every heartbeat:
+A lease that is too long does harm only in a narrow window (Q3, S3), so its preconditions are checked at each heartbeat:
 
-Q4  A leader grants, and extends its own lease, only while a majority has lately heard it, and only when it has applied
-    all that earlier leaders committed. It grants nothing to a session whose end is in its log.
-Q5  A node's lease ends no later than one lease after its grant left the leader.
-S4  A leader reads by its lease only within an election timeout after a majority heard it.
+Q4  A leader grants a lease, or extends its own, only if a majority has recently received its heartbeat and it has
+    applied all that earlier leaders committed. It grants none to a session whose ending entry is in its log.
+Q5  A node's lease expires at most one lease duration after the leader sent the grant.
+S4  A leader serves lease reads only within one election timeout after a majority received its heartbeat.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ LONG_AGO_US: Final = -(10**12)
 
 
 class Leases:
-    """The judge of one cluster. `now` is the timeline's."""
+    """The lease checker for one cluster. `now` returns the simulated time in microseconds."""
 
     def __init__(self, plan: Plan, now: Callable[[], int]) -> None:
         self._now = now
@@ -36,11 +36,11 @@ class Leases:
         self._ending: set[tuple[int, int]] = set()
 
     def ends(self, term: int, session: int) -> None:
-        """The leader of `term` has appended the end of `session`."""
+        """Record that the leader of `term` has appended the entry that ends `session`."""
         self._ending.add((term, session))
 
     def heartbeat_sent(self, leader: Driver, to: NodeId, head: bytes) -> None:
-        """A heartbeat leaves."""
+        """Check Q4 for an outgoing heartbeat, if it grants a lease."""
         term, _, _, _, nonce, session, *_ = fastlog.decode_heartbeat(head)
         if not nonce:
             return
@@ -50,7 +50,7 @@ class Leases:
         self._may_grant(leader, to, self._silence_us(leader), leader.options.contact_window_s * S)
 
     def heartbeat_heard(self, node: Driver, sender: NodeId, expired_before: float) -> None:
-        """A heartbeat was taken in; before it, the node's lease lasted until `expired_before` on its own clock."""
+        """Check Q5 for a received heartbeat. `expired_before` is the lease's previous expiry on the node's clock."""
         now = self._heard_at[sender, node.id] = self._now()
         expires_at = node.heartbeats.holder.expires_at
         if expires_at > expired_before:
@@ -59,7 +59,7 @@ class Leases:
                 raise Violation("Q5", f"the lease of {node.id} ends {lasts_us / MS:.1f} ms after its grant")
 
     def leads(self, leader: Driver) -> None:
-        """A leader's tick has passed."""
+        """Check the leader's own leases (Q4, S4) after a tick."""
         if leader.core.role is not Role.LEADER:
             return
         options, holder, silence_us = leader.options, leader.heartbeats.holder, self._silence_us(leader)
@@ -78,7 +78,7 @@ class Leases:
             raise Violation("Q4", f"{leader.id} grants a lease to {to} before it has applied an entry of its term")
 
     def _silence_us(self, leader: Driver) -> int:
-        """Return how long ago a majority has heard a heartbeat of `leader`."""
+        """Return the time since a majority last received a heartbeat from `leader`."""
         now, me, state = self._now(), leader.id, leader.core.conf_state
         silence_us = 0
         for voters in filter(None, (state.voters, state.voters_outgoing)):

@@ -1,15 +1,15 @@
-"""Check that a history is linearizable. The search of Wing and Gong, with Lowe's memory of what was tried.
+"""Checks that a history is linearizable, with the search of Wing and Gong and Lowe's memoization.
 
-A history is linearizable if each operation can be given one moment between its call and its return such that, one
-after the other at these moments, all answer what they did answer. An operation whose outcome nobody knows (its client
-saw a time-out, or died) may take effect at any moment after its call, or never.
+A history is linearizable if each operation can be assigned an instant between its call and its return, such that
+executing the operations in that order gives the observed results. An operation with an unknown outcome (its client
+timed out or died) may take effect at any time after its call, or never.
 
-Operations on different keys are checked apart: a history is linearizable if it is so key by key (Herlihy and Wing,
-§3.3). What an operation does is a `Model`'s to say; `KeyValueModel` is that of the replicated map.
+Keys are checked separately: a history is linearizable if it is linearizable for each key (Herlihy and Wing, §3.3). A
+`Model` defines the semantics of the operations; `KeyValueModel` is the model of the replicated map.
 
-The problem is NP-complete: what decides is how many operations overlap, not how many there are. Ten clients a key and
-ten thousand operations take a fraction of a second; unknown outcomes overlap everything after them, so keep them few
-on a key. `steps_max` bounds the search, and a search that ends there says so.
+The problem is NP-complete, and the cost depends on how many operations overlap, not on how many there are. Ten clients
+per key and ten thousand operations take a fraction of a second. An unknown outcome overlaps all later operations, so
+keep those few per key. `steps_max` bounds the search; a search that reaches it raises `Undecided`.
 """
 
 from __future__ import annotations
@@ -26,22 +26,22 @@ Call_contra = TypeVar("Call_contra", contravariant=True)
 
 
 class Undecided(Exception):
-    """The search was ended before it could tell."""
+    """The search reached its step limit without a result."""
 
 
 class Model(Protocol[State, Call_contra]):
-    """One object (one key): what its operations do to it, one after the other."""
+    """The sequential specification of one object (one key)."""
 
     def initial(self) -> State:
         """Return the state before the first operation."""
 
     def step(self, state: State, call: Call_contra) -> Sequence[State]:
-        """Return the states that `call`, with the answer it got, can lead to from `state`; none if it cannot be."""
+        """Return the states that `call`, with its observed result, can lead to from `state`; empty if impossible."""
 
 
 @dataclass(frozen=True, slots=True)
 class Operation(Generic[Call]):
-    """One operation of a client. Times are of one clock, in any unit; `returned_at` None: the outcome is unknown."""
+    """One client operation. All times use one clock, in any unit. `returned_at` is None if the outcome is unknown."""
 
     key: Hashable
     call: Call
@@ -52,13 +52,13 @@ class Operation(Generic[Call]):
 
 @dataclass(frozen=True, slots=True)
 class Counterexample(Generic[Call]):
-    """Where it breaks: `linearized` is the longest order found, and `stuck` returned before any that could follow."""
+    """A linearizability violation. `linearized` is the longest valid order found; `stuck` could not be placed next."""
 
     key: Hashable
     linearized: tuple[Operation[Call], ...]
     stuck: Operation[Call]
     pending: tuple[Operation[Call], ...]
-    """Other operations that were under way then."""
+    """The other operations that were in progress when `stuck` returned."""
 
     def __str__(self) -> str:
         lines = [f"key {self.key!r}: no order of the operations explains the answer of", f"    {self.stuck}"]
@@ -70,10 +70,10 @@ class Counterexample(Generic[Call]):
 def check(
     model: Model[State, Call], history: Iterable[Operation[Call]], *, steps_max: int = STEPS_MAX
 ) -> Counterexample[Call] | None:
-    """Return None if `history` is linearizable, else the violation on the first key that has one.
+    """Return None if `history` is linearizable, otherwise the violation on the first key that has one.
 
     Raises:
-        Undecided: it could not be told within `steps_max` steps a key.
+        Undecided: the search for one key needed more than `steps_max` steps.
         ValueError: an operation returned before it was called.
     """
     by_key: dict[Hashable, list[Operation[Call]]] = {}
@@ -89,12 +89,12 @@ def check(
 
 
 class _Search(Generic[State, Call]):
-    """One key. The calls and returns not yet passed are a doubly linked list in the order of time; 0 is its head."""
+    """The search for one key. The remaining calls and returns form a doubly linked list in time order, with head 0."""
 
     def __init__(self, model: Model[State, Call], operations: Sequence[Operation[Call]]) -> None:
         self._model = model
         self._operations = sorted(operations, key=lambda operation: operation.called_at)
-        # At equal times calls come first: then more can overlap, and nothing is refused that might be right.
+        # At equal times calls come first, so that more operations overlap and no valid history is rejected.
         events = [(op.called_at, 0, number) for number, op in enumerate(self._operations)]
         events += [
             (op.returned_at, 1, number) for number, op in enumerate(self._operations) if op.returned_at is not None
@@ -112,11 +112,11 @@ class _Search(Generic[State, Call]):
                 self._return_of[self._operation[place]] = place
 
     def run(self, steps_max: int) -> Counterexample[Call] | None:
-        """Search, depth first; what was reached once with the same operations done and the same state is not again."""
+        """Search depth first, skipping every (set of linearized operations, state) that was visited before."""
         tried: set[tuple[int, int, State]] = set()
         stack: list[tuple[int, Iterator[State], State, int, int]] = []
         state = self._model.initial()
-        done_below, done_above = 0, 0  # operations below the first are linearized, and those of the bits above it
+        done_below, done_above = 0, 0  # the linearized set: all below `done_below`, and a bitmap from there on
         best: tuple[int, ...] = ()
         best_stuck = -1
         steps = 0
@@ -127,7 +127,7 @@ class _Search(Generic[State, Call]):
             if steps > steps_max:
                 raise Undecided(f"not decided after {steps_max} steps, {len(self._operations)} operations")
             if not self._is_call[place]:
-                # Whoever returned here must be linearized before; it is not.
+                # This operation has returned but is not linearized yet: backtrack.
                 if len(stack) >= len(best) or best_stuck < 0:
                     best, best_stuck = tuple(self._operation[at] for at, *_ in stack), self._operation[place]
                 if not stack:
@@ -176,7 +176,7 @@ class _Search(Generic[State, Call]):
 
 
 def _mark(below: int, above: int, number: int) -> tuple[int, int]:
-    """Return the set of linearized operations with `number` in it. Small, as most are done in order."""
+    """Add `number` to the linearized set (prefix length, bitmap). The bitmap stays small, as most go in order."""
     above |= 1 << (number - below)
     while above & 1:
         above >>= 1
@@ -187,12 +187,12 @@ def _mark(below: int, above: int, number: int) -> tuple[int, int]:
 # The replicated map.
 
 ABSENT: Final = 0
-"""The revision of a key that is not there."""
+"""The revision of a key that does not exist."""
 
 
 @dataclass(frozen=True, slots=True)
 class Get:
-    """It answered `value` at `revision`, or that there is none (None, ABSENT)."""
+    """A read that returned `value` at `revision`, or (None, ABSENT) if the key did not exist."""
 
     value: bytes | None
     revision: int
@@ -200,10 +200,10 @@ class Get:
 
 @dataclass(frozen=True, slots=True)
 class Put:
-    """It wrote `value`. `expected` None: whatever was there; else only at that revision (ABSENT: if nothing was).
+    """A write of `value`: unconditional if `expected` is None, otherwise only at that revision (ABSENT: no key).
 
-    `revision` is the answer: of the new value if it was written, of what was there in its place if not; None if the
-    outcome is unknown.
+    `revision` is the result: the new revision if the value was written, the current revision if the comparison failed,
+    or None if the outcome is unknown.
     """
 
     value: bytes
@@ -214,7 +214,7 @@ class Put:
 
 @dataclass(frozen=True, slots=True)
 class Delete:
-    """As `Put`, but the key goes. `revision` of a deletion that was done is that of what was deleted, or ABSENT."""
+    """A deletion, with fields as in `Put`. If it succeeded, `revision` is that of the deleted value, or ABSENT."""
 
     revision: int | None
     expected: int | None = None
@@ -226,7 +226,7 @@ KeyValueCall = Get | Put | Delete
 
 @dataclass(frozen=True, slots=True)
 class KeyState:
-    """A key. `revision` None: written by somebody whose answer nobody saw, so it is one above `floor`."""
+    """The state of one key. `revision` is None after a write with an unknown outcome: any revision above `floor`."""
 
     value: bytes | None = None
     revision: int | None = ABSENT
@@ -234,14 +234,14 @@ class KeyState:
 
 
 class KeyValueModel:
-    """A key of the map with compare-and-set. Revisions grow, so an old value cannot pass for the same one again."""
+    """The model of one key with compare-and-set. Revisions only grow, so a rewritten value differs from the old one."""
 
     def initial(self) -> KeyState:
-        """Return a key that is not there."""
+        """Return the state of a key that does not exist."""
         return KeyState()
 
     def step(self, state: KeyState, call: KeyValueCall) -> Sequence[KeyState]:
-        """Return what the key can be after `call`."""
+        """Return the possible states of the key after `call`."""
         if isinstance(call, Get):
             seen = _at(state, call.revision)
             return [seen] if seen is not None and seen.value == call.value else []
@@ -263,7 +263,10 @@ class KeyValueModel:
         return [KeyState(call.value, call.revision, call.revision)]
 
     def _unknown(self, state: KeyState, call: Put | Delete) -> Sequence[KeyState]:
-        """It took effect, or a comparison failed; that it never came is the same as if it came last of all."""
+        """Return the states after a call with an unknown outcome: it took effect, or its comparison failed.
+
+        A call that never arrived needs no case of its own: that is equivalent to linearizing it last.
+        """
         results = []
         seen = state if call.expected is None else _at(state, call.expected)
         if seen is not None:
@@ -277,7 +280,7 @@ class KeyValueModel:
 
 
 def _at(state: KeyState, revision: int) -> KeyState | None:
-    """Return `state` if it can be at `revision`, with what that tells; else None."""
+    """Return `state` with its revision fixed to `revision`, or None if it cannot be at that revision."""
     if state.revision == revision:
         return state
     if state.revision is None and revision > state.floor:

@@ -1,7 +1,7 @@
-"""The machine as it should be: one spool that is given every applied entry once, in order, and never crashes.
+"""The reference state machine: a spool that applies every entry once, in order, and never crashes.
 
-D7: a node that comes back, or that is looked at, has exactly what this one had at the same index (S1: and so all nodes
-are alike). It goes forward only when somebody is to be compared, so it costs little.
+D7: when a node restarts or is inspected, its spool equals the reference at the same index (so all nodes agree, S1). The
+reference advances only when a comparison needs it, so it costs little.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _LOCAL_COLUMNS: Final = frozenset({"copied_index", "syncs", "copied_sum", "sum"}
 
 
 class Reference:
-    """The spool of nobody in particular."""
+    """The reference spool, which belongs to no node, and its checksum at each compared index."""
 
     def __init__(self, directory: str, invariants: Invariants) -> None:
         self._path = os.path.join(directory, "reference.db")
@@ -41,10 +41,10 @@ class Reference:
         self.index = 0
 
     def compare(self, node: str, machine: SpoolMachine, index: int) -> bool:
-        """Check the spool of `machine`, which says that it has applied `index`; return whether it could be compared.
+        """Compare the spool of `machine` with the reference at `index`; return False if that index is unavailable.
 
         Raises:
-            Violation: it differs.
+            Violation: the spools differ.
         """
         expected = self._at(index)
         if expected is None:
@@ -71,12 +71,12 @@ class Reference:
         return self._contents.get(index)
 
     def close(self) -> None:
-        """Let go of the file."""
+        """Close the database."""
         close_as_it_is(self._machine)
 
 
 def contents(machine: SpoolMachine) -> int:
-    """Return a checksum of all that every node must have alike."""
+    """Return a checksum of the replicated tables and columns of a spool."""
     cursor = machine._store.cursor()
     checksum = 0
     schema = cursor.execute("SELECT name, sql FROM sqlite_schema WHERE type = 'table' ORDER BY name").fetchall()
@@ -88,7 +88,7 @@ def contents(machine: SpoolMachine) -> int:
 
 @functools.lru_cache(maxsize=4)
 def _queries(schema: tuple[tuple[str, str], ...]) -> list[tuple[str, str]]:
-    """Return the tables that every node has alike, and what to ask for their rows."""
+    """Return each replicated table with the query that selects its replicated columns."""
     connection = apsw.Connection(":memory:")
     found = []
     for table, text in schema:

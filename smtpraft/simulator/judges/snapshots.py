@@ -1,4 +1,4 @@
-"""What a snapshot must carry: the members as of its index (R16), and the term and vote of who installs it (R7)."""
+"""Checks that a snapshot has the membership as of its index (R16), and that installing it keeps term and vote (R7)."""
 
 from __future__ import annotations
 
@@ -9,17 +9,17 @@ from smtpraft.types import NodeId
 
 
 class SnapshotJudge:
-    """The judge of one cluster."""
+    """The snapshot checker for one cluster."""
 
     def __init__(self) -> None:
         self._members: dict[int, ConfState] = {}
 
     def members_are(self, index: int, state: ConfState) -> None:
-        """The entry at `index` has made these the members."""
+        """Record the membership that results from the entry at `index`."""
         self._members[index] = state
 
     def sent(self, sender: NodeId, to: NodeId, meta: SnapshotMeta) -> None:
-        """A snapshot is about to leave."""
+        """Check R16 for a snapshot that is about to be sent."""
         state = meta.conf_state
         if to not in {*state.voters, *state.learners, *state.voters_outgoing}:
             raise Violation("R16", f"{sender} sends {to} a snapshot in which that is no member")
@@ -28,6 +28,6 @@ class SnapshotJudge:
             raise Violation("R16", f"{sender} sends a snapshot of {meta.index} without the members of {changed_at}")
 
     def installs(self, node: NodeId, durable: HardState, new: HardState) -> None:
-        """The log of `node` is about to begin behind a snapshot, with `new` in the place of `durable`."""
+        """Check R7 for a snapshot install that replaces the hard state `durable` of `node` with `new`."""
         if new.term < durable.term or (new.term == durable.term and durable.vote not in ("", new.vote)):
             raise Violation("R7", f"{node} installs a snapshot, and goes from {durable} to {new}")

@@ -1,12 +1,12 @@
 """The next-state relation of Raft's TLA+ specification, as predicates on one step of one node.
 
-Each function here is an action of the specification and has its name. It is given the node's variables before and after
-a step, with what the step took in or sent, and raises `Unexplained` if this is no such action. The names of the
-variables: `term` is currentTerm, `vote` votedFor, `role` state; a log is told by its last entry, since `invariants`
-judges what is in it. `specification_node` feeds each step of a simulated core to them.
+Each function is named after an action of the specification. It receives the node's variables before (`at`) and after
+(`to`) a step, and the message received or sent, and raises `Unexplained` if the step is not that action. `term` is
+currentTerm, `vote` is votedFor, and `role` is state. A log is represented by its last entry, since `invariants` checks
+its content. `specification_node` passes every step of a simulated core to these functions.
 
-What the product does and the specification has not is in `ADDITIONS`, each with its reason and its own predicate.
-DuplicateMessage needs none: each copy of a message is a step of its own, and judged like the first.
+Behaviour that the product adds to the specification is listed in `ADDITIONS`, each item with its reason and predicates.
+DuplicateMessage needs no predicate: each copy of a message is a separate step, checked like the first.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _COMMITTED: Final = Struct(">QQ")
 
 
 class State(NamedTuple):
-    """The variables of one node."""
+    """The specification's variables for one node."""
 
     term: int
     vote: NodeId
@@ -40,7 +40,7 @@ class State(NamedTuple):
 
 
 class Unexplained(Exception):
-    """No such step. `action` is the nearest one, `reason` the condition of it that does not hold."""
+    """No action allows this step. `action` is the closest one, and `reason` is its condition that does not hold."""
 
     def __init__(self, action: str, reason: str) -> None:
         self.action = action
@@ -62,24 +62,24 @@ def need(holds: bool, action: str, reason: str) -> None:
         raise Unexplained(action, reason)
 
 
-# ---- what a node does by itself -------------------------------------------------------------------------------------
+# ---- spontaneous actions --------------------------------------------------------------------------------------------
 
 
 def restart(to: State, term: int, vote: NodeId) -> None:
-    """Restart: a follower with the term and the vote that its disk has. (Its log is judged by `invariants`.)"""
+    """Restart: the node starts as a follower with the term and vote on its disk. `invariants` checks its log."""
     need(to.role is FOLLOWER, "Restart", "whoever starts is a follower")
     need((to.term, to.vote) == (term, vote), "Restart", "term and vote are not those on the disk")
     need(to.commit_index <= to.last_index, "Restart", "more is committed than the log has")
 
 
 def timeout(at: State, to: State, node: NodeId) -> None:
-    """Timeout: a candidate of the next term. It votes for itself at once, which the specification leaves open."""
+    """Timeout: the node becomes a candidate in the next term. Unlike in the specification, it self-votes at once."""
     need(at.role is not LEADER, "Timeout", "a leader does not stand for election")
     need(to == (at.term + 1, node, CANDIDATE, *at[3:]), "Timeout", "not a candidate of the next term with its own vote")
 
 
 def become_leader(at: State, to: State, membership: Membership, votes: Mapping[NodeId, bool]) -> None:
-    """BecomeLeader: only a candidate with the votes of a quorum. `votes` are those of this term that it has heard."""
+    """BecomeLeader: the node is a candidate with the votes of a quorum. `votes` are those received in this term."""
     need(at.role is CANDIDATE, "BecomeLeader", "it was no candidate")
     need(to == (at.term, at.vote, LEADER, *at[3:]), "BecomeLeader", "more changes than its role")
     granted = [node for node, vote in votes.items() if vote]
@@ -97,7 +97,7 @@ def client_request(at: State, to: State) -> None:
 def advance_commit_index(
     at: State, to: State, membership: Membership, matched: Mapping[NodeId, int], term_at: TermAt
 ) -> None:
-    """AdvanceCommitIndex: up to an entry of the leader's own term that a quorum has (Raft §5.4.2)."""
+    """AdvanceCommitIndex: a leader commits up to an entry of its own term that a quorum has (Raft §5.4.2)."""
     index = to.commit_index
     need(at.role is LEADER, "AdvanceCommitIndex", "only a leader counts")
     need(at.commit_index < index <= at.last_index, "AdvanceCommitIndex", "backwards, or beyond the end of the log")
@@ -107,20 +107,20 @@ def advance_commit_index(
     need(is_quorum(membership, agree), "AdvanceCommitIndex", f"{', '.join(agree) or 'nobody'}: no quorum has the entry")
 
 
-# ---- what it says ---------------------------------------------------------------------------------------------------
+# ---- sending messages -----------------------------------------------------------------------------------------------
 
 
 def request_vote(at: State, message: Message) -> None:
-    """RequestVote: a candidate tells its term and the end of its log."""
+    """RequestVote: a candidate sends its term, and the index and term of its last entry."""
     need(at.role is CANDIDATE, "RequestVote", "it is no candidate")
     need(message.term == at.term, "RequestVote", "not its term")
     need((message.log_term, message.index) == (at.last_term, at.last_index), "RequestVote", "not the end of its log")
 
 
 def append_entries(at: State, message: Message, first_index: int, term_at: TermAt) -> None:
-    """AppendEntries: a leader sends entries of its log, with index and term of the one before them.
+    """AppendEntries: a leader sends entries of its log, with the index and term of the preceding entry.
 
-    `first_index` is that of its log: what was before it when the message was made cannot be looked at any more.
+    `first_index` is the start of the leader's log; the terms of compacted entries can no longer be checked.
     """
     entries = message.entries
     need(at.role is LEADER, "AppendEntries", "only a leader sends entries")
@@ -133,17 +133,17 @@ def append_entries(at: State, message: Message, first_index: int, term_at: TermA
         need(follow, "AppendEntries", "the entries do not follow, or are none of its log")
 
 
-# ---- what it takes in -----------------------------------------------------------------------------------------------
+# ---- receiving messages ---------------------------------------------------------------------------------------------
 
 
 def update_term(at: State, message: Message) -> State:
-    """UpdateTerm: whoever hears of a later term follows in it, without a vote. Return the state from then on."""
+    """UpdateTerm: a node that sees a later term becomes a follower in it, with no vote. Return the new state."""
     need(message.term > at.term, "UpdateTerm", "the message's term is not a later one")
     return State(message.term, NO_NODE, FOLLOWER, *at[3:])
 
 
 def handle_request_vote_request(at: State, to: State, message: Message, answer: Message | None) -> None:
-    """HandleRequestVoteRequest: one vote a term, for no log that is older than the own one (§5.2, §5.4.1)."""
+    """HandleRequestVoteRequest: one vote per term, and only for a log at least as up to date (§5.2, §5.4.1)."""
     action = "HandleRequestVoteRequest"
     need(to == (at.term, to.vote, *at[2:]), action, "more changes than the vote")
     need(to.vote == at.vote or to.vote == message.sender, action, "it votes for somebody who did not ask")
@@ -159,13 +159,13 @@ def handle_request_vote_request(at: State, to: State, message: Message, answer: 
 
 
 def handle_request_vote_response(at: State, to: State, message: Message) -> None:
-    """HandleRequestVoteResponse: votes are counted in the term in which they were asked for."""
+    """HandleRequestVoteResponse: a vote counts only in the term in which it was requested."""
     need(message.term == at.term, "HandleRequestVoteResponse", "a vote of another term")
     need(to == at, "HandleRequestVoteResponse", "more changes than the votes that are counted")
 
 
 class Taken(NamedTuple):
-    """What a log that matches before some entries is like when it has them: see `take`."""
+    """The last index sent in an append, and the expected end of the follower's log afterwards; see `take`."""
 
     last_sent: int
     last_index: int
@@ -173,9 +173,9 @@ class Taken(NamedTuple):
 
 
 def take(at: State, message: Message, entries: Iterable[tuple[int, int]], term_at: TermAt) -> Taken:
-    """Return what becomes of a log that takes `entries`, each an index and a term.
+    """Return the expected result of appending `entries`, each an (index, term), to a log that matches before them.
 
-    It is cut only where an entry contradicts it (Raft §5.3).
+    The log is truncated only at a conflicting entry (Raft §5.3).
     """
     sent, end, contradicted = message.index, (at.last_index, at.last_term), False
     for sent, term in entries:
@@ -186,9 +186,9 @@ def take(at: State, message: Message, entries: Iterable[tuple[int, int]], term_a
 
 
 def handle_append_entries_request(at: State, to: State, message: Message, taken: Taken | None) -> None:
-    """HandleAppendEntriesRequest: follow the leader of this term, and take its entries if the log matches before them.
+    """HandleAppendEntriesRequest: follow this term's leader, and append its entries if the preceding entry matches.
 
-    `taken` is None if it does not match.
+    `taken` is None if the preceding entry does not match.
     """
     action = "HandleAppendEntriesRequest"
     need(message.term == at.term, action, "a request of another term")
@@ -203,15 +203,15 @@ def handle_append_entries_request(at: State, to: State, message: Message, taken:
 
 
 def reject_stale_request(at: State, message: Message, answer: Message | None) -> None:
-    """HandleAppendEntriesRequest: a leader of an earlier term is answered with the current one."""
+    """HandleAppendEntriesRequest: a leader of an earlier term gets a response with the current term."""
     told = answer is not None and (answer.to, answer.term) == (message.sender, at.term)
     need(told, "HandleAppendEntriesRequest", "a leader of an earlier term gets no answer")
 
 
 def handle_append_entries_response(at: State, message: Message, before: int, after: int) -> None:
-    """HandleAppendEntriesResponse: the leader notes how far a log matches; `before` and `after` are that index.
+    """HandleAppendEntriesResponse: the leader updates the follower's match index from `before` to `after`.
 
-    It never goes back within a term: of two answers the later one to arrive may be the older one.
+    The match index never decreases within a term, because responses may arrive out of order.
     """
     action = "HandleAppendEntriesResponse"
     need(message.term == at.term, action, "an answer of another term")
@@ -221,33 +221,33 @@ def handle_append_entries_response(at: State, message: Message, before: int, aft
 
 
 def drop_stale_response(at: State, to: State, message: Message) -> None:
-    """DropStaleResponse: what is of an earlier term changes nothing."""
+    """DropStaleResponse: a message of an earlier term changes nothing."""
     need(message.term < at.term, "DropStaleResponse", "the message is not stale")
     need(to == at, "DropStaleResponse", "a message of an earlier term changes something")
 
 
 def drop_message(at: State, to: State) -> None:
-    """DropMessage: the network may lose what it likes, so a node may ignore what it likes."""
+    """DropMessage: the network may lose any message, so a node may ignore any message."""
     need(to == at, "DropMessage", "something changes, and no action of the specification does that here")
 
 
-# ---- what the specification has not ---------------------------------------------------------------------------------
+# ---- additions to the specification ---------------------------------------------------------------------------------
 
 
 def is_quorum(membership: Membership, nodes: Iterable[NodeId]) -> bool:
-    """True if these are a majority of the voters, and of the former ones while joint. Learners do not count."""
+    """True if `nodes` are a majority of the voters, and of the outgoing voters while joint. Learners do not count."""
     there = frozenset(nodes)
     return all(2 * len(voters & there) > len(voters) for voters in (membership.incoming, membership.outgoing) if voters)
 
 
 def pre_vote(at: State, to: State) -> None:
-    """A node asks whether it could win: its term, its vote and its log stay as they are."""
+    """Check that starting a pre-vote leaves the node's term, vote and log unchanged."""
     need(at.role is not LEADER, "pre-vote", "a leader does not stand for election")
     need(to == (*at[:2], PRE_CANDIDATE, *at[3:]), "pre-vote", "asking changes term, vote, or log")
 
 
 def answer_pre_vote(at: State, to: State, message: Message, answer: Message | None) -> None:
-    """A node says whether it would vote so: for no older log. A pre-candidate may withdraw for its rival."""
+    """Check a pre-vote response: it is never granted to an older log. A pre-candidate may withdraw for its rival."""
     withdraws = at.role is PRE_CANDIDATE and to == at._replace(role=FOLLOWER)
     need(to == at or withdraws, "pre-vote", "answering changes something")
     if answer is not None and not answer.reject:
@@ -259,7 +259,7 @@ def answer_pre_vote(at: State, to: State, message: Message, answer: Message | No
 
 
 def stands(membership: Membership, node: NodeId) -> None:
-    """Only a voter may stand for election."""
+    """Check that a node that campaigns is a voter."""
     need(
         node in membership.incoming or node in membership.outgoing,
         "learners",
@@ -268,46 +268,47 @@ def stands(membership: Membership, node: NodeId) -> None:
 
 
 def promise(at: State, to: State, message: Message, answer: Message | None) -> None:
-    """Who promised its leader a lease lets no request for a vote in, unless that leader asked for it."""
+    """Check that a node bound by its leader's read lease ignores a vote request. Leadership transfers are exempt."""
     need(to == at and answer is None, "leases", f"it answers {message.sender}, and has promised its leader not to")
 
 
 def follow_again(at: State, to: State) -> None:
-    """Who leads without a majority, or stands without a chance, is a follower again; its term and vote stay."""
+    """Check that a leader without a majority, or a losing candidate, steps down with its term and vote unchanged."""
     need(at.role is not FOLLOWER, "check-quorum", "it is a follower already")
     need(to == (*at[:2], FOLLOWER, *at[3:]), "check-quorum", "more changes than the role")
 
 
 def hears_a_quorum(ticks: int, heard: Mapping[NodeId, int], membership: Membership, election_ticks: int) -> None:
-    """Who leads has heard from a majority in three election timeouts: one for the answers, two checks that miss them.
+    """Check that a leader has had contact with a majority within three election timeouts.
 
-    `heard` is when each member said something last, in ticks.
+    One timeout is for the responses, and two are for quorum checks that just miss them. `heard` is the tick of each
+    member's last message.
     """
     present = [node for node, at in heard.items() if ticks - at <= 3 * election_ticks + 1]
     need(is_quorum(membership, present), "check-quorum", "it leads on, and has long heard from no majority")
 
 
 def hand_over(at: State, message: Message, membership: Membership) -> None:
-    """A leader tells a voter to stand for election at once."""
+    """Check a leadership transfer: only a leader sends TIMEOUT_NOW, and only to a voter."""
     need(at.role is LEADER, "transfer", "only a leader can hand over")
     stands(membership, message.to)
 
 
 def heartbeat(at: State, message: Message, matched: int) -> None:
-    """A leader tells a member of what is committed, and of no more than it knows that one to have."""
+    """Check that a heartbeat's commit index exceeds neither the leader's own nor the follower's match index."""
     need(at.role is LEADER, "heartbeats", "only a leader sends them")
     need(message.commit <= min(at.commit_index, matched), "heartbeats", "that log is not known to have so much")
 
 
 def handle_heartbeat(at: State, to: State, message: Message) -> None:
-    """A member follows, and takes the leader's word for what is committed."""
+    """Check that a heartbeat only makes its receiver a follower and advances its commit index to the leader's."""
     commit = max(at.commit_index, message.commit)
     need(at.role is not LEADER, "heartbeats", "another leader in one term")
     need(to == (*at[:2], FOLLOWER, commit, *at[4:]), "heartbeats", "more changes than what is committed")
 
 
 def learn_committed(at: State, to: State, message: Message, term_at: TermAt) -> None:
-    """A candidate hears from a voter what is committed: what its own log has of it is so here, too."""
+    """Check a commit index that a candidate learns from a vote response: its own log must have the same entry."""
     need(len(message.context) == _COMMITTED.size, "committed entries in votes", "the vote tells of none")
     index, term = _COMMITTED.unpack(message.context)
     need(to == (*at[:3], index, *at[4:]), "committed entries in votes", "the commit index is another than the voter's")
@@ -319,7 +320,7 @@ def learn_committed(at: State, to: State, message: Message, term_at: TermAt) -> 
 
 
 def tell_synced(at: State, message: Message, membership: Membership, own_index: int) -> None:
-    """A leader tells a follower what AdvanceCommitIndex would commit on that follower's acknowledgement alone."""
+    """Check a SYNCED message: the follower's acknowledgement alone would let AdvanceCommitIndex commit its index."""
     action = "commit at a follower"
     need(at.role is LEADER and message.term == at.term, action, "only the leader of this term tells")
     need(message.index <= own_index, action, "the leader's disk does not have the entry")
@@ -327,7 +328,7 @@ def tell_synced(at: State, message: Message, membership: Membership, own_index: 
 
 
 def commit_synced(at: State, to: State, told_index: int, stable_index: int, term_at: TermAt) -> None:
-    """A follower commits an entry of this term that its disk has and that its leader has called synced."""
+    """Check a follower's own commit: the entry is of this term, on its disk, and reported as synced by the leader."""
     action, index = "commit at a follower", to.commit_index
     need(to == (*at[:3], index, *at[4:]), action, "more changes than the commit index")
     need(at.commit_index < index <= told_index, action, "the leader of this term has not called the entry synced")
@@ -336,7 +337,7 @@ def commit_synced(at: State, to: State, told_index: int, stable_index: int, term
 
 
 def handle_snapshot(at: State, to: State, snapshot: SnapshotMeta, term_at: TermAt) -> None:
-    """A log that has less than a snapshot is replaced by it; one that has its last entry learns what is committed."""
+    """Check a received snapshot: it replaces a log that lacks its last entry, or else advances the commit index."""
     need(at.role is not LEADER, "snapshots", "another leader in one term")
     need(to[:3] == (at.term, at.vote, FOLLOWER), "snapshots", "term or vote change, or it does not follow")
     if to[3:] == at[3:]:
@@ -351,9 +352,9 @@ def handle_snapshot(at: State, to: State, snapshot: SnapshotMeta, term_at: TermA
 
 
 def confirm(to: State, message: Message, taken: Taken | None, answer: Message, said: int) -> None:
-    """One answer may confirm several appends, and what is committed already: never more than was compared.
+    """Check an append response. It may cover several appends and committed entries, but never unmatched ones.
 
-    `said` is what an answer that waits for the same write has said before.
+    `said` is the index already confirmed by a response that waits for the same disk write.
     """
     if taken is None:
         need(answer.reject, "batching", "the logs do not match, and it says that they do")
@@ -364,14 +365,14 @@ def confirm(to: State, message: Message, taken: Taken | None, answer: Message, s
 
 
 def wait_for_disk(message: Message) -> None:
-    """What promises something leaves with the answer of a write, not before."""
+    """Check that no vote or append response is sent directly: these must wait for the disk write to complete."""
     kind = message.type
     promises = kind is MessageType.APP_RESP or kind is MessageType.VOTE_RESP
     need(not promises, "asynchronous storage", "a vote or an acknowledgement does not wait for the disk")
 
 
 class Addition(NamedTuple):
-    """Something that the product does and the specification has not."""
+    """A behaviour that the product has but the specification lacks."""
 
     name: str
     reason: str

@@ -1,6 +1,6 @@
-"""The consensus core of a simulated node, each step of which is held against the specification.
+"""The consensus core of a simulated node, with every step checked against the specification.
 
-Only a step that changes a variable, or that has to be answered, is looked at closely: most do neither.
+Only steps that change a variable or need a response are checked in detail; most steps do neither.
 """
 
 from __future__ import annotations
@@ -39,9 +39,9 @@ FOLLOWER, PRE_CANDIDATE, CANDIDATE, LEADER = Role.FOLLOWER, Role.PRE_CANDIDATE, 
 
 
 def _ends_term(message: Message, at: State, to: State) -> bool:
-    """True if a message of a later term must end this one.
+    """True if this message of a later term must make the node move to that term.
 
-    A pre-vote is about a term that has not begun, and a request for a vote may be ignored.
+    A pre-vote refers to a term that has not begun, and a vote request may be ignored.
     """
     kind = message.type
     if kind is PRE_VOTE or (kind is PRE_VOTE_RESP and not message.reject):
@@ -50,9 +50,9 @@ def _ends_term(message: Message, at: State, to: State) -> bool:
 
 
 class SpecifiedNode(RawNode):
-    """As `RawNode`.
+    """A `RawNode` that checks each of its steps against the Raft specification.
 
-    Every call raises Violation if the specification does not explain what came of it.
+    A call raises Violation if no action of the specification explains its effect.
     """
 
     def __init__(
@@ -68,7 +68,7 @@ class SpecifiedNode(RawNode):
         *,
         abstains_through: int = 0,
     ) -> None:
-        """As `RawNode`; `stored` is what the disk has of term and vote, as seen from outside."""
+        """Take the arguments of `RawNode`, and `stored`: the term and vote on the disk, read independently."""
         RawNode.__init__(
             self,
             config,
@@ -81,31 +81,31 @@ class SpecifiedNode(RawNode):
             abstains_through=abstains_through,
         )
         self.compacted_index = log.prev_index
-        """Up to here the core knows that entries have left the log."""
+        """The index up to which the core has been told that the log is compacted."""
         self.transfers = 0
-        """So often somebody was asked to take over."""
+        """The number of leadership transfers requested."""
         self._at = State(0, NO_NODE, FOLLOWER, 0, 0, 0)
         self._at = self._state()
         self._votes: dict[NodeId, bool] = {}
-        """Of this node's running election, or of the question whether it could win one."""
+        """The responses to this node's current election or pre-vote."""
         self._led: set[int] = set()
         self._stood: set[int] = set()
         self._said = ("", 0, 0)
-        """To whom, in which term and up to where the log was confirmed since the last output."""
+        """The recipient, term and index of the latest append acknowledgement since the last output."""
         self._told: dict[int, int] = {}
-        """By term: the highest index that its leader has called synced."""
+        """By term: the highest index that the leader has reported as synced."""
         self._ticks = self._next_check = 0
         self._promised_at = 0
-        """When a leader was heard last: with leases that is a promise. Starting is one, too."""
+        """The tick of the last leader contact, or of startup. With read leases, either is a promise not to vote."""
         self._heard: dict[NodeId, int] = {}
-        """As leader: when each member answered last."""
+        """On a leader: the tick of each member's last response."""
         try:
             specification.restart(self._at, stored.term, NodeId(stored.vote))
         except Unexplained as missing:
             self._refuse(None, self._at, missing)
 
     def _state(self) -> State:
-        """Return the state of now; the very one that was explained last if nothing has changed."""
+        """Return the current state. If nothing has changed, this is the same object as the last checked state."""
         raft = self.raft
         log = raft.raftlog
         now = (raft.term, raft.vote, raft.role, log.commit_index, log.last_index, log.last_term)
@@ -116,7 +116,7 @@ class SpecifiedNode(RawNode):
         text = f"{self.id}{after}: from {self._at} to {to}. Nearest action: {missing}"
         raise Violation("TLA", text) from None
 
-    # What it does by itself.
+    # Spontaneous actions.
 
     def tick(self) -> None:
         self._ticks += 1
@@ -160,7 +160,7 @@ class SpecifiedNode(RawNode):
 
     def apply_conf_change(self, change: ConfChangeV2) -> ConfState:
         state = RawNode.apply_conf_change(self, change)
-        self._hears_all()  # New members count as there.
+        self._hears_all()  # New members count as recently active.
         self._by_itself()
         return state
 
@@ -170,15 +170,15 @@ class SpecifiedNode(RawNode):
 
     def transfer_leader(self, to: NodeId) -> None:
         self.transfers += 1
-        self._hears_all()  # The time until the next look at the quorum begins anew.
+        self._hears_all()  # A transfer restarts the check-quorum timer.
         RawNode.transfer_leader(self, to)
 
     def moved_by_round(self) -> None:
-        """Explain what the compiled round has done without a message: it commits when its write is finished."""
+        """Check a step that the compiled round made without a message: it commits when its write finishes."""
         self._by_itself()
 
     def _by_itself(self) -> None:
-        """Explain a step for which no message was taken in, or that goes on from where the message has led."""
+        """Check any state change since the last check as a spontaneous step, one that needs no received message."""
         to = self._state()
         if to is not self._at:
             try:
@@ -188,10 +188,10 @@ class SpecifiedNode(RawNode):
             self._at = to
 
     def _explain(self, at: State, to: State) -> None:
-        """Find a sequence of actions for which nothing is needed but what the node knows by now.
+        """Explain the change from `at` to `to` as a sequence of actions that need no further message.
 
         Raises:
-            Unexplained: there is none.
+            Unexplained: there is no such sequence.
         """
         raft = self.raft
         membership = raft.tracker.membership
@@ -231,13 +231,13 @@ class SpecifiedNode(RawNode):
     def _hears_all(self) -> None:
         self._heard = dict.fromkeys(self.raft.tracker.progress, self._ticks)
 
-    # What it takes in.
+    # Receiving messages.
 
     def step(self, message: Message) -> None:
         kind, at, term = message.type, self._at, message.term
         if kind is HEARTBEAT_RESP and term == at.term:
             self._heard[message.sender] = self._ticks
-            RawNode.step(self, message)  # It changes nothing; if it does, the next step is not explained.
+            RawNode.step(self, message)  # This must change nothing; if it does, the next check fails.
             return
         raft = self.raft
         before, sent = len(raft.after_append), len(raft.messages)
@@ -299,12 +299,12 @@ class SpecifiedNode(RawNode):
         self._at = to
 
     def _take(self, at: State, message: Message) -> Taken | None:
-        """Return what should become of the log; None if it does not match, or the message is of another term."""
+        """Return the expected result of an append; None if the log does not match, or the message's term is stale."""
         log, index = self.log, message.index
         if message.term < at.term or index > at.last_index:
             return None
         if index < at.commit_index:
-            return Taken(index, at.last_index, at.last_term)  # Old news, of which it has more.
+            return Taken(index, at.last_index, at.last_term)  # A stale append: the node has committed more.
         if log.term(index) != message.log_term:
             return None
         if not message.block:
@@ -369,7 +369,7 @@ class SpecifiedNode(RawNode):
                 need(enough, "pre-vote", f"{', '.join(granted) or 'nobody'}: no quorum would vote so")
         self._explain(at, to)
 
-    # What it says.
+    # Sending messages.
 
     def ready(self) -> Output:
         output = RawNode.ready(self)
@@ -377,7 +377,7 @@ class SpecifiedNode(RawNode):
         return output
 
     def handed_out(self, messages: Sequence[Message]) -> None:
-        """Hold against the specification what leaves: an output's messages, or what the compiled round took instead."""
+        """Check outgoing messages against the specification: those of an `Output`, or of the compiled round."""
         self._said = ("", 0, 0)
         try:
             for message in messages:
@@ -391,7 +391,7 @@ class SpecifiedNode(RawNode):
         at = self._at
         if kind is APP or kind is HEARTBEAT or kind is SNAP or kind is TIMEOUT_NOW:
             if message.term != at.term or at.role is not LEADER:
-                # It has waited, and its sender leads no longer.
+                # The message was queued while its sender was still the leader.
                 need(message.term in self._led, "AppendEntries", "it never led that term")
             elif kind is APP:
                 specification.append_entries(at, message, self.log.prev_index, self.log.term)
