@@ -1,1 +1,1 @@
-"""The queue's SQLite database: tables, reading beside the writing, checks, copies."""
+"""The queue's SQLite database: tables, concurrent reads, integrity checks and snapshots."""

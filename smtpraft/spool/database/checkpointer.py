@@ -1,10 +1,10 @@
-"""Moves pages from SQLite's write-ahead log into the database file, beside the applying.
+"""Checkpoints SQLite's write-ahead log (WAL) into the database file, in parallel with the apply thread.
 
-A commit must not wait for it: it writes thousands of pages and syncs twice. So it runs on a thread and a connection of
-its own, in PASSIVE mode, which holds up neither the writer nor the readers. SQLite begins its log anew only when a
-transaction starts on one that is moved completely; after the bulk is moved, a second look usually manages that between
-two commits. Under a load that leaves no gap the machine does the small rest itself (`PAGES_MAX`), so the log stays
-bounded.
+A checkpoint writes thousands of pages and syncs twice, so a commit must not wait for it. It runs on its own thread and
+connection, in PASSIVE mode, which blocks neither the writer nor the readers. SQLite restarts its WAL only if a
+transaction begins while the WAL is fully checkpointed; after the first pass has moved most pages, a second one usually
+finishes between two commits. If the load leaves no such gap, the state machine checkpoints the small remainder itself
+(`PAGES_MAX`), so the WAL stays bounded.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ from smtpraft.cluster.threads import started_pool
 
 log = logging.getLogger("smtpraft.spool.checkpointer")
 
-PAGES_MIN: Final = 1000  # 4 MB: what SQLite would do by itself
+PAGES_MIN: Final = 1000  # 4 MB: SQLite's own autocheckpoint threshold
 PAGES_MAX: Final = 8000  # 32 MB
 PASSES: Final = 3
 
 
 class Checkpointer:
-    """Call `consider` after each commit with the pages in the log. If moving them failed, that raises the error."""
+    """Runs checkpoints in the background. Call `consider` after each commit with the number of pages in the WAL."""
 
     def __init__(self, path: str, *, background: bool = True) -> None:
         self._path = path
@@ -33,7 +33,7 @@ class Checkpointer:
         self._connection: apsw.Connection | None = None
         self._executor: ThreadPoolExecutor | None = None
         self._running = False
-        self._moved_at = 0  # pages in the log when the last move began
+        self._moved_at = 0  # pages in the WAL when the last checkpoint began
         self._failure: apsw.Error | None = None
 
     def open(self) -> None:
@@ -49,15 +49,15 @@ class Checkpointer:
             self._connection = None
 
     def consider(self, pages: int) -> bool:
-        """Start moving if it is worth it; return whether the caller should move the rest itself, now.
+        """Start a checkpoint if enough pages have accumulated. Return True if the caller must checkpoint now itself.
 
         Raises:
-            apsw.Error: a sync or a write failed, and the pages may be gone: the caller must stop.
+            apsw.Error: an earlier checkpoint failed to write or sync. Pages may be lost, so the caller must stop.
         """
         if self._failure is not None:
             raise self._failure
         if pages < self._moved_at:
-            self._moved_at = 0  # SQLite began its log anew
+            self._moved_at = 0  # SQLite has restarted its WAL
         if self._running or pages - self._moved_at < PAGES_MIN:
             return False
         self._moved_at = pages
@@ -72,7 +72,7 @@ class Checkpointer:
         return False
 
     def _connected(self) -> apsw.Connection:
-        """Return the connection, which is opened when it is needed first: not while somebody waits for the start."""
+        """Return the connection. It is opened on first use, so that it does not delay startup."""
         if self._connection is None:
             connection = apsw.Connection(self._path, flags=apsw.SQLITE_OPEN_READWRITE)
             connection.set_busy_timeout(0)
@@ -89,7 +89,7 @@ class Checkpointer:
                 if moved >= pages:
                     break
         except (apsw.BusyError, apsw.FullError) as error:
-            log.debug("checkpoint put off error=%s", error)  # nothing is lost: the log keeps the pages
+            log.debug("checkpoint put off error=%s", error)  # nothing is lost: the WAL keeps the pages
         except apsw.Error as error:
             self._failure = error
         finally:
@@ -97,7 +97,7 @@ class Checkpointer:
 
 
 def move_pages(connection: apsw.Connection) -> tuple[int, int]:
-    """Move pages as far as nobody has to wait for it; return (pages in the log, of these moved)."""
-    # As SQL: the method of the connection keeps the interpreter lock for as long as the disk takes.
+    """Run a PASSIVE checkpoint, which blocks no other connection; return (pages in the WAL, pages checkpointed)."""
+    # Use SQL, because the connection's own method holds the GIL during the disk I/O.
     [(_, pages, moved)] = connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchall()
     return cast(int, pages), cast(int, moved)

@@ -1,4 +1,4 @@
-"""The files beside the queue's database: SQLite's own, and the mark that says that it is damaged."""
+"""The files next to the queue's database: SQLite's side files, and the marker that records damage."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Final
 
 SIDE_FILES: Final = ("-wal", "-shm", "-journal")
 MARK_SUFFIX: Final = "-damaged"
-"""Of the file that says that the database is; what is in it is the reason."""
+"""The suffix of the file that marks the database as damaged. The file contains the reason."""
 
 
 def noted_damage(path: str) -> str | None:
@@ -21,21 +21,21 @@ def noted_damage(path: str) -> str | None:
 
 
 def remove_mark(path: str) -> None:
-    """The database at `path` is another one now, or there is none."""
+    """Remove the damage marker, after the database at `path` has been replaced or deleted."""
     with contextlib.suppress(FileNotFoundError):
         os.unlink(path + MARK_SUFFIX)
         sync_directory(os.path.dirname(os.path.abspath(path)))
 
 
 def remove_sides(path: str) -> None:
-    """Remove what SQLite keeps beside a database, or it would take it for that of another."""
+    """Remove SQLite's side files, so that it does not apply them to a different database at `path`."""
     for suffix in SIDE_FILES:
         with contextlib.suppress(FileNotFoundError):
             os.unlink(path + suffix)
 
 
 def sync_directory(path: str) -> None:
-    """Return when the names in a directory would survive a power loss."""
+    """Sync a directory, so that its entries survive a power loss."""
     directory = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(directory)

@@ -1,7 +1,7 @@
-# ruff: noqa: S608 -- statements are put together from names in this file, never from values
-"""The read-only connection: queries about what is committed, on one thread of their own, beside the applying.
+# ruff: noqa: S608 -- statements are built from names in this file, never from values
+"""The read-only connection: queries the committed state on its own thread, in parallel with the apply thread.
 
-Each query is one short read transaction, so that it never holds up a checkpoint for long.
+Each query is one short read transaction, so that it never blocks a checkpoint for long.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from smtpraft.types import NodeId
 log = logging.getLogger("smtpraft.spool.reader")
 
 PAGE_MESSAGES: Final = 500  # read in one transaction
-LOOK_MESSAGES: Final = 10_000  # looked at in one transaction, most of them to be passed over: some milliseconds
+LOOK_MESSAGES: Final = 10_000  # scanned in one transaction, mostly to be skipped: a few milliseconds
 
 _COUNTS: Final = "SELECT id, (SELECT count(*) FROM recipients WHERE message = id) FROM messages WHERE"
 
@@ -38,7 +38,7 @@ _T = TypeVar("_T")
 
 
 def _verified(query: Callable[Concatenate[Reader, _P], _T]) -> Callable[Concatenate[Reader, _P], _T]:
-    """Let whoever asks hear of damage as `SpoolDamaged`, after the node did."""
+    """Wrap a query so that database damage is first reported to the node and then raised as `SpoolDamaged`."""
 
     def ask(self: Reader, /, *arguments: _P.args, **named: _P.kwargs) -> _T:
         try:
@@ -51,10 +51,10 @@ def _verified(query: Callable[Concatenate[Reader, _P], _T]) -> Callable[Concaten
 
 
 class Reader:
-    """Queries by message number. Its methods block: run them in `executor`, which is one thread."""
+    """Read-only queries on the queue's database. The methods block: run them in `executor`, which has one thread."""
 
     def __init__(self, path: str, on_damage: Callable[[SpoolDamaged], object] = lambda error: None) -> None:
-        """`on_damage` hears of what is not what was written, on the reader's thread, before who asked for it."""
+        """`on_damage` is called on the reader's thread when a query finds damage, before the query raises."""
         self._path = path
         self._on_damage = on_damage
         self._fd = -1
@@ -64,7 +64,7 @@ class Reader:
         self.executor = started_pool(1, "spool-reader")
 
     def open(self) -> None:
-        """Open the file, which the writer has open already; queries that wait for it go on."""
+        """Open the database, which the writer must have opened already, and resume any suspended queries."""
         connection = apsw.Connection(self._path, flags=apsw.SQLITE_OPEN_READONLY)
         connection.set_busy_timeout(10_000)
         connection.execute("PRAGMA trusted_schema = OFF").fetchall()
@@ -72,15 +72,15 @@ class Reader:
         self._go_on.set()
 
     def suspend(self) -> None:
-        """Finish the query under way and close the file; what comes waits until it is open again, or closed for good.
+        """Finish the current query and close the file. Later queries wait until `open` or `close` is called.
 
-        From the thread that calls `open`.
+        Call this from the thread that calls `open`.
         """
         if self._connection is None:
             return
         suspended = threading.Event()
-        # One for each time: the thread may get no further than to say that it is done before the file is open again,
-        # and to be closed once more; if it found one event cleared anew, it would wait for ever, and who suspends, too.
+        # Use a new event for each suspension. The file may be reopened and suspended again before the reader's thread
+        # reaches its wait; if it then found a shared event cleared, both threads would wait for ever.
         go_on = self._go_on = threading.Event()
 
         def wait() -> None:
@@ -92,10 +92,10 @@ class Reader:
 
         self.executor.submit(wait)
         suspended.wait()
-        self._forget_file()  # another file takes its name, once the writer has closed this one too
+        self._forget_file()  # the file is replaced once the writer has closed it too
 
     def close(self) -> None:
-        """Wait for the query under way, drop those that wait."""
+        """Wait for the current query, cancel the queued ones, and close the database."""
         self.closed = True
         self._go_on.set()
         self.executor.shutdown(wait=True, cancel_futures=True)
@@ -105,16 +105,16 @@ class Reader:
         self._forget_file()
 
     def damaged(self, error: Exception) -> SpoolDamaged:
-        """Tell the node; return what to tell who asked."""
+        """Report damage to the node, and return the exception to raise to the caller."""
         damage = SpoolDamaged(self._path, f"damaged: {error}")
         log.error("found damage reason=%r", str(damage))
         self._on_damage(damage)
         return damage
 
     def refresh(self) -> None:
-        """Have what is read next come from the device, as far as it is in nobody's way."""
+        """Drop the file's clean pages from the page cache, so that the next reads come from the disk."""
         if self._fd < 0:
-            # Kept as long as the database is open: to close it would take the process's locks on the file along.
+            # Keep this open as long as the database: closing it would release the process's POSIX locks on the file.
             self._fd = os.open(self._path, os.O_RDONLY | os.O_CLOEXEC)
         os.posix_fadvise(self._fd, 0, 0, os.POSIX_FADV_DONTNEED)
 
@@ -125,7 +125,7 @@ class Reader:
 
     @_verified
     def scrub(self, place: Place) -> tuple[Place | None, int]:
-        """Verify what follows `place`; see `scrub.check_piece`."""
+        """Verify the next rows after `place`; see `scrub.check_piece`."""
         assert self._connection is not None, "the reader is open"
         found: tuple[Place | None, int]
         with self._connection:
@@ -155,7 +155,7 @@ class Reader:
 
     @_verified
     def recipient_counts(self, numbers: Sequence[int]) -> list[tuple[int, int]]:
-        """Return (number, recipients) of those of the messages that exist, in order."""
+        """Return (number, recipient count) for each of the given messages that exists, in order."""
         assert self._connection is not None, "the reader is open"
         wanted = msgspec.json.encode(numbers).decode()
         return _pairs(
@@ -164,7 +164,7 @@ class Reader:
 
     @_verified
     def recipient_counts_between(self, after: int, to: int, limit: int) -> list[tuple[int, int]]:
-        """Return the same of up to `limit` messages with numbers in (after, to]."""
+        """Return (number, recipient count) for up to `limit` messages with numbers in (after, to]."""
         assert self._connection is not None, "the reader is open"
         return _pairs(self._connection.execute(f"{_COUNTS} id > ? AND id <= ? ORDER BY id LIMIT ?", (after, to, limit)))
 
@@ -172,11 +172,11 @@ class Reader:
     def owned(
         self, node: str, after: int, limit: int, due_by_ms: int = WHENEVER_MS
     ) -> tuple[list[MessageInfo], int | None]:
-        """Return up to `limit` messages of `node` with a number above `after`, in order, and what to go on after.
+        """Return up to `limit` messages owned by `node` with a number above `after`, in order, and the next `after`.
 
-        Not what is held, nor what is due later than `due_by_ms`: a queue may be full of that, and to pass it over in
-        SQLite costs a hundredth of reading it, and holds up no other thread. None: there is nothing more. One call
-        looks at no more than a bounded part of the queue, and may return nothing although there is more.
+        Held messages and those due later than `due_by_ms` are skipped. A queue may be full of them, and skipping them
+        in SQLite costs a hundredth of reading them and blocks no other thread. One call scans a bounded part of the
+        queue, so the list may be empty although more follow. The next `after` is None at the end of the queue.
         """
         assert self._connection is not None, "the reader is open"
         size = min(limit, PAGE_MESSAGES)
@@ -197,15 +197,15 @@ class Reader:
 
     @_verified
     def numbered(self, numbers: Sequence[int]) -> list[MessageInfo]:
-        """Return those of the messages that exist."""
+        """Return the messages with the given numbers, omitting those that do not exist."""
         wanted = msgspec.json.encode(numbers).decode()
         return self._read("id IN (SELECT value FROM json_each(?)) ORDER BY id", (wanted,))[0]
 
     @_verified
     def due(self, node: str, until_ms: int, limit: int, after: tuple[int, int] = (0, 0)) -> list[MessageInfo]:
-        """Return up to `limit` deferred, not held messages of `node` that are due by `until_ms`, soonest first.
+        """Return up to `limit` deferred, unheld messages of `node` that are due by `until_ms`, soonest first.
 
-        `after`: only those that come after that time and number.
+        `after` is the (due time, number) after which the result starts.
         """
         found: list[MessageInfo] = []
         while len(found) < limit:
@@ -229,13 +229,13 @@ class Reader:
 
     def _read(self, condition: str, values: tuple[int | str, ...]) -> tuple[list[MessageInfo], int]:
         assert self._connection is not None, "the reader is open"
-        with self._connection:  # one transaction: a message and its recipients are of the same moment
+        with self._connection:  # one transaction, so that a message and its recipients are consistent
             messages = read_messages(self._connection.cursor(), condition, values)
         return [message.info() for message in messages], messages[-1].number if messages else 0
 
     @_verified
     def oldest_ms(self) -> int | None:
-        """Return when the oldest queued message was accepted, by the machine's time; None if there is none."""
+        """Return the cluster time at which the oldest queued message was accepted, or None if the queue is empty."""
         assert self._connection is not None, "the reader is open"
         rows: list[tuple[Any, ...]] = self._connection.execute(
             "SELECT accepted_ms FROM messages ORDER BY id LIMIT 1"
@@ -244,7 +244,7 @@ class Reader:
 
     @_verified
     def bodies(self, parts: Sequence[BodyPart]) -> dict[int, bytes]:
-        """Return the copies of those parts that the spool has, by number."""
+        """Return the stored copies of the given body parts, by number. Parts without a copy are omitted."""
         assert self._connection is not None, "the reader is open"
         numbers = msgspec.json.encode([part.number for part in parts]).decode()
         condition = "part IN (SELECT value FROM json_each(?))"
@@ -252,12 +252,12 @@ class Reader:
 
     @_verified
     def lacks(self, part: BodyPart) -> None:
-        """The copy of a part of a message that is in the queue is not there: the disk lost it."""
+        """Report as damage that the copy of a queued message's body part is missing."""
         raise RotError(f"the copy of body {part.number:x} is missing")
 
     @_verified
     def ended(self, number: int) -> EndedMessage | None:
-        """Return the record of a message that left, if it is among the last to do so."""
+        """Return the history record of a message that has recently left the queue, or None."""
         assert self._connection is not None, "the reader is open"
         rows: list[tuple[Any, ...]] = self._connection.execute(
             "SELECT how, accepted_ms, ended_ms, ended_index, node, sender, size_bytes, is_bounce, recipients"
@@ -282,7 +282,7 @@ class Reader:
 
     @_verified
     def key(self, key: str) -> KeyValue | None:
-        """Return a key of the map, or None."""
+        """Return an entry of the key-value map, or None."""
         assert self._connection is not None, "the reader is open"
         rows: list[tuple[Any, ...]] = self._connection.execute(
             "SELECT value, revision, sum FROM keys WHERE key = ?", (key,)
@@ -296,7 +296,7 @@ class Reader:
 
     @_verified
     def records(self) -> list[Record]:
-        """Return all records."""
+        """Return all rows of the `records` table."""
         assert self._connection is not None, "the reader is open"
         return [record for _, record in read_records(self._connection.cursor())]
 
@@ -308,7 +308,7 @@ class Reader:
             "SELECT key, revision, length(value) FROM keys WHERE key >= ? AND key > ? ORDER BY key LIMIT ?",
             (prefix, after, limit),
         ).fetchall()
-        # Those that begin alike stand together, the first of them not below the prefix itself.
+        # Keys with the same prefix are contiguous, and the first of them is not below the prefix itself.
         return [KeyInfo(*row) for row in rows if row[0].startswith(prefix)]
 
 

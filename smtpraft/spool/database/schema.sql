@@ -1,6 +1,6 @@
--- The replicated mail queue, format 3. Every node has the same rows in all tables but `bodies` and the last
--- three columns of `meta`, and the same but for
--- sums that are null: see sums.py. A message's id is `log index << 12 | ordinal`: see types.py.
+-- The replicated mail queue, format 3. All nodes have the same rows, except for the table `bodies`, the columns
+-- `copied_index`, `syncs` and `copied_sum` of `meta`, and checksums that are null (see sums.py).
+-- A message's id is `log index << 12 | ordinal`: see types.py.
 
 CREATE TABLE meta (
     id INTEGER PRIMARY KEY CHECK (id = 1),
@@ -38,7 +38,7 @@ CREATE TABLE messages (             -- a row goes when its last recipient is fin
     sum INTEGER
 ) STRICT;
 
--- A message that leaves at the first attempt never enters this index.
+-- A message that is finished at its first attempt never enters this index.
 CREATE INDEX messages_due ON messages (owner, due_ms) WHERE due_ms > 0;
 
 CREATE TABLE recipients (           -- final ones too, as long as their message is there

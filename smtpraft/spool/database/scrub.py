@@ -1,7 +1,8 @@
-"""Reads the queue's database through now and then, before somebody needs what is in it, and verifies every row.
+"""Periodically reads the whole queue database and verifies every row, to find damage before the data is needed.
 
-In pieces, each a short read transaction on the reader's thread, at a bounded rate. What is damaged ends the node if it
-has others to get it from; see `StateDamaged`. A snapshot is read through in the same way before it is given to anybody.
+The scrub works in pieces, each a short read transaction on the reader's thread, at a bounded rate. Damage stops the
+node if it has peers from which to restore the data; see `StateDamaged`. A snapshot is verified in the same way before
+it is sent.
 """
 
 from __future__ import annotations
@@ -24,21 +25,21 @@ from smtpraft.spool.types import ORDINAL_BITS
 
 PIECE_ROWS: Final = 200
 PIECE_BODIES: Final = 500
-PIECE_BYTES: Final = 1024 * 1024  # of bodies; one alone may have as many
-ROW_BYTES: Final = 300  # about what a message and its recipient take
+PIECE_BYTES: Final = 1024 * 1024  # of bodies per piece; a single body may be this large
+ROW_BYTES: Final = 300  # the approximate size of a message's or a recipient's row
 REST_S: Final = 600.0
-FIRST_AFTER_S: Final = 15.0  # a small database was read through at the start
+FIRST_AFTER_S: Final = 15.0  # a small database was already checked at startup
 
 Place = tuple[str, int | str]
-"""Table, and the last key in it that was read."""
+"""A scrub position: the table, and the last key read from it."""
 START: Final[Place] = ("messages", 0)
 
 
 def check_piece(cursor: apsw.Cursor, place: Place) -> tuple[Place | None, int]:
-    """Verify what follows `place`; return where to go on, None at the end, and about how many bytes it was.
+    """Verify the next rows after `place`; return the next position (None at the end) and the approximate bytes read.
 
     Raises:
-        RotError, apsw.Error, UnicodeDecodeError: something is not what was written.
+        RotError, apsw.Error, UnicodeDecodeError: the database is damaged.
     """
     table, after = place
     match table:
@@ -78,7 +79,7 @@ def check_piece(cursor: apsw.Cursor, place: Place) -> tuple[Place | None, int]:
 
 
 def _check_copies(cursor: apsw.Cursor, messages: Sequence[QueuedMessage]) -> None:
-    """Of what the log may have forgotten there is a copy."""
+    """Check that every body part whose log entry may have been compacted has a copy in `bodies`."""
     ((copied_index,),) = cursor.execute("SELECT copied_index FROM meta").fetchall()
     wanted = {
         part.number
@@ -93,7 +94,7 @@ def _check_copies(cursor: apsw.Cursor, messages: Sequence[QueuedMessage]) -> Non
 
 
 def _check_counts(cursor: apsw.Cursor) -> None:
-    """Rows that are gone without a trace, or back from the past, are in no sum."""
+    """Compare the message count with the counters: checksums cannot detect rows that vanished or reappeared."""
     ((counters_json,),) = cursor.execute("SELECT counters FROM meta").fetchall()
     ((count,),) = cursor.execute("SELECT count(*) FROM messages").fetchall()
     counters = decode_counters(cast(str, counters_json).encode())
@@ -103,7 +104,7 @@ def _check_counts(cursor: apsw.Cursor) -> None:
 
 
 def check_all(cursor: apsw.Cursor, rest: Callable[[], object]) -> None:
-    """Verify everything, with a `rest` between the pieces. Raises as `check_piece`."""
+    """Verify the whole database, calling `rest` after each piece. Raises the errors of `check_piece`."""
     place: Place | None = START
     while place is not None:
         place, _ = check_piece(cursor, place)
@@ -115,16 +116,16 @@ async def scrub(
     check: Callable[[Place], Awaitable[tuple[Place | None, int]]],
     bytes_per_s: int,
 ) -> None:
-    """Read all of it, rest, and read it again, until cancelled.
+    """Verify the whole database repeatedly, with a pause between passes, until cancelled.
 
-    `refresh` has the next reads come from the device, `check` is `check_piece` on the reader's thread; who calls it
-    hears from the reader what is damaged.
+    `refresh` makes the next reads come from the disk. `check` runs `check_piece` on the reader's thread, and the reader
+    reports any damage to the node.
     """
     await asyncio.sleep(FIRST_AFTER_S)
     while True:
         await refresh()
         place: Place | None = START
-        # Who has others ends now. Who has none goes on with what there is, and says so again and again.
+        # On damage, a node with peers stops. A single node carries on, and reports the damage on every pass.
         with contextlib.suppress(SpoolDamaged):
             while place is not None:
                 place, size_bytes = await check(place)

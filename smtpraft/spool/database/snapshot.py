@@ -1,7 +1,7 @@
-"""The database as a snapshot: a copy of the live one that holds all that it needs, and the way of one into its place.
+"""Creates a snapshot as a self-contained copy of the live database, and installs a snapshot as the database.
 
-A copy is read in one transaction, so it is the state after one index, while the machine applies on. Then it gets the
-bodies that are only in the log: after that it names nothing outside itself, and serves any node.
+The copy is read in one transaction, so it is the state at one index even while the machine keeps applying. The bodies
+that exist only in the log are then added, so that the copy refers to nothing outside itself and any node can use it.
 """
 
 from __future__ import annotations
@@ -24,25 +24,25 @@ from smtpraft.spool.errors import SpoolFull
 from smtpraft.spool.types import ORDINAL_BITS, BodyPart
 
 STEP_PAGES: Final = 256  # 1 MiB
-REST_S: Final = 0.002  # between two pieces that are verified: others want the interpreter too
+REST_S: Final = 0.002  # between two verified pieces, to let other threads take the GIL
 COPY_BYTES: Final = 4 * 1024 * 1024  # of bodies in one transaction: about 10 ms
 
 
 def write_copy(source: str, target: str, read_entry: Callable[[int], bytes], *, gently: bool = True) -> Meta:
-    """Copy the live database `source` to the new file `target`; return how far the copy is. Any thread.
+    """Copy the live database `source` to the new file `target`; return the copy's `Meta`. Safe on any thread.
 
-    The log must keep the entries that `source` has not copied until this returns. `gently` leaves the disk to others
-    half of the time.
+    Until this returns, the log must keep the entries whose bodies `source` has not copied. With `gently`, the copy
+    pauses half of the time to leave the disk to other work.
 
     Raises:
-        SpoolFull: no room; what there is of `target` is of no use.
-        apsw.Error, RotError, UnicodeDecodeError: one of them is damaged, or the disk failed.
+        SpoolFull: the disk is full; `target` is incomplete and unusable.
+        apsw.Error, RotError, UnicodeDecodeError: one of the files is damaged, or the disk failed.
     """
     pause = threading.Event()
     live = apsw.Connection(source, flags=apsw.SQLITE_OPEN_READONLY)
     copy = apsw.Connection(target)
     try:
-        # One read transaction from the first page to the last, or a commit in between would begin the copy anew.
+        # Use one read transaction for all pages, or a concurrent commit would restart the backup.
         live.execute("BEGIN").fetchall()
         live.execute("SELECT applied_index FROM meta").fetchall()
         copy.execute("PRAGMA journal_mode = OFF").fetchall()
@@ -62,7 +62,7 @@ def write_copy(source: str, target: str, read_entry: Callable[[int], bytes], *, 
 
 
 def _complete(path: str, read_entry: Callable[[int], bytes], pause: threading.Event | None) -> Meta:
-    """Put the bodies that are only in the log into a copy."""
+    """Add the bodies that exist only in the log to the copy at `path`, and verify the copy."""
     store = Store(path)
     try:
         meta = store.open_copy()
@@ -78,7 +78,7 @@ def _complete(path: str, read_entry: Callable[[int], bytes], pause: threading.Ev
                 pause.wait(monotonic() - began)
         with store.transaction():
             store.set_copied(meta.applied_index)
-        # It may be sent to one who needs it because of damage: it must not come from here.
+        # The receiver may need this snapshot to repair its own damage, so the copy must not be damaged too.
         check_all(store.cursor(), (lambda: pause.wait(REST_S)) if pause is not None else (lambda: False))
     except apsw.FullError as error:
         raise SpoolFull(f"{path}: {error}") from error
@@ -88,7 +88,7 @@ def _complete(path: str, read_entry: Callable[[int], bytes], pause: threading.Ev
 
 
 def put_bodies(store: Store, parts: list[BodyPart], read_entry: Callable[[int], bytes]) -> None:
-    """Copy parts, which are in the order of the log, out of their entries, each of which is read once."""
+    """Copy `parts`, which must be in log order, from their log entries to `bodies`. Each entry is read once."""
     index, command = 0, b""
     for part in parts:
         if part.number >> ORDINAL_BITS != index:
@@ -96,7 +96,7 @@ def put_bodies(store: Store, parts: list[BodyPart], read_entry: Callable[[int], 
             try:
                 command = read_entry(index)
             except Compacted:
-                # The log forgets only what was copied and synced before: that copy was lost by the disk.
+                # The log is compacted only after its bodies are copied and synced, so the disk lost that copy.
                 raise RotError(f"the copies of bodies in entries from {index} on are gone") from None
         content = memoryview(command)[part.offset : part.offset + part.length]
         assert len(content) == part.length, f"entry {index} is shorter than its body"
@@ -114,9 +114,9 @@ def group_parts(parts: list[BodyPart], start: int) -> tuple[int, int]:
 
 
 def replace_database(path: str, snapshot: str) -> None:
-    """Move the file `snapshot`, which is synced, into the place of the database at `path`, which nobody has open.
+    """Replace the closed database at `path` with the synced file `snapshot`.
 
-    A crash leaves the old database, perhaps without its last commits, and `snapshot`; or only the new one.
+    A crash leaves either the old database (perhaps without its last commits) and `snapshot`, or only the new database.
     """
     directory = os.path.dirname(os.path.abspath(path))
     remove_sides(path)
@@ -133,7 +133,7 @@ def replace_database(path: str, snapshot: str) -> None:
 
 
 def _move_across(source: str, target: str) -> None:
-    """Rename over the border of two file systems."""
+    """Move a file to another file system, replacing `target` atomically."""
     temporary = target + ".new"
     shutil.copyfile(source, temporary)
     with open(temporary, "rb") as file:

@@ -1,12 +1,12 @@
-# ruff: noqa: S608 -- statements are put together from names in this file, never from values
-"""The queue's tables, and every statement that changes them. The machine uses them, in transactions on its thread.
+# ruff: noqa: S608 -- statements are built from names in this file, never from values
+"""The statements that change the queue's tables. The state machine runs them in transactions on its own thread.
 
-The tables are in schema.sql. The database *is* the snapshot of the state machine: it names no node as its own, so that
-a copy of it serves any node.
+The tables are defined in schema.sql. The database *is* the state machine's snapshot: it does not record which node it
+belongs to, so any node can use a copy of it.
 
-WAL mode, synchronous=NORMAL: a commit costs no sync. What a power loss takes is replayed from the log, which is never
-cut beyond what `sync` has made safe. Checkpoints are the checkpointer's business, never a commit's. What a disk may do
-to rows that are at rest: `sums`.
+SQLite runs in WAL mode with synchronous=NORMAL, so a commit needs no sync. Commits lost in a power failure are replayed
+from the Raft log, which is never compacted beyond what `sync` has made durable. Checkpoints run in `checkpointer`,
+never as part of a commit. `sums` describes the checksums that detect corruption of stored rows.
 """
 
 from __future__ import annotations
@@ -32,15 +32,16 @@ from smtpraft.types import NodeId
 
 APPLICATION_ID: Final = 0x736D7471  # "smtq"
 FORMAT: Final = 3
-SQLITE_VERSION_MIN: Final = 3_051_003  # before: two connections and a checkpoint could corrupt a WAL database
+# older versions can corrupt a WAL database that has two connections and a checkpoint
+SQLITE_VERSION_MIN: Final = 3_051_003
 WAL_KEPT_BYTES: Final = 32 * 1024 * 1024
-BUSY_MS: Final = 10_000  # an operator may look into the file with other tools
+BUSY_MS: Final = 10_000  # an operator may open the file with other tools
 CACHE_KIB: Final = 16 * 1024
-CHECK_BYTES_MAX: Final = 64 * 1024 * 1024  # a larger file is not read through at every start
+CHECK_BYTES_MAX: Final = 64 * 1024 * 1024  # a larger file is not checked at every start
 
 HISTORY_MESSAGES: Final = 10_000
 
-_UPGRADES: Final = {  # what brings a file of the format to the next one; schema.sql is of the newest
+_UPGRADES: Final = {  # the SQL that upgrades each format to the next; schema.sql has the newest format
     1: "CREATE TABLE keys (key TEXT PRIMARY KEY, value BLOB NOT NULL, revision INTEGER NOT NULL) STRICT;"
     " PRAGMA user_version = 2",
     2: "ALTER TABLE meta ADD COLUMN sum INTEGER; ALTER TABLE meta ADD COLUMN copied_sum INTEGER;"
@@ -49,7 +50,8 @@ _UPGRADES: Final = {  # what brings a file of the format to the next one; schema
     " PRAGMA user_version = 3",
 }
 
-# Not a format of its own: an older release leaves this table alone, and is gone before there is a row in it (level 2).
+# This table needs no new format: an older release ignores it, and rows are written only at level 2, when no older
+# release is left in the cluster.
 _EXTRAS_TABLE: Final = (
     "CREATE TABLE IF NOT EXISTS extras (message INTEGER PRIMARY KEY, content BLOB NOT NULL, sum INTEGER) STRICT"
 )
@@ -65,7 +67,7 @@ _RECIPIENT_COLUMNS: Final = (
     "message, ordinal, address, state, attempts, next_attempt_ms, last_attempt_ms, last_status, last_reply"
 )
 
-# Rows go in many to a statement: one step, and one hand-over of the interpreter lock, for up to 64 of them.
+# Rows are inserted up to 64 to a statement, which then needs only one step and one release of the GIL.
 _ROWS: Final = (64, 16, 4, 1)
 
 
@@ -84,7 +86,7 @@ _UPSERT_HISTORY: Final = _upserts("history", 11)
 
 
 class Meta(msgspec.Struct, array_like=True):
-    """The row of `meta`: everything that changes with each batch but the messages themselves."""
+    """The single row of `meta`: all that changes with every batch, apart from the messages themselves."""
 
     applied_index: int
     stamp_ms: int
@@ -97,15 +99,15 @@ class Meta(msgspec.Struct, array_like=True):
 
 
 class RotError(Exception):
-    """A row is not what was written. Whoever knows the path makes a `SpoolDamaged` of it."""
+    """A stored row is corrupt or missing. A caller that knows the database's path converts this to `SpoolDamaged`."""
 
 
 DAMAGE: Final = (RotError, apsw.CorruptError, apsw.NotADBError, apsw.SQLError, UnicodeDecodeError)
-"""What reading a damaged database may raise. SQLError: the names of tables and columns are in its pages, too."""
+"""The errors that a damaged database can raise. SQLError is included because the schema is stored in its pages too."""
 
 
 class Store:
-    """The writing connection. Every method but `open` and `close` is for one thread."""
+    """The connection that writes. All methods except `open` and `close` must be called from the same thread."""
 
     def __init__(self, path: str) -> None:
         self.path = path
@@ -118,8 +120,8 @@ class Store:
         """Open or create the file; return its `meta`.
 
         Raises:
-            SpoolDamaged: it is damaged, or was found to be earlier.
-            SpoolUnusable: it belongs to something else, or the SQLite library is too old.
+            SpoolDamaged: the database is damaged, or was marked as damaged earlier.
+            SpoolUnusable: the file is not a spool, or the SQLite library is too old.
             SpoolNewer: a newer version wrote it.
         """
         if apsw.SQLITE_VERSION_NUMBER < SQLITE_VERSION_MIN:
@@ -158,7 +160,7 @@ class Store:
         return meta
 
     def open_copy(self) -> Meta:
-        """Open a copy that is in the making, for this process alone and without a thought for power loss.
+        """Open a snapshot copy under construction, with exclusive locking and without syncs; return its `meta`.
 
         Raises:
             SpoolUnusable, SpoolNewer: as `open`.
@@ -176,7 +178,7 @@ class Store:
         return self._connection.cursor()
 
     def meta(self) -> Meta:
-        """Return how far the database is."""
+        """Return the verified `meta` row, which includes the applied index."""
         row = self._cursor.execute(
             "SELECT applied_index, stamp_ms, digest, point_index, point, counters, notes, copied_index,"
             " sum, copied_sum FROM meta"
@@ -205,7 +207,7 @@ class Store:
         return cast(int, self._cursor.execute(f"PRAGMA {name}").fetchall()[0][0])
 
     def _committed(self, _connection: apsw.Connection, _name: str, pages: int) -> int:
-        # Setting this hook also turns SQLite's own checkpoints at commits off.
+        # Setting this hook also disables SQLite's automatic checkpoints.
         self.wal_pages = pages
         return apsw.SQLITE_OK
 
@@ -214,15 +216,15 @@ class Store:
             self._connection.close()
             self._connection = None
 
-    # Transactions and what survives power loss
+    # Transactions and durability
 
     def begin(self) -> None:
         self._cursor.execute("BEGIN IMMEDIATE")
 
     def refused(self, error: apsw.Error) -> bool:
-        """True if a read-only file system refused the write. SQLite undoes the transaction, as on a full disk.
+        """True if a read-only file system refused the write. SQLite rolls the transaction back, as on a full disk.
 
-        A sync that fails is something else: what was written before may be gone, and to ask again would get a lie.
+        A failed sync is different: earlier writes may be lost, and a retry would falsely report success.
         """
         assert self._connection is not None, "the database is open"
         failed_write = getattr(error, "extendedresult", 0) == apsw.SQLITE_IOERR_WRITE
@@ -232,7 +234,7 @@ class Store:
         self._cursor.execute("COMMIT")
 
     def rollback(self) -> None:
-        """Undo the transaction; some errors have done so already."""
+        """Roll the transaction back, unless an error has already done so."""
         if self._connection is not None and self._connection.in_transaction:
             self._cursor.execute("ROLLBACK")
 
@@ -247,9 +249,9 @@ class Store:
             raise
 
     def sync(self) -> None:
-        """Make everything committed survive power loss: a FULL commit syncs the WAL, with all that is in it.
+        """Make all committed transactions durable, with a synchronous=FULL commit that syncs the whole WAL.
 
-        It must change something. A transaction that writes what is there already writes no page, and syncs nothing.
+        That commit must change a value: a transaction that rewrites existing values writes no page and syncs nothing.
         """
         self._cursor.execute("PRAGMA synchronous = FULL")
         try:
@@ -259,13 +261,13 @@ class Store:
             self._cursor.execute("PRAGMA synchronous = NORMAL")
 
     def checkpoint(self) -> None:
-        """Move the WAL's pages into the file as far as readers allow, here and now."""
+        """Checkpoint the WAL on the calling thread, as far as open readers allow."""
         assert self._connection is not None
         with contextlib.suppress(apsw.BusyError, apsw.FullError):
             move_pages(self._connection)
 
     def cut_log(self) -> None:
-        """Move all of the WAL's pages into the file and give its room back, unless a reader is in the way."""
+        """Checkpoint the whole WAL and truncate it to free its space, unless a reader prevents that."""
         assert self._connection is not None
         self._connection.set_busy_timeout(0)
         try:
@@ -310,7 +312,7 @@ class Store:
                 left -= count
 
     def insert_extras(self, messages: Sequence[QueuedMessage]) -> None:
-        """Store what only few messages have."""
+        """Store the rarely used fields of `messages`: DSN parameters and forwarding information."""
         if messages:
             self._cursor.execute(_EXTRAS_TABLE)
         for message in messages:
@@ -334,7 +336,7 @@ class Store:
             self._cursor.execute(f"{statement} IN (SELECT value FROM json_each(?))", (_json(numbers),))
 
     def load(self, numbers: Sequence[int]) -> list[QueuedMessage]:
-        """Return those of the messages that exist."""
+        """Return the messages with the given numbers, omitting those that do not exist."""
         if len(numbers) == 1:
             return read_messages(self._cursor, "id = ?", (numbers[0],))
         return read_messages(self._cursor, "id IN (SELECT value FROM json_each(?))", (_json(numbers),))
@@ -343,7 +345,7 @@ class Store:
         return self._column("SELECT id FROM messages WHERE id > ? AND id <= ? ORDER BY id LIMIT ?", (after, to, limit))
 
     def move(self, owner: str, live: Sequence[str], epoch: int) -> None:
-        """Give all messages of `owner` to `live` in turn, in the order of their ids."""
+        """Reassign all messages of `owner` to the nodes in `live`, round-robin in id order."""
         whens = " ".join(f"WHEN {n} THEN ?" for n in range(len(live)))
         self._cursor.execute(
             f"UPDATE messages SET epoch = ?, owner = CASE place % {len(live)} {whens} END,"
@@ -364,7 +366,7 @@ class Store:
     def _column(self, statement: str, values: tuple[int | str, ...]) -> list[int]:
         return [cast(int, row[0]) for row in self._cursor.execute(statement, values)]
 
-    # Uploads: long bodies on their way
+    # Uploads: large bodies that arrive in chunks
 
     def has_chunk(self, node: str, upload: int, number: int) -> bool:
         return bool(
@@ -375,11 +377,11 @@ class Store:
         )
 
     def insert_chunk(self, chunk: tuple[int, str, int, int, int, int, int]) -> None:
-        """`chunk`: entry, node, upload, number, stamp_ms, body_offset, body_bytes."""
+        """Insert a chunk, given as (entry, node, upload, number, stamp_ms, body_offset, body_bytes)."""
         self._cursor.execute("INSERT INTO chunks VALUES (?, ?, ?, ?, NULL, ?, ?, ?)", chunk)
 
     def uploaded(self, node: str, upload: int) -> list[tuple[int, BodyPart]]:
-        """Return (number, where it is) of the chunks of an upload under way, in their order."""
+        """Return (number, location) for each chunk of an unfinished upload, in order."""
         rows = self._cursor.execute(
             "SELECT number, entry, body_offset, body_bytes FROM chunks"
             " WHERE message IS NULL AND node = ? AND upload = ? ORDER BY number",
@@ -393,13 +395,13 @@ class Store:
         )
 
     def forget_uploads(self, condition: str, values: tuple[int | str, ...]) -> int:
-        """Forget the uploads under way that meet `condition`; return how many chunks went."""
+        """Delete the unfinished uploads that meet `condition`; return the number of chunks deleted."""
         entries = self._column(f"SELECT entry FROM chunks WHERE message IS NULL AND {condition}", values)
         self._delete_chunks(entries)
         return len(entries)
 
     def delete_chunks_of(self, numbers: Sequence[int]) -> None:
-        """Delete the chunks of messages that left, and their copies."""
+        """Delete the chunks of messages that have left the queue, and their copies."""
         self._delete_chunks(
             self._column(
                 "SELECT entry FROM chunks WHERE message IN (SELECT value FROM json_each(?))", (_json(numbers),)
@@ -425,7 +427,7 @@ class Store:
     # Keys and values
 
     def key_facts(self, key: str) -> tuple[int, int]:
-        """Return (revision, bytes of the value) of a key, (0, 0) if it is not there."""
+        """Return a key's (revision, value size in bytes), or (0, 0) if it does not exist."""
         rows = self._cursor.execute("SELECT revision, length(value) FROM keys WHERE key = ?", (key,)).fetchall()
         return cast(tuple[int, int], rows[0]) if rows else (0, 0)
 
@@ -442,7 +444,7 @@ class Store:
     # Copies of bodies
 
     def parts_between(self, after_index: int, to_index: int) -> list[BodyPart]:
-        """Return the parts of living bodies whose entries are in (after, to], in the order of the log."""
+        """Return the body parts still in use whose entries are in (after_index, to_index], in log order."""
         parts = [
             BodyPart(*row)
             for row in self._cursor.execute(
@@ -460,7 +462,7 @@ class Store:
         return sorted(parts, key=lambda part: part.number)
 
     def needed_from(self, after_index: int) -> int | None:
-        """Return the index of the first entry behind `after_index` that holds some of a living body; None: none."""
+        """Return the first index after `after_index` whose entry holds a body part still in use, or None."""
         after = (after_index + 1,)
         messages = self._cursor.execute(
             f"SELECT id >> {ORDINAL_BITS} FROM messages"
@@ -478,10 +480,10 @@ class Store:
 
 
 def read_messages(cursor: apsw.Cursor, condition: str, values: tuple[int | str, ...]) -> list[QueuedMessage]:
-    """Return the messages that meet `condition` (which may end in ORDER BY and LIMIT), whole, in its order.
+    """Return the messages that meet `condition`, with recipients and chunks. It may end in ORDER BY and LIMIT.
 
     Raises:
-        RotError: a row is not what was written.
+        RotError: a row fails its checksum.
     """
     messages: list[QueuedMessage] = []
     sums: list[int | None] = []
@@ -522,7 +524,7 @@ def read_messages(cursor: apsw.Cursor, condition: str, values: tuple[int | str, 
 
 
 def _read_extras(cursor: apsw.Cursor, messages: dict[int, QueuedMessage]) -> None:
-    """Put into messages what only few have."""
+    """Load the DSN parameters and forwarding information of those `messages` that have any."""
     wanted = {number for number, message in messages.items() if message.flags & FLAG_EXTRAS}
     for *columns, found in cursor.execute(
         "SELECT message, content, sum FROM extras WHERE message IN (SELECT value FROM json_each(?))",
@@ -538,16 +540,16 @@ def _read_extras(cursor: apsw.Cursor, messages: dict[int, QueuedMessage]) -> Non
 
 
 def read_bodies(cursor: apsw.Cursor, condition: str, values: tuple[int | str, ...]) -> dict[int, bytes]:
-    """Return the copies of parts that meet `condition`, by number.
+    """Return the stored body copies that meet `condition`, by part number.
 
     Raises:
-        RotError: one is not what was written.
+        RotError: a copy fails its checksum.
     """
     return dict(each_body(cursor, condition, values))
 
 
 def each_body(cursor: apsw.Cursor, condition: str, values: tuple[int | str, ...]) -> Iterator[tuple[int, bytes]]:
-    """As `read_bodies`, one at a time."""
+    """Yield (part number, content) for each verified body copy that meets `condition`."""
     for part, content, found in cursor.execute(f"SELECT part, content, sum FROM bodies WHERE {condition}", values):
         if not isinstance(content, bytes) or found not in {None, body_sum(cast(int, part), content)}:
             raise RotError(f"the copy of body {part:x} is not what was written")

@@ -1,15 +1,15 @@
-"""What each row of the queue's database carries to show that it is what was written: a checksum in column `sum`.
+"""The row checksums of the queue's database, stored in the column `sum`.
 
-SQLite believes what it reads. A bit that the disk flips in an address, a reply or a body would be taken for mail. So
-the rows that decide what is delivered to whom have a CRC-32C over their columns (as MessagePack), checked whenever one
-is read, and by the scrub. NULL is a row that a release without sums wrote: it gets one when it is written next.
+SQLite does not verify what it reads, so a bit that the disk flips in an address, a reply or a body would go unnoticed.
+The rows that decide what is delivered to whom therefore carry a CRC-32C over their columns (encoded as MessagePack),
+which is checked on every read and by the scrub. NULL marks a row written by a release without checksums; it gets one
+when it is next written.
 
-    meta        over all columns before `syncs`
-    messages    over the columns but `owner` and `epoch`, the number of recipients, and where the parts of a long body
-                are; plus the CRC of the owner, plus the epoch: so one statement can give all messages of a node
-                to others
-    recipients, extras, keys    over the columns before it
-    bodies      over the content, begun with the number of the part
+    meta        over all columns before `copied_index`, which has its own checksum in `copied_sum`
+    messages    over the number of recipients, the locations of the chunks, and all columns but `owner` and `epoch`;
+                plus the CRC of the owner, plus the epoch, so that one statement can reassign all messages of a node
+    recipients, extras, keys    over the preceding columns
+    bodies      over the content, with the part number as the initial CRC value
 """
 
 from __future__ import annotations
@@ -25,20 +25,20 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 
 
 def row_sum(columns: Sequence[object]) -> int:
-    """Return the sum of a row of `meta`, `recipients`, `keys` or `records`."""
+    """Return the checksum of a row of `meta`, `recipients`, `extras`, `keys` or `records`."""
     return crc32c(_encode(columns))
 
 
 def message_sum(columns: tuple[int, str, int, *tuple[object, ...]], recipients: int, chunks: Sequence[object]) -> int:
-    """Return the sum of a row of `messages`, without that: `id, owner, epoch, …`."""
+    """Return the checksum of a row of `messages`. `columns` is the row without its `sum`: `id, owner, epoch, …`."""
     return crc32c(_encode((columns[0], recipients, chunks, columns[3:]))) + owner_sum(columns[1]) + columns[2]
 
 
 def owner_sum(owner: str) -> int:
-    """Return what the owner adds to the sum of a message."""
+    """Return the owner's contribution to the checksum of a message."""
     return crc32c(owner.encode())
 
 
 def body_sum(part: int, content: bytes | memoryview) -> int:
-    """Return the sum of a row of `bodies`."""
+    """Return the checksum of a row of `bodies`."""
     return crc32c(content, part & 0xFFFFFFFF)

@@ -1,5 +1,6 @@
-"""Gives free pages of the database back to the file system. SQLite keeps them for rows to come, which a full disk takes
-for room that is gone: when a long queue is delivered, the file is as long as before.
+"""Returns the database's free pages to the file system.
+
+SQLite keeps free pages for future rows, so the file stays large after a long queue is delivered, even on a full disk.
 """
 
 from __future__ import annotations
@@ -16,11 +17,11 @@ from smtpraft.spool.database.store import Store
 log = logging.getLogger(__name__)
 
 FREE_BYTES_MIN: Final = 4 * 1024 * 1024
-LIVE_BYTES_MAX: Final = 256 * 1024 * 1024  # what is left is written anew: a second or two, in which nothing is applied
+LIVE_BYTES_MAX: Final = 256 * 1024 * 1024  # VACUUM rewrites the live data: a second or two, in which nothing is applied
 
 
 def shrink(store: Store) -> int:
-    """Write the database anew without its free pages if that is worth it; return the bytes given back. Apply thread."""
+    """Run VACUUM if it is worthwhile and there is room; return the bytes freed. Call this on the apply thread."""
     store.cut_log()
     cursor = store.cursor()
     size, pages, free = (
@@ -29,7 +30,7 @@ def shrink(store: Store) -> int:
     )
     live_bytes = (pages - free) * size
     found = os.statvfs(os.path.dirname(os.path.abspath(store.path)))
-    # The new pages go into SQLite's own log first.
+    # VACUUM first writes the new pages to SQLite's WAL, which needs free space.
     if free * size < FREE_BYTES_MIN or live_bytes > min(LIVE_BYTES_MAX, found.f_bavail * found.f_frsize // 2):
         return 0
     began = monotonic()
