@@ -1,4 +1,4 @@
-"""Raft as a function of its inputs: no socket, file, clock, thread or task. How to use it: `rawnode`."""
+"""The Raft core: a deterministic state machine without I/O, clocks, threads or tasks. See `rawnode` for its API."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ from smtpraft.consensus.progress import Progress, ProgressState
 from smtpraft.consensus.rawnode import PeerStatus, RawNode, Status
 
 COMPILED: Final = is_compiled(rawnode)
-"""True if this is the compiled half."""
+"""True if the compiled implementation is loaded."""
 
 __all__ = [
     "APPEND_THREAD",

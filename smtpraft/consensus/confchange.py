@@ -1,4 +1,4 @@
-"""Membership changes: what may be asked for, its bytes in the log, and what it makes of a membership (thesis §4.3).
+"""Membership changes: their operations, their encoding in the log, and how they are applied (thesis §4.3).
 
 Payload of a membership entry, big endian; empty = leave the joint membership:
     version u8 = 1 | transition u8 | operations u16 | (type u8 | id length u8 | id)* | context
@@ -25,26 +25,26 @@ class Transition(enum.IntEnum):
     """How a change of several operations is carried out."""
 
     AUTO = 0
-    """Jointly if there is more than one operation, then as JOINT_IMPLICIT."""
+    """Use joint consensus, as with JOINT_IMPLICIT, only if there is more than one operation."""
     JOINT_IMPLICIT = 1
-    """Jointly; the leader leaves the joint membership by itself."""
+    """Use joint consensus. The leader leaves the joint membership automatically."""
     JOINT_EXPLICIT = 2
-    """Jointly; somebody must propose the empty change."""
+    """Use joint consensus. The application must propose an empty change to leave the joint membership."""
 
 
 class ChangeType(enum.IntEnum):
-    """What is done with a node."""
+    """The operation that a membership change performs on one node."""
 
     ADD_NODE = 0
     REMOVE_NODE = 1
     UPDATE_NODE = 2
-    """Changes no membership; what is new about the node is in the context."""
+    """Leaves the membership unchanged. The change's context carries the node's new details."""
     ADD_LEARNER = 3
 
 
 @dataclass(frozen=True, slots=True)
 class ChangeSingle:
-    """One operation. The node "" is skipped: somebody vetoed it."""
+    """One operation of a membership change. An operation on the node "" was vetoed, and is skipped."""
 
     type: ChangeType
     node: NodeId
@@ -52,7 +52,7 @@ class ChangeSingle:
 
 @dataclass(frozen=True, slots=True)
 class ConfChangeV2:
-    """Operations carried out in one step; none at all means: leave the joint membership."""
+    """A set of operations that are applied atomically. An empty set means "leave the joint membership"."""
 
     changes: tuple[ChangeSingle, ...] = ()
     transition: Transition = Transition.AUTO
@@ -97,11 +97,11 @@ def encode_conf_change(change: ConfChangeV2) -> bytes:
 
 
 def decode_conf_change(kind: int, payload: bytes) -> ConfChangeV2:
-    """Return the change that a membership entry of this kind holds.
+    """Decode the payload of a membership entry of the given kind.
 
     Raises:
-        NewerConfChange: the kind, or the version, is of a newer release.
-        InvalidConfChange: the bytes are none.
+        NewerConfChange: the kind or the version comes from a newer release.
+        InvalidConfChange: the payload is not a valid membership change.
     """
     if kind > ENTRY_CONF_CHANGE_V2:
         raise NewerConfChange(f"an entry of kind {kind}")
@@ -137,10 +137,11 @@ def _parse(payload: bytes) -> ConfChangeV2:
 
 @dataclass(frozen=True, slots=True)
 class Membership:
-    """Who votes and who listens.
+    """The voters and learners of a cluster.
 
-    Invariant: `learners` is disjoint from both voter sets; `learners_next`, those that become learners when the joint
-    membership is left, are outgoing voters; both it and `auto_leave` are there only while joint.
+    Invariant: `learners` is disjoint from both voter sets. `learners_next` is a subset of the outgoing voters: those
+    that become learners when the joint membership is left. `learners_next` and `auto_leave` are set only while the
+    membership is joint.
     """
 
     incoming: frozenset[NodeId] = frozenset()
@@ -151,10 +152,10 @@ class Membership:
 
     @classmethod
     def restore(cls, state: ConfState) -> Membership:
-        """Return what a snapshot or a data directory says.
+        """Build a membership from the `ConfState` stored in a snapshot or a data directory.
 
         Raises:
-            InvalidConfChange: no sequence of changes leads there.
+            InvalidConfChange: no sequence of valid changes can produce this state.
         """
         membership = cls(
             frozenset(state.voters),
@@ -170,7 +171,7 @@ class Membership:
 
     @property
     def is_joint(self) -> bool:
-        """True if two sets of voters decide."""
+        """True if decisions need a majority of both the incoming and the outgoing voters."""
         return bool(self.outgoing)
 
     @property
@@ -180,11 +181,11 @@ class Membership:
 
     @property
     def tracked(self) -> frozenset[NodeId]:
-        """Everybody who gets entries."""
+        """All nodes that the log is replicated to: voters and learners."""
         return self.incoming | self.outgoing | self.learners
 
     def conf_state(self) -> ConfState:
-        """Return it as a snapshot holds it."""
+        """Return the membership in the form that a snapshot stores."""
         return ConfState(
             _ordered(self.incoming),
             _ordered(self.learners),
@@ -194,10 +195,10 @@ class Membership:
         )
 
     def applied(self, change: ConfChangeV2) -> tuple[Membership, frozenset[NodeId]]:
-        """Return the membership after `change`, and the members that are new in it, or removed and added again.
+        """Return the membership after `change`, and the members that it added (or removed and added again).
 
         Raises:
-            InvalidConfChange: it does not fit this membership.
+            InvalidConfChange: the change is not valid for this membership.
         """
         if change.leaves_joint:
             return self.leave_joint(), frozenset()
@@ -216,7 +217,7 @@ class Membership:
         return draft.result(auto_leave=False)
 
     def enter_joint(self, changes: Sequence[ChangeSingle], *, auto_leave: bool) -> tuple[Membership, frozenset[NodeId]]:
-        """Apply any operations; until the joint membership is left, the old voters must agree as well."""
+        """Apply any operations and enter joint consensus: decisions also need the old voters until it is left."""
         if self.is_joint:
             raise InvalidConfChange("config is already joint")
         if not self.incoming:
@@ -227,7 +228,7 @@ class Membership:
         return draft.result(auto_leave=auto_leave)
 
     def leave_joint(self) -> Membership:
-        """Let go of the old voters."""
+        """Return the membership after joint consensus ends, without the outgoing voters."""
         if not self.is_joint:
             raise InvalidConfChange("can't leave a non-joint config")
         membership = Membership(self.incoming, learners=self.learners | self.learners_next)
@@ -246,7 +247,7 @@ class Membership:
 
 
 class _Draft:
-    """A membership while operations are applied to it, one after the other."""
+    """A mutable copy of a membership, to which operations are applied one by one."""
 
     def __init__(self, base: Membership) -> None:
         self.incoming = set(base.incoming)
@@ -290,9 +291,9 @@ class _Draft:
             self._track(node)
         else:
             self._remove(node)
-            self.tracked.add(node)  # What is known of it stays.
+            self.tracked.add(node)  # Keep its replication progress.
         if node in self.outgoing:
-            # It still votes in the outgoing set, so it can be no learner yet.
+            # The node still votes in the outgoing set, so it cannot become a learner yet.
             self.learners_next.add(node)
         else:
             self.learners.add(node)

@@ -14,60 +14,66 @@ MIB: Final = 1024 * 1024
 
 @dataclass(frozen=True, slots=True)
 class Config:
-    """What a node is told once. A limit of 0 bytes means none."""
+    """The fixed settings of one Raft node. A byte limit of 0 means no limit."""
 
     id: NodeId
     election_ticks: int = 15
-    """A follower campaigns after one to two times this many ticks without a word from its leader."""
+    """A follower campaigns after one to two times this many ticks without a message from its leader."""
     heartbeat_ticks: int = 5
     priority: int = 100
-    """Of this node in elections, 0 to 100: it waits longer for its leader by what is missing to 100, in percent of
-    `election_ticks`. With 0 it campaigns only when its leader hands over to it, or when it had to refuse a candidate
-    that lacks some of its log. A wish, no rule: who has the better log wins."""
+    """This node's election priority, 0 to 100.
+
+    The election timeout grows by (100 - priority) percent of `election_ticks`. With priority 0 the node campaigns only
+    on a leadership transfer, or after it has rejected a candidate whose log is behind its own. Priority is only a
+    preference: the node with the more up-to-date log still wins.
+    """
     max_append_bytes: int = MIB
-    """Entries in one APP message; one entry goes at least."""
+    """Limit on the entries in one APP message. A single entry is sent even if it is larger."""
     max_inflight_messages: int = 256
     max_inflight_bytes: int = 16 * MIB
-    """Sent to one follower and not yet acknowledged."""
+    """Limit on the entries sent to one follower and not yet acknowledged."""
     max_uncommitted_bytes: int = 128 * MIB
-    """Payload of the leader's proposals that are not applied yet; a proposal beyond it is dropped."""
+    """Limit on the payload of the leader's unapplied proposals. A proposal that would exceed it is dropped."""
     max_apply_bytes: int = 0
-    """Entries handed out for applying and not yet acknowledged."""
+    """Limit on the entries passed to the state machine and not yet reported as applied."""
     pre_vote: bool = True
     check_quorum: bool = True
     lease_reads: bool = False
-    """Answer reads from the leader's lease, without a round of heartbeats (thesis §6.4.1). All nodes must agree on it.
+    """Serve reads from the leader's lease, without a heartbeat round (thesis §6.4.1). Must be equal on all nodes.
 
-    Whoever answered a leader's heartbeat votes for nobody for `election_ticks` from then on, and from its start on,
-    whatever it hears of later terms; `RawNode.lease_held` says whether a majority's promises stand. As clocks are not
-    synchronised but only assumed to run at about the same rate, the driver must leave a margin.
+    A node promises not to vote for `election_ticks` after it answers a heartbeat and after it starts, even if it sees a
+    higher term. `RawNode.lease_held` reports whether the promises of a majority are still valid. Clocks are not
+    synchronised, only assumed to run at about the same rate, so the driver must leave a margin.
     """
     async_storage: bool = True
     step_down_on_removal: bool = True
     disable_conf_change_validation: bool = False
     election: str = ELECTION_RAFT
     as_reference: bool = False
-    """Do message for message what the reference implementation does, for scenario files. Else five things differ:
+    """Send exactly the messages that the reference implementation sends. Used by the scenario files.
 
-    - A candidate does not lead before its own vote is on disk, even if others' votes suffice: after a crash it could
-      win the same term again, with another log, and there would be two different entries of one index and term.
-    - Answers to vote requests tell what is committed. Without that a membership change can be stuck for ever: the
-      candidate does not know that its change is committed; those who know, and have the longer log, may not lead.
-    - What one turn has for one peer is joined: appends that continue each other, acknowledgements that include others.
-    - Lease reads look at a lease. The reference trusts any leader: one that was paused, one that has just handed over.
-    - Of two pre-candidates whose requests cross, one withdraws: both would win the pre-vote, and split the vote.
+    Without this setting, five things differ from the reference:
+
+    - A candidate does not become leader before its own vote is on disk, even if the other votes suffice. Otherwise it
+      could crash, win the same term again with another log, and create two entries with the same index and term.
+    - Vote responses carry the commit index. Otherwise a membership change can be stuck for ever: the candidate does not
+      know that its change is committed, and the nodes that do know, and have the longer log, may not lead.
+    - Messages to one peer in one output are merged: consecutive appends, and acknowledgements that cover earlier ones.
+    - Lease reads check an actual lease. The reference trusts any leader, even one that was paused or has just
+      transferred leadership.
+    - If the requests of two pre-candidates cross, one withdraws. Otherwise both win the pre-vote and split the vote.
     """
 
     @property
     def priority_ticks(self) -> int:
-        """How much longer than a node of the highest priority this one waits before it campaigns."""
+        """The ticks that this node's priority adds to its election timeout."""
         return self.election_ticks * (100 - self.priority) // 100
 
     def __post_init__(self) -> None:
-        """Check what can be checked.
+        """Validate the settings.
 
         Raises:
-            ValueError: the text names the setting.
+            ValueError: a setting is invalid; the message names it.
         """
         if not self.id:
             raise ValueError("id must not be empty")

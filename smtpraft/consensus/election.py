@@ -1,4 +1,4 @@
-"""Who may lead by Raft's rule: whoever a majority votes for (Raft §5.2, §5.4.1; pre-vote: thesis §9.6)."""
+"""Leader election by majority vote (Raft §5.2, §5.4.1; pre-vote: thesis §9.6)."""
 
 from __future__ import annotations
 
@@ -17,16 +17,16 @@ PRE_VOTE, PRE_VOTE_RESP = MessageType.PRE_VOTE, MessageType.PRE_VOTE_RESP
 VOTE, VOTE_RESP = MessageType.VOTE, MessageType.VOTE_RESP
 
 TRANSFER: Final = b"CampaignTransfer"
-"""Context of a request that the leader itself asked for: stickiness does not hold it up."""
+"""The context of a vote request during a leadership transfer. Such a request bypasses leader stickiness."""
 
 
 def log_is_current(raft: Raft, message: Message) -> bool:
-    """True if the candidate's log is at least as new as ours (Raft §5.4.1). Else it may lack what is committed."""
+    """True if the candidate's log is at least as up to date as ours (Raft §5.4.1)."""
     return (message.log_term, message.index) >= (raft.log.last_term, raft.log.last_index)
 
 
 def committed_context(raft: Raft) -> bytes:
-    """Return what an answer to a candidate tells of what is committed: index and term of the last such entry."""
+    """Return the context for a vote response: the index and term of the last committed entry."""
     if raft.config.as_reference:
         return b""
     index = raft.raftlog.commit_index
@@ -34,9 +34,10 @@ def committed_context(raft: Raft) -> bytes:
 
 
 def learn_committed(raft: Raft, message: Message) -> bool:
-    """Take note of what the answer says is committed, if this log has it; return whether a membership change is in it.
+    """Adopt the commit index of a vote response; return True if that leaves a membership change to apply.
 
-    If the entry is the same, so is all before it (Log Matching, Raft §5.3).
+    The index is adopted only if our log has the same entry. Then all earlier entries match too (Log Matching, Raft
+    §5.3).
     """
     if len(message.context) != _COMMITTED.size:
         return False
@@ -49,13 +50,13 @@ def learn_committed(raft: Raft, message: Message) -> bool:
 
 
 class VoteElection:
-    """Raft's rule: a majority's votes, one each a term."""
+    """The standard Raft election: each node has one vote per term, and a majority wins."""
 
     def tick(self, raft: Raft) -> None:
-        """Nothing but the timeout."""
+        """Do nothing: this rule needs no timer besides the election timeout."""
 
     def campaign(self, raft: Raft, *, transfer: bool) -> None:
-        """Ask for votes, or first, with pre-vote, whether there would be any."""
+        """Request votes, or pre-votes first if pre-vote is enabled and this is not a leadership transfer."""
         if raft.config.pre_vote and not transfer:
             raft.become_pre_candidate()
             self._request(raft, PRE_VOTE, raft.term + 1, b"")
@@ -71,13 +72,13 @@ class VoteElection:
         index, log_term = raft.log.last_index, raft.log.last_term
         for node in sorted(raft.tracker.membership.voters, key=node_order):
             if node == raft.id:
-                # The own vote counts when it is on disk, like any other.
+                # Our own vote, like any other, counts only once it is on disk.
                 raft.send_after_append(Message(VOTE_RESP if kind is VOTE else PRE_VOTE_RESP, node, term=term))
             else:
                 raft.send(Message(kind, node, term=term, log_term=log_term, index=index, context=context))
 
     def ignores(self, raft: Raft, message: Message) -> bool:
-        """With check-quorum a node that hears its leader lets nobody disturb it, unless that leader asked for it."""
+        """True if check-quorum is on, our leader was recently active, and the request is not for a transfer."""
         return (
             raft.config.check_quorum
             and raft.leader_id != NO_NODE
@@ -86,9 +87,10 @@ class VoteElection:
         )
 
     def answer(self, raft: Raft, message: Message) -> None:
-        """Grant or refuse. Learners answer too: they may be voters by now and not know it yet.
+        """Grant or reject a vote request. Learners answer too: they may have been promoted without knowing it.
 
-        Who lost part of its log refuses: it cannot tell whether the candidate has what it once acknowledged (§5.4.1).
+        A node that lost part of its log rejects: it cannot check that the candidate has every entry that it once
+        acknowledged (Raft §5.4.1).
         """
         real = message.type is VOTE
         may_vote = (
@@ -105,31 +107,31 @@ class VoteElection:
         if not may_vote or raft.abstains or not current:
             raft.send_after_append(Message(response, message.sender, term=raft.term, reject=True, context=context))
             return
-        # A grant echoes the request's term: for a pre-vote it is not ours.
+        # A grant echoes the request's term, which for a pre-vote is not our current term.
         raft.send_after_append(Message(response, message.sender, term=message.term, context=context))
         if real:
             raft.vote = message.sender
             raft.election_elapsed = 0
 
     def _meet_rival(self, raft: Raft, message: Message) -> None:
-        """Two pre-candidates would grant each other's request and split the vote: let only one of them go on.
+        """Break the tie between two pre-candidates, which would otherwise grant each other and split the vote.
 
-        That is the one with the newer log, and of equal logs the one with the lower id.
+        The one with the more up-to-date log continues. If the logs are equal, the one with the lower id does.
         """
         own, other = (raft.log.last_term, raft.log.last_index), (message.log_term, message.index)
         if other > own or (other == own and node_order(message.sender) < node_order(raft.id)):
             raft.become_follower(raft.term, NO_NODE)
         elif other < own and message.sender not in raft.tracker.votes:
-            # The rival may have ignored our request while it still believed in its leader.
+            # Ask again: the rival may have ignored our request while it still followed its leader.
             raft.send(Message(PRE_VOTE, message.sender, term=raft.term + 1, log_term=own[0], index=own[1]))
 
     def count(self, raft: Raft, message: Message) -> None:
-        """Count an answer to the running election; those to an earlier one do not matter."""
+        """Count a vote response for the current election, and act on the result."""
         pre = raft.role is Role.PRE_CANDIDATE
         if message.type is not (PRE_VOTE_RESP if pre else VOTE_RESP):
             return
         if learn_committed(raft, message):
-            # What is committed now may change who votes: apply it first, then try again.
+            # A newly committed membership change may alter the voters. Apply it first, then campaign again.
             raft.become_follower(raft.term, NO_NODE)
             return
         votes = raft.tracker.votes
@@ -141,5 +143,5 @@ class VoteElection:
             elif raft.id in votes or raft.config.as_reference:
                 leader.begin(raft)
         elif result is VoteResult.LOST:
-            # Not the message's term: a pre-vote's lies in the future.
+            # Keep our own term: a pre-vote response may carry a future term.
             raft.become_follower(raft.term, NO_NODE)

@@ -1,4 +1,4 @@
-"""What followers and candidates do: take entries, heartbeats and snapshots; pass on what the leader must do."""
+"""Message handlers of followers and candidates: appends, heartbeats, snapshots, and forwarding to the leader."""
 
 from __future__ import annotations
 
@@ -39,16 +39,17 @@ def on_append(raft: Raft, message: Message) -> None:
 
 
 def handle_append(raft: Raft, message: Message) -> None:
-    """Store the entries if the log matches before them, else say where it might (Raft §5.3)."""
+    """Store the entries if the preceding entry matches, else reject them with a hint of where it may (Raft §5.3)."""
     raftlog, log = raft.raftlog, raft.log
     prev = message.index
     if prev < raftlog.commit_index:
-        # Old news: what is committed here is what the leader has.
+        # A stale append. Our committed entries already match the leader's.
         _check_committed(raft, message)
         raft.acknowledge(message.sender, raftlog.commit_index)
         return
     if prev > raftlog.last_index or log.term(prev) != message.log_term:
-        # The largest index that can match: one above it has a higher term than the leader's at `prev`, or is missing.
+        # Hint at the highest index that can match. Later entries are missing, or have a higher term than the leader's
+        # entry at `prev`.
         hint, hint_term = log.find_conflict_by_term(min(prev, log.last_index), message.log_term)
         raft.send_after_append(
             Message(APP_RESP, message.sender, index=prev, reject=True, reject_hint=hint, log_term=hint_term)
@@ -60,10 +61,10 @@ def handle_append(raft: Raft, message: Message) -> None:
 
 
 def _check_committed(raft: Raft, message: Message) -> None:
-    """Look whether the leader has what is committed here; its log would replace ours without a word.
+    """Check that a stale append agrees with our committed entries, so that a conflict cannot go unnoticed.
 
     Raises:
-        LogConflict: it has not. With votes that is impossible (Leader Completeness, Raft §5.4.3).
+        LogConflict: it does not. Election by votes rules this out (Leader Completeness, Raft §5.4.3).
     """
     log, commit_index = raft.log, raft.raftlog.commit_index
     prev = message.index
@@ -75,17 +76,17 @@ def _check_committed(raft: Raft, message: Message) -> None:
 
 
 def _store(raft: Raft, message: Message) -> int:
-    """Append the block, from its first entry that is new; return its last index.
+    """Append the entries of the block that are new to our log; return the block's last index.
 
-    The log is cut only where an entry contradicts it: an append that comes late must not take back what a later one
-    brought, which may be acknowledged already (Raft §5.3).
+    The log is truncated only at a conflicting entry. A delayed append must not remove entries that a later one
+    delivered, because they may be acknowledged already (Raft §5.3).
 
     Raises:
-        CorruptEntry, InvalidMessage: the block is not what a correct leader sends. Nothing has changed.
+        CorruptEntry, InvalidMessage: no correct leader sends this block. Nothing has changed.
     """
     block, log = message.block, raft.log
     first = message.index + 1
-    if len(block) < ENTRY_HEADER_BYTES or _index_at(block, 16)[0] != first:  # In the header of its first record.
+    if len(block) < ENTRY_HEADER_BYTES or _index_at(block, 16)[0] != first:  # The index field of the first record.
         raise InvalidMessage(f"the entries of {message.sender} do not follow {message.index}")
     raftlog = raft.raftlog
     if first == raftlog.last_index + 1:
@@ -104,8 +105,8 @@ def _store(raft: Raft, message: Message) -> int:
         raise InvalidMessage(f"entries of a later term than their leader's, {message.term}")
     raft.leaving(new, log.last_index)
     if not raft.as_reference:
-        # What goes before it is written is not on the disk when the next write is: its acknowledgement is none. Only
-        # its leader, whose term is over, could miss that.
+        # Drop pending acknowledgements of the truncated entries: they may never reach the disk. Only the leader of an
+        # earlier term was waiting for them.
         raft.after_append = [
             answer for answer in raft.after_append if answer.type is not APP_RESP or answer.reject or answer.index < new
         ]
@@ -120,7 +121,7 @@ def _append_block(raft: Raft, block: bytes, first: int) -> None:
         raft.raftlog.moved()
     except CorruptEntry:
         raise
-    except ValueError as error:  # A term lower than the one before it.
+    except ValueError as error:  # An entry has a lower term than its predecessor.
         raise InvalidMessage(f"entries that do not fit: {error}") from error
 
 
@@ -130,9 +131,10 @@ def _on_synced(raft: Raft, message: Message) -> None:
 
 
 def commit_synced(raft: Raft) -> None:
-    """Commit what both the leader's disk and this node's have: the leader has said that they are a majority.
+    """Commit the entries that are on both the leader's disk and ours, after a SYNCED message.
 
-    Only an entry of this term counts (Raft §5.4.2). Its term also proves that it is the leader's (§5.3).
+    SYNCED says that these two disks form a majority. Only an entry of the current term is committed this way (Raft
+    §5.4.2). Its term also proves that the entry matches the leader's (§5.3).
     """
     raftlog = raft.raftlog
     if raft.synced_index <= raftlog.commit_index or raft.role is not Role.FOLLOWER:
@@ -153,10 +155,10 @@ def _on_heartbeat(raft: Raft, message: Message) -> None:
 
 
 def handle_heartbeat(raft: Raft, message: Message) -> None:
-    """Learn the commit index and answer.
+    """Advance the commit index and answer the heartbeat.
 
     Raises:
-        LogLost: the leader knows that we had stored what we have no longer.
+        LogLost: our log lacks entries that we acknowledged to this leader.
     """
     if message.commit > raft.log.last_index:
         raise LogLost(
@@ -177,7 +179,7 @@ def _on_snapshot(raft: Raft, message: Message) -> None:
 
 
 def handle_snapshot(raft: Raft, message: Message) -> None:
-    """Restore from a snapshot unless the log reaches as far; answer up to where it matches now."""
+    """Restore from the snapshot unless our log already covers it, then acknowledge the last matching index."""
     snapshot = message.snapshot
     if snapshot is not None and _restore(raft, snapshot):
         raft.acknowledge(message.sender, raft.log.last_index)
@@ -193,7 +195,7 @@ def _restore(raft: Raft, snapshot: SnapshotMeta) -> bool:
     if raft.id not in {*state.voters, *state.learners, *state.voters_outgoing}:
         return False
     if snapshot.index <= log.last_index and log.term(snapshot.index) == snapshot.term:
-        # We have it all, we did not know that it is committed.
+        # We have all these entries, and only did not know that they are committed.
         raftlog.commit_to(snapshot.index)
         return False
     membership = Membership.restore(state)
@@ -205,7 +207,7 @@ def _restore(raft: Raft, snapshot: SnapshotMeta) -> bool:
     return True
 
 
-# What is the leader's business.
+# Requests that are forwarded to the leader, and changes of leader.
 
 
 def _on_prop(raft: Raft, message: Message) -> None:
@@ -224,16 +226,16 @@ def _on_read_index_response(raft: Raft, message: Message) -> None:
 
 
 def _on_forget_leader(raft: Raft, _message: Message) -> None:
-    """Believe no more in this leader: a pre-vote can be granted at once. A lease of reads forbids that."""
+    """Forget the leader, so that a pre-vote can be granted at once. Ignored with lease reads."""
     if not raft.config.lease_reads:
         raft.leader_id = NO_NODE
 
 
 def leader_gone(raft: Raft) -> None:
-    """The leader's process has ended: campaign without the election timeout, later only by a lower priority.
+    """Campaign early because the leader's process has exited. Only a low priority delays the campaign.
 
-    A false alarm costs nothing: the others still hear the leader, and ignore the pre-vote. With lease reads this node
-    has promised to wait.
+    A false alarm is harmless: the other nodes still receive heartbeats and ignore the pre-vote. With lease reads this
+    does nothing, because the node has promised to wait.
     """
     config = raft.config
     if raft.role is not Role.FOLLOWER or config.lease_reads or not (config.pre_vote and config.check_quorum):
@@ -246,7 +248,7 @@ def leader_gone(raft: Raft) -> None:
 
 
 def _on_timeout_now(raft: Raft, _message: Message) -> None:
-    """The leader hands over. No pre-vote: nobody is coming back from a partition here."""
+    """Campaign for a leadership transfer. Pre-vote is skipped: this node is not returning from a partition."""
     raft.campaign(transfer=True)
 
 
@@ -268,7 +270,7 @@ HANDLERS: Final[dict[MessageType, Callable[[Raft, Message], None]]] = {
 
 
 def _as_follower(raft: Raft, message: Message) -> None:
-    """Somebody leads this term already: follow (Raft §5.2)."""
+    """Become a follower, because this term already has a leader (Raft §5.2), then handle its message."""
     raft.become_follower(raft.term, message.sender)
     HANDLERS[message.type](raft, message)
 

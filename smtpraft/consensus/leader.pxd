@@ -1,4 +1,4 @@
-# What the compiled half knows of the types in leader.py, for what comes in every turn; the plain one does not read it.
+# Cython types for the hot functions of leader.py. The pure-Python implementation does not use this file.
 
 import cython
 

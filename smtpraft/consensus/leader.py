@@ -1,4 +1,4 @@
-"""What a leader does: append, replicate, commit, keep its followers, confirm reads, hand over (Raft §5.3, §5.4, §8)."""
+"""The leader role: proposals, replication, commit, heartbeats, reads and leadership transfer (Raft §5.3, §5.4, §8)."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ PAYLOAD_BYTES_MAX: Final = ENTRY_BYTES_MAX - ENTRY_HEADER_BYTES
 
 
 def begin(raft: Raft) -> None:
-    """Lead. The empty entry commits, as the first of this term, all that came before it (Raft §5.4.2, §8)."""
+    """Become leader and append an empty entry, whose commit also commits all earlier entries (Raft §5.4.2, §8)."""
     raft.become_leader()
     append(raft, ENTRY_NORMAL, (b"",))
     broadcast_append(raft)
@@ -68,7 +68,7 @@ def _check_open(raft: Raft) -> None:
 
 
 def _reserve(raft: Raft, payload_bytes: int) -> None:
-    """Count payload that is not committed yet. An empty one never fails, and a large one fits if it is alone."""
+    """Count a proposal against `max_uncommitted_bytes`. An empty one, or the only pending one, always fits."""
     limit = raft.config.max_uncommitted_bytes
     if limit and payload_bytes and raft.uncommitted_bytes and raft.uncommitted_bytes + payload_bytes > limit:
         raise ProposalDropped(f"{raft.uncommitted_bytes} bytes are uncommitted")
@@ -76,14 +76,14 @@ def _reserve(raft: Raft, payload_bytes: int) -> None:
 
 
 def append(raft: Raft, kind: int, payloads: Sequence[bytes]) -> None:
-    """Append entries of this term. They count as stored here only when this node's own answer comes back."""
+    """Append entries in the current term. The leader's copy counts only after its own disk acknowledges it."""
     raft.log.append(raft.term, raft.stamp, kind, payloads)
     raft.raftlog.moved()
     raft.acknowledge(raft.id, raft.raftlog.last_index)
 
 
 def propose_leave(raft: Raft) -> None:
-    """Propose to leave the joint membership. During a transfer it is not the time; the next apply tries again."""
+    """Propose to leave the joint membership. Skipped during a leadership transfer; the next apply retries."""
     if raft.id in raft.tracker.progress and not raft.transferee:
         _append_proposals(raft, ((ENTRY_CONF_CHANGE_V2, b""),))
 
@@ -96,7 +96,7 @@ def _on_prop(raft: Raft, message: Message) -> None:
 
 
 def _append_proposals(raft: Raft, proposals: Sequence[tuple[int, bytes]]) -> None:
-    """Append proposals of any kind, and send them; a membership change out of turn becomes an empty entry."""
+    """Append and send proposals of any kind. A membership change that is not allowed now becomes an empty entry."""
     payload_bytes = 0
     for _, payload in proposals:
         if len(payload) > PAYLOAD_BYTES_MAX:
@@ -111,10 +111,10 @@ def _append_proposals(raft: Raft, proposals: Sequence[tuple[int, bytes]]) -> Non
 
 
 def _check_conf_changes(raft: Raft, proposals: Sequence[tuple[int, bytes]]) -> tuple[Sequence[tuple[int, bytes]], int]:
-    """Return the proposals with each inadmissible membership change emptied, and the new pending index.
+    """Return the proposals with disallowed membership changes emptied, and the new `pending_conf_index`.
 
-    One change at a time: the next may be proposed when the one before is applied here. This check is only a
-    convenience; what is safe is decided when the change is applied, by every node alike.
+    Only one change may be pending: the next is allowed once this node has applied the previous one. This check is only
+    a convenience. Safety comes from the check that every node makes when it applies the change.
     """
     pending = raft.pending_conf_index
     if all(kind == ENTRY_NORMAL for kind, _ in proposals):
@@ -139,15 +139,15 @@ def _check_conf_changes(raft: Raft, proposals: Sequence[tuple[int, bytes]]) -> t
 
 
 def broadcast_append(raft: Raft) -> None:
-    """Send everybody what they lack, or at least the commit index."""
+    """Send each peer the entries that it lacks, or at least the commit index."""
     for progress in raft.tracker.peers:
         maybe_send_append(raft, progress, if_empty=True)
 
 
 def maybe_send_append(raft: Raft, progress: Progress, if_empty: bool) -> bool:
-    """Send a member the entries it lacks, as many as one message holds, or a snapshot; return whether anything went.
+    """Send a peer one message of missing entries, or a snapshot; return True if something was sent.
 
-    An append without entries tells the commit index and tests whether the logs match; `if_empty` allows it.
+    `if_empty` allows an append without entries, which carries the commit index and tests whether the logs match.
     """
     if progress.flow_paused or progress.state is SNAPSHOT:
         return False
@@ -163,8 +163,8 @@ def maybe_send_append(raft: Raft, progress: Progress, if_empty: bool) -> bool:
             return _maybe_send_snapshot(raft, progress)
 
     size = 0
-    # With a full window, or after a probe, an empty append goes, once per heartbeat: if all that was sent is lost, the
-    # answer to it is what gets replication going again.
+    # While the window is full or a probe is in flight, one empty append is sent per heartbeat. If all earlier appends
+    # were lost, the response to it restarts replication.
     if first <= last and not (progress.inflights.is_full() if progress.state is REPLICATE else progress.probed):
         size = log.size_bytes(first, last)
         if size > raft.max_append_bytes:
@@ -193,7 +193,7 @@ def maybe_send_append(raft: Raft, progress: Progress, if_empty: bool) -> bool:
 
 
 def _join(raft: Raft, unsent: Message, first: int, last: int, size: int, commit: int) -> bool:
-    """Let an append that has not left yet carry what continues it; return False if it cannot."""
+    """Merge entries into a queued append that they directly follow; return False if that is not possible."""
     end = unsent.entries.last or unsent.index
     if end != first - 1 or unsent.term != raft.term:
         return False
@@ -207,7 +207,7 @@ def _join(raft: Raft, unsent: Message, first: int, last: int, size: int, commit:
 
 
 def _maybe_send_snapshot(raft: Raft, progress: Progress) -> bool:
-    """What the member needs is compacted away: a snapshot goes, if the member is there and there is one."""
+    """Send a snapshot to a peer whose next entries are compacted, if the peer is active and a snapshot exists."""
     if not progress.recent_active:
         return False
     snapshot = raft.snapshot_provider()
@@ -219,10 +219,10 @@ def _maybe_send_snapshot(raft: Raft, progress: Progress) -> bool:
 
 
 def maybe_commit(raft: Raft) -> bool:
-    """Commit what a majority has stored; return whether that is more than before.
+    """Commit the entries that a majority has stored; return True if the commit index advanced.
 
-    Only an entry of this term commits by counting, the earlier ones with it: an entry of an earlier term may be on a
-    majority and still be overwritten (Raft §5.4.2, Figure 8).
+    Only an entry of the current term is committed by counting replicas, and earlier entries commit with it. An entry of
+    an earlier term can be on a majority and still be overwritten (Raft §5.4.2, Figure 8).
     """
     index = raft.tracker.committed_index()
     if index <= raft.raftlog.commit_index or index > raft.log.last_index or raft.log.term(index) != raft.term:
@@ -236,10 +236,10 @@ def maybe_commit(raft: Raft) -> bool:
 
 
 def _tell_synced(raft: Raft, index: int) -> None:
-    """This leader's disk has `index`: tell the followers that wait for it, if their own disk completes a majority.
+    """Send SYNCED for `index` to each waiting follower whose disk forms a majority together with the leader's.
 
-    Such a follower commits half a round trip before this leader does. The leader alone judges who is a majority: a
-    follower may not have applied the newest membership. `docs/design.md` has the argument why this is safe.
+    Such a follower commits half a round trip before the leader does. Only the leader decides what a majority is,
+    because a follower may not have applied the newest membership. `docs/design.md` has the safety argument.
     """
     membership = raft.tracker.membership
     if membership.is_joint or raft.pending_conf_index > raft.raftlog.applied_index:
@@ -256,11 +256,11 @@ def _tell_synced(raft: Raft, index: int) -> None:
 
 
 def _confirms_probe(raft: Raft, progress: Progress, index: int) -> bool:
-    """True if this answer, with no new index, says that the last probe found where the logs agree.
+    """True if a response that does not advance `match_index` confirms the latest probe.
 
-    The word to a stale leader (`Raft._step_lower`) is an answer of index 0, and may come when that one leads again, in
-    the new term. Taken for the answer to a probe of index 0 it would send a member with a long log back to the first
-    entry, and have it sent a snapshot if that is compacted.
+    The response to a stale leader (`step._step_lower`) has index 0, and can arrive after that node has become leader of
+    the new term. If it were taken to confirm a probe at index 0, a peer with a long log would be sent everything from
+    the first entry, or a snapshot if that entry is compacted.
     """
     if progress.state is not PROBE or progress.match_index != index:
         return False
@@ -268,7 +268,7 @@ def _confirms_probe(raft: Raft, progress: Progress, index: int) -> bool:
 
 
 def on_append_response(raft: Raft, message: Message) -> None:
-    """A member, or this node's own disk, has stored entries or refused them."""
+    """Handle the acknowledgement or rejection of an append, from a peer or from the leader's own disk."""
     progress = raft.tracker.progress.get(message.sender)
     if progress is None:
         return
@@ -277,7 +277,7 @@ def on_append_response(raft: Raft, message: Message) -> None:
     if message.reject:
         hint = message.reject_hint
         if message.log_term:
-            # Skip whole terms: where the member's term at the hint is not ours, nothing up to there can match.
+            # Skip whole terms: our entries with a higher term than the peer's at the hint cannot match.
             hint, _ = raft.log.find_conflict_by_term(hint, message.log_term)
         if progress.decrease(index, hint):
             if progress.state is REPLICATE:
@@ -294,11 +294,11 @@ def on_append_response(raft: Raft, message: Message) -> None:
     elif progress.state is PROBE:
         progress.become_replicate()
     elif index + 1 >= raft.log.first_index:
-        # Back in the log, whatever snapshot is on its way.
+        # The peer can continue from the log, even if a snapshot is still in flight.
         progress.become_replicate()
 
     own = message.sender == raft.id
-    # What is committed already can commit nothing more.
+    # An index at or below the commit index cannot advance it.
     if index > raft.raftlog.commit_index and maybe_commit(raft):
         _release_postponed_reads(raft)
         broadcast_append(raft)
@@ -324,7 +324,7 @@ def tick(raft: Raft) -> None:
         raft.election_elapsed = 0
         if raft.config.check_quorum and not _check_quorum(raft):
             return
-        # Whoever could not take over in an election timeout will not: lead on.
+        # Abort a leadership transfer that has not finished within an election timeout.
         raft.transferee = NO_NODE
     if raft.heartbeat_elapsed >= raft.config.heartbeat_ticks:
         raft.heartbeat_elapsed = 0
@@ -332,10 +332,10 @@ def tick(raft: Raft) -> None:
 
 
 def _check_quorum(raft: Raft) -> bool:
-    """Step down if the majority is out of reach: another leader may be there already (thesis §6.2).
+    """Step down and return False if no majority is reachable: there may be a new leader already (thesis §6.2).
 
-    After two checks in a row without a majority: by then every follower that hears this leader no longer has begun an
-    election. The answers of others that are merely late are no reason to begin one.
+    The leader steps down only after two failed checks in a row. By then every follower that lost contact has started an
+    election. Responses that are merely late should not cause one.
     """
     if raft.tracker.quorum_active():
         raft.quorum_missed = False
@@ -350,19 +350,19 @@ def _check_quorum(raft: Raft) -> bool:
 
 
 def beat(raft: Raft) -> None:
-    """Send heartbeats with the next output, whenever the last ones went."""
+    """Send heartbeats with the next output, even if they are not due yet."""
     if raft.role is Role.LEADER:
         raft.heartbeat_elapsed = 0
         raft.reads_to_confirm = True
 
 
 def broadcast_heartbeat(raft: Raft) -> None:
-    """Send everybody a heartbeat, with what confirms the reads that wait."""
+    """Send each peer a heartbeat, with the context that confirms the pending reads."""
     raft.reads_to_confirm = False
     context = raft.reads.heartbeat_context()
     commit_index = raft.raftlog.commit_index
     for progress in raft.tracker.peers:
-        # Never beyond what the member is known to have: it may hold other entries there.
+        # Never send a commit index above the peer's match index: its entries there may differ from ours.
         commit = min(progress.match_index, commit_index)
         raft.messages.append(Message(HEARTBEAT, progress.id, raft.id, raft.term, commit=commit, context=context))
         progress.sent_commit = commit
@@ -384,11 +384,11 @@ def _on_heartbeat_response(raft: Raft, message: Message) -> None:
 
 
 def _on_read_index(raft: Raft, message: Message) -> None:
-    """A read, of this node or another. A leader that has not committed in its term does not know what is committed."""
+    """Handle a local or forwarded read. Postpone it until the leader has committed an entry in its term."""
     if raft.log.term(raft.raftlog.commit_index) != raft.term:
         raft.postponed_reads.append(message)
         return
-    # A follower may have committed all that it was told is synced, and answered its clients.
+    # A follower may already have committed up to `synced_index` and answered its clients.
     read = PendingRead(message.sender, message.context, max(raft.raftlog.commit_index, raft.synced_index))
     alone = raft.tracker.is_singleton and raft.id in raft.tracker.membership.incoming
     if alone or _lease_stands(raft):
@@ -400,7 +400,7 @@ def _on_read_index(raft: Raft, message: Message) -> None:
 
 
 def _lease_stands(raft: Raft) -> bool:
-    """True if no other leader can exist now. Whoever is told to take over is not held up by the others' promises."""
+    """True if the lease rules out another leader. A transfer voids it: voters let the transferee through."""
     if not raft.config.lease_reads:
         return False
     return raft.config.as_reference or (not raft.handed_over and raft.lease_held())
@@ -413,7 +413,7 @@ def _confirm_reads(raft: Raft) -> None:
 
 def _answer_read(raft: Raft, read: PendingRead) -> None:
     if read.index > raft.raftlog.commit_index:
-        # That entry may never commit, and a reader would wait for its index for ever.
+        # Hold the read until its index commits. If it never does, the reader would wait for that index for ever.
         raft.confirmed_reads.append(read)
     elif read.node in {raft.id, NO_NODE}:
         raft.read_states.append(ReadState(read.index, read.context))
@@ -429,23 +429,23 @@ def _release_postponed_reads(raft: Raft) -> None:
         _on_read_index(raft, message)
 
 
-# Followers out of order, and handing over.
+# Snapshot results, unreachable peers and leadership transfer.
 
 
 def _on_snapshot_status(raft: Raft, message: Message) -> None:
-    """The driver has sent a snapshot, or failed to."""
+    """Resume probing a peer after the driver has sent it a snapshot, or has failed to."""
     progress = raft.tracker.progress.get(message.sender)
     if progress is None or progress.state is not SNAPSHOT:
         return
     if message.reject:
-        progress.pending_snapshot = 0  # Nothing arrived: probe from the last match, not from behind the snapshot.
+        progress.pending_snapshot = 0  # The snapshot did not arrive: probe from the last match instead.
     progress.become_probe()
-    # Let the member's answer, or the next heartbeat's, start the appends.
+    # Wait for the peer's next append or heartbeat response before sending entries.
     progress.flow_paused = True
 
 
 def _on_unreachable(raft: Raft, message: Message) -> None:
-    """The driver could not send: what is on its way is probably lost."""
+    """Fall back to probing a peer that the driver could not reach: the appends in flight are probably lost."""
     progress = raft.tracker.progress.get(message.sender)
     if progress is not None and progress.state is REPLICATE:
         progress.become_probe()
@@ -468,11 +468,12 @@ def _on_transfer_leader(raft: Raft, message: Message) -> None:
 
 
 def _hand_over_if_sent(raft: Raft, progress: Progress) -> None:
-    """Let the transferee campaign if it has everything, or everything it lacks has been sent to it.
+    """Send TIMEOUT_NOW once the transferee has the whole log, or has been sent the rest of it.
 
-    This message follows those appends on the same connection, so that it campaigns with all of them in its log, and
-    syncs them together with its own vote: one sync and one round trip less than to wait for its answer. Its log is no
-    shorter for that when the voters compare it (Raft §5.4.1), and its own vote does not count before all is stored.
+    TIMEOUT_NOW follows the appends on the same connection, so the transferee campaigns with all of them in its log and
+    syncs them together with its own vote. That saves one sync and one round trip over waiting for its acknowledgement.
+    It is safe: voters compare against the full log (Raft §5.4.1), and the transferee's own vote does not count until
+    everything is stored.
     """
     log = raft.log
     sent = progress.state is REPLICATE and progress.next_index > log.last_index and not raft.config.as_reference

@@ -1,16 +1,16 @@
-"""The second election rule, for development and tests only: the lowest id that can be reached leads. No votes.
+"""An election rule for development and tests only: the reachable node with the lowest id leads, without votes.
 
-UNSAFE under partitions. A leader is whoever got no objection within a few ticks, and silence is taken for death: two
-halves of a cut network each find a leader. Only one half has a majority and commits; but when the cut heals, the leader
-of the other half may have the later term, and everybody follows the later term. Then entries that were acknowledged are
-replaced by its own. (A node that knows them committed refuses and stops: LogConflict.) With votes this cannot happen: a
-majority that elects has, in at least one of its members, everything a majority has committed (Raft §5.4.1).
+UNSAFE under partitions. A node becomes leader if no peer objects within a few ticks, and a silent peer is assumed dead,
+so each side of a partition finds a leader. Only the side with a majority commits. But when the partition heals, the
+minority's leader may have the higher term. All nodes then follow it, and its entries replace acknowledged ones. (A node
+that knows they were committed stops with LogConflict.) Votes prevent this: at least one member of an electing majority
+has every committed entry (Raft §5.4.1).
 
-What is kept of the promises, as far as that goes without votes:
-- Terms grow, and no two nodes ever lead in the same one: a term belongs to the node whose rank among the voters it is,
-  modulo their number, and it is on disk before its leader leads. (While a membership changes, ranks shift.)
-- Nobody takes over with a log older than that of a node it can reach: it follows first, catches up, and then asks the
-  leader to hand over.
+These guarantees remain:
+- Terms increase, and no two nodes lead in the same term. A term belongs to the voter whose rank equals the term modulo
+  the number of voters, and is on disk before that voter leads. (Ranks shift during a membership change.)
+- A node does not take over while a reachable peer has a more up-to-date log. It follows first, catches up, and then
+  requests a leadership transfer.
 """
 
 from __future__ import annotations
@@ -27,30 +27,31 @@ VOTE_RESP = MessageType.VOTE_RESP
 
 
 def election_rule(config: Config) -> Election:
-    """Return the rule that the settings ask for."""
+    """Return the election rule that `config.election` selects."""
     return VoteElection() if config.election == ELECTION_RAFT else LowestIdElection()
 
 
 class LowestIdElection:
-    """Ask everybody for objections (PRE_VOTE); without any, lead.
+    """Send PRE_VOTE to all voters, and become leader unless one objects.
 
-    An objection: I hear a leader; my log is newer; my id is lower and my log as new as yours, so I shall lead.
+    A peer objects if it has an active leader, if its log is more up to date, or if it has a lower id and an equally
+    up-to-date log.
     """
 
     def __init__(self) -> None:
         self._ticks_left = 0
-        """Until silence counts as consent."""
+        """Ticks until peers that have not answered count as agreeing."""
         self._takeover_ticks = 0
 
     def tick(self, raft: Raft) -> None:
-        """End a round of questions; or, following a higher id with all that it has, ask it to hand over."""
+        """End the wait for objections, or request a leadership transfer from a leader with a higher id."""
         if raft.role is Role.PRE_CANDIDATE:
             self._ticks_left -= 1
             if self._ticks_left <= 0:
                 self._stand(raft)
         elif raft.role is Role.FOLLOWER and raft.leader_id and node_order(raft.id) < node_order(raft.leader_id):
             self._takeover_ticks += 1
-            # An entry of the leader's term here: the logs have met.
+            # An entry of the leader's term shows that our log has caught up.
             if self._takeover_ticks >= raft.config.election_ticks and raft.log.last_term == raft.term:
                 self._takeover_ticks = 0
                 if raft.promotable:
@@ -59,7 +60,7 @@ class LowestIdElection:
             self._takeover_ticks = 0
 
     def campaign(self, raft: Raft, *, transfer: bool) -> None:
-        """Look for objections; after a hand-over there can be none."""
+        """Ask the voters for objections. A leadership transfer skips this step."""
         if transfer:
             self._stand(raft)
             return
@@ -79,13 +80,13 @@ class LowestIdElection:
         self._stand_if_all_agree(raft)
 
     def ignores(self, raft: Raft, message: Message) -> bool:
-        """Nothing is ignored: silence would count as consent."""
+        """Never ignore a request: silence would count as agreement."""
         return False
 
     def answer(self, raft: Raft, message: Message) -> None:
-        """Object, or agree. An objector who can lead and sees no leader campaigns itself."""
+        """Object or agree. A follower that objects and has no active leader starts its own campaign."""
         if message.type is not PRE_VOTE:
-            return  # A voting node in a cluster that does not vote: let it wait.
+            return  # The sender is configured for election by votes, and we are not.
         hears_leader = raft.leader_id != NO_NODE and raft.election_elapsed < raft.config.election_ticks
         lower = raft.promotable and node_order(raft.id) < node_order(message.sender)
         as_new = (raft.log.last_term, raft.log.last_index) >= (message.log_term, message.index)
@@ -96,7 +97,7 @@ class LowestIdElection:
             raft.campaign()
 
     def count(self, raft: Raft, message: Message) -> None:
-        """One objection ends it, everybody's consent decides it; the own term's arrival on disk makes the leader."""
+        """Give up on one objection; become candidate if all agree; become leader once the new term is on disk."""
         if message.type is VOTE_RESP:
             if raft.role is Role.CANDIDATE and message.sender == raft.id and not message.reject:
                 leader.begin(raft)
@@ -117,7 +118,7 @@ class LowestIdElection:
 
 
 def _own_term_after(raft: Raft) -> int:
-    """Return the next term that is this node's: no other node leads in it."""
+    """Return the next term that belongs to this node. No other node can lead in it."""
     voters = sorted(raft.tracker.membership.voters, key=node_order)
     rank = voters.index(raft.id)
     return raft.term + 1 + (rank - raft.term - 1) % len(voters)

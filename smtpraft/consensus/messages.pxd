@@ -1,9 +1,9 @@
-# What the compiled half knows of the types in messages.py; the plain one does not read it.
+# Cython types for messages.py. The pure-Python implementation does not use this file.
 
 import cython
 
 
-# Freelists, and that the garbage collector knows of none of these: setup.py says it.
+# setup.py gives these classes freelists and exempts them from garbage collection.
 
 @cython.final
 cdef class EntryRange:
@@ -15,7 +15,7 @@ cdef class EntryRange:
 cpdef EntryRange entry_range(unsigned long long first, unsigned long long last)
 
 
-# Not for the garbage collector: a message holds values and other messages, and none of them holds it.
+# Needs no garbage collection: a message refers to values and other messages, but never forms a cycle.
 @cython.final
 cdef class Message:
     cdef public object type

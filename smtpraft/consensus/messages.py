@@ -1,10 +1,11 @@
-"""What the consensus core is told and what it answers: plain values, no behaviour.
+"""The inputs, outputs and errors of the consensus core, as plain values.
 
-What is made several times in every turn is a class without decorators, which the compiled half can make in a few
-nanoseconds, or a NamedTuple: a frozen dataclass takes five times as long to make.
+Types that are created on the hot path are NamedTuples or undecorated classes, which compiled code creates in a few
+nanoseconds. A frozen dataclass takes five times as long.
 
-A message names entries by *range*; the bytes stay in the `fastlog.Log` that core and driver share, encoded once. On the
-receiving side an APP carries the bytes as they came (`block`), and a PROP carries payloads that have no index yet.
+An outgoing message refers to entries by *range*. Their bytes are encoded once and stay in the `fastlog.Log` that the
+core and the driver share. A received APP carries the encoded entries (`block`), and a PROP carries payloads that have
+no index yet.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from smtpraft.types import NO_NODE, NodeId
 
 
 class MessageType(enum.IntEnum):
-    """The message types of the reference implementation, with its numbers; from 100 on, our own."""
+    """Raft message types. Numbers below 100 match the reference implementation; the others are our extensions."""
 
     HUP = 0
     BEAT = 1
@@ -45,7 +46,7 @@ class MessageType(enum.IntEnum):
     STORAGE_APPLY_RESP = 22
     FORGET_LEADER = 23
     SYNCED = 100
-    """The leader's disk has the log up to `index`, and makes a majority with the recipient's."""
+    """Tells a follower that the leader has synced up to `index`, and that their two disks form a majority."""
 
 
 LOCAL_TYPES: Final = frozenset(
@@ -84,16 +85,16 @@ TERM_TYPES: Final = frozenset(
         MessageType.SYNCED,
     }
 )
-"""What is nothing without a term."""
+"""Message types that are invalid without a term."""
 
 
 APPEND_THREAD: Final = NodeId("<append>")
 APPLY_THREAD: Final = NodeId("<apply>")
-"""Pseudo ids of the driver's two workers; no real node id may contain these characters."""
+"""Pseudo ids of the driver's append and apply workers. A real node id cannot contain angle brackets."""
 
 
 class Role(enum.Enum):
-    """What a node is in its term (Raft §5.1; thesis §9.6 for pre-candidates)."""
+    """A node's role in its current term (Raft §5.1; thesis §9.6 for pre-candidates)."""
 
     FOLLOWER = "follower"
     CANDIDATE = "candidate"
@@ -102,7 +103,7 @@ class Role(enum.Enum):
 
 
 class HardState(NamedTuple):
-    """What must be on disk before an answer leaves (Raft Figure 2)."""
+    """The Raft state that must be on disk before a response is sent (Raft Figure 2)."""
 
     term: int = 0
     vote: NodeId = NO_NODE
@@ -110,7 +111,7 @@ class HardState(NamedTuple):
 
 
 class SoftState(NamedTuple):
-    """What need not be stored."""
+    """The volatile Raft state: the known leader and this node's role."""
 
     leader_id: NodeId
     role: Role
@@ -118,7 +119,7 @@ class SoftState(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class ConfState:
-    """A membership: `voters` and, while joint, `voters_outgoing` (Raft thesis §4.3). Members in `node_order`."""
+    """The stored form of a membership, sorted by `node_order`. Joint if it has `voters_outgoing` (thesis §4.3)."""
 
     voters: tuple[NodeId, ...] = ()
     learners: tuple[NodeId, ...] = ()
@@ -129,7 +130,7 @@ class ConfState:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotMeta:
-    """Names a snapshot: the state after `index`, whose entry had `term`. `data` is opaque to consensus."""
+    """Identifies a snapshot by the index and term of its last entry. The core does not interpret `data`."""
 
     index: int
     term: int
@@ -138,7 +139,7 @@ class SnapshotMeta:
 
 
 class EntryRange:
-    """Entries `first` to `last` inclusive; both 0 = none. A value: it never changes."""
+    """An immutable range of log indexes, `first` to `last` inclusive. Both are 0 in the empty range."""
 
     __slots__ = ("first", "last")
 
@@ -160,7 +161,7 @@ class EntryRange:
 
 
 def entry_range(first: int, last: int) -> EntryRange:
-    """Return `EntryRange(first, last)`: where compiled, without packing arguments."""
+    """Return `EntryRange(first, last)`. Faster than the constructor in compiled code."""
     made = EntryRange.__new__(EntryRange)
     made.first = first
     made.last = last
@@ -171,15 +172,19 @@ NO_ENTRIES: Final = EntryRange()
 
 
 class Message:
-    """One struct for all types, as in the reference implementation; what a type does not use is zero.
+    """A Raft message of any type, as in the reference implementation. Fields that a type does not use are zero.
 
-    `context` is, of a HEARTBEAT and its answer: nothing, or the 8 bytes big endian of a read's number. Of a READ_INDEX
-    and its answer: the reader's own. Of a VOTE: whether the leader asked for it. Of a VOTE_RESP, PRE_VOTE_RESP: what is
-    committed; may be left out. (`sender` is who asks, also where another node passes it on.)
+    `context` depends on the type:
+    - HEARTBEAT and its response: empty, or the number of a read as 8 bytes, big endian.
+    - READ_INDEX and its response: chosen by the reader.
+    - VOTE: marks a leadership transfer.
+    - VOTE_RESP and PRE_VOTE_RESP: the index and term of the last committed entry; optional.
 
-    `block`, of an APP as received: the encoded entries after `index`. The sender names them by `entries`.
+    `sender` is the original requester, even in a forwarded message.
 
-    `payloads`, of a PROP: (kind, payload) of each proposal; they get index and term from the leader.
+    `block` holds the encoded entries after `index` in a received APP. An outgoing APP uses `entries` instead.
+
+    `payloads` holds (kind, payload) for each proposal in a PROP. The leader assigns their index and term.
     """
 
     __slots__ = (
@@ -243,16 +248,16 @@ class Message:
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Message) and self._values() == other._values()
 
-    __hash__ = None  # type: ignore[assignment]  # It changes.
+    __hash__ = None  # type: ignore[assignment]  # Messages are mutable.
 
     def __repr__(self) -> str:
-        """Name what is not zero."""
+        """Show the type and the fields that are set."""
         shown = [f"{name}={value!r}" for name, value in self._values().items() if name != "type" and value]
         return f"Message({', '.join([self.type.name, *shown])})"
 
 
 def new_message(type: MessageType, to: NodeId, sender: NodeId, term: int) -> Message:
-    """Return `Message(type, to, sender, term)`: where compiled, without packing arguments."""
+    """Return `Message(type, to, sender, term)`. Faster than the constructor in compiled code."""
     made = Message.__new__(Message)
     made.type = type
     made.to = to
@@ -291,23 +296,24 @@ FIELDS: Final = (
     "snapshot",
     "responses",
 )
-"""Of a message, in the order in which it takes them."""
+"""The fields of `Message`, in the order of its constructor's parameters."""
 
 
 @dataclass(frozen=True, slots=True)
 class ReadState:
-    """A read asked for with `context` is safe once the state machine has applied `index` (Raft §8)."""
+    """The read with this `context` may be served once the state machine has applied `index` (Raft §8)."""
 
     index: int
     context: bytes
 
 
 class Output:
-    """What the driver does next. With asynchronous storage all of it is in `messages`. Only `RawNode.ready` makes it.
+    """The driver's next batch of work, returned by `RawNode.ready`.
 
-    `messages` may leave at once, in order; STORAGE_APPEND and STORAGE_APPLY go to the two workers, and their responses
-    only after the write is durable, or applied: a vote is on disk before the answer leaves, or a restarted node could
-    vote twice (Raft Figure 2).
+    With asynchronous storage, `messages` holds all the work, and may be sent at once, in order. STORAGE_APPEND and
+    STORAGE_APPLY go to the append and apply workers. Their `responses` are delivered only after the write is durable or
+    the entries are applied: a vote must be on disk before the response is sent, or a restarted node could vote twice
+    (Raft Figure 2).
     """
 
     __slots__ = (
@@ -331,7 +337,7 @@ class Output:
     must_sync: bool
 
 
-# What the core refuses, and what makes it stop.
+# Errors.
 
 
 class ProposalDropped(SmtpRaftError):
@@ -339,28 +345,28 @@ class ProposalDropped(SmtpRaftError):
 
 
 class PeerNotFound(SmtpRaftError):
-    """An answer of a node that is no member here. Harmless: it was removed, or we have not heard of it yet."""
+    """A response came from a non-member. Harmless: the node was removed, or its addition is not applied here yet."""
 
 
 class LocalMessage(SmtpRaftError):
-    """A message of a type that never travels, from a peer. Nothing was done."""
+    """A peer sent a message type that is only valid within a node. The message had no effect."""
 
 
 class InvalidMessage(SmtpRaftError, ValueError):
-    """A peer said what no correct peer says. Nothing was stored; its connection is of no more use."""
+    """A peer sent a message that violates the protocol. Nothing was stored."""
 
 
 class InvalidConfChange(SmtpRaftError, ValueError):
-    """This membership change cannot be applied to this membership. Nothing has changed; every node refuses it alike."""
+    """A membership change is malformed or cannot be applied. Nothing has changed, and every node rejects it alike."""
 
 
 class NewerConfChange(InvalidConfChange):
-    """A newer release wrote this membership change; only that knows what it does."""
+    """A membership change was written by a newer release, and this release cannot interpret it."""
 
 
 class LogLost(Fatal):
-    """Entries that this node had confirmed are no longer in its log: it must not vote or lead under this name again."""
+    """The log lacks entries that this node acknowledged. The node must not vote or lead under this id again."""
 
 
 class LogConflict(Fatal):
-    """A leader contradicts an entry that is committed here: one of the two broke Raft's promises."""
+    """The leader's log conflicts with an entry committed on this node: a Raft safety guarantee was broken."""

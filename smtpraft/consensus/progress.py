@@ -1,9 +1,9 @@
-"""What a leader knows of one member's log: how far it matches, what was sent, whether to send more (thesis §10.2.1).
+"""The leader's replication state and flow control for each member (thesis §10.2.1).
 
 A member is in one of three states:
     PROBE       one append at a time, to find where the logs match
-    REPLICATE   `next_index` moves ahead while sending; a window bounds what is on its way
-    SNAPSHOT    the log no longer holds what the member needs: nothing is sent until it is back in the log
+    REPLICATE   `next_index` advances as entries are sent; a window limits the appends in flight
+    SNAPSHOT    the entries that the member needs are compacted; no appends are sent until it has caught up
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from smtpraft.types import NodeId
 
 
 class ProgressState(enum.Enum):
-    """How a member is fed."""
+    """How the leader currently replicates to a member."""
 
     PROBE = "probe"
     REPLICATE = "replicate"
@@ -26,7 +26,7 @@ PROBE, REPLICATE, SNAPSHOT = ProgressState.PROBE, ProgressState.REPLICATE, Progr
 
 
 class Inflights:
-    """The appends on their way to one member: the last index of each and its bytes, oldest first."""
+    """The unacknowledged appends to one member, oldest first: the last index and the size of each."""
 
     __slots__ = ("_max_bytes", "_max_messages", "_sent", "size_bytes")
 
@@ -38,26 +38,26 @@ class Inflights:
 
     @property
     def count(self) -> int:
-        """Messages on their way."""
+        """The number of appends in flight."""
         return len(self._sent)
 
     @property
     def full(self) -> bool:
-        """Nothing more may be sent until something is acknowledged."""
+        """True if the window is full: no more entries may be sent until some are acknowledged."""
         return self.is_full()
 
     def is_full(self) -> bool:
-        """As `full`, and quicker to ask where compiled."""
+        """True if the window is full. Faster than the `full` property in compiled code."""
         return len(self._sent) >= self._max_messages or 0 < self._max_bytes <= self.size_bytes
 
     def add(self, last_index: int, size_bytes: int) -> None:
-        """One message was sent. A single one may exceed the limit in bytes."""
+        """Record a sent append. The append that fills the window may exceed the byte limit."""
         assert not self.is_full(), "sent beyond the window"
         self._sent.append((last_index, size_bytes))
         self.size_bytes += size_bytes
 
     def free_to(self, index: int) -> None:
-        """All messages up to `index` have arrived."""
+        """Release the appends that end at or before `index`, which the member has acknowledged."""
         sent = self._sent
         while sent:
             last, size_bytes = sent[0]
@@ -67,13 +67,13 @@ class Inflights:
             self.size_bytes -= size_bytes
 
     def clear(self) -> None:
-        """Forget them: they are taken for lost."""
+        """Forget all appends in flight; they are assumed lost."""
         self._sent.clear()
         self.size_bytes = 0
 
 
 class Progress:
-    """One member as its leader sees it.
+    """The leader's view of one member's log.
 
     Invariant: `match_index < next_index`.
     """
@@ -98,24 +98,24 @@ class Progress:
         self.match_index = 0
         self.next_index = next_index
         self.sent_commit = 0
-        """The highest commit index sent; what lies above `next_index - 1` of it could not be used."""
+        """The highest commit index sent to the member, which cannot use any part above `next_index - 1`."""
         self.recent_active = False
-        """Heard from since the last check of the quorum."""
+        """True if the member has responded since the last quorum check."""
         self.flow_paused = False
-        """Nothing is sent until an answer or a heartbeat's answer comes."""
+        """True if appends are paused until the member responds to an append or a heartbeat."""
         self.probed = False
-        """A probe with entries is under way. Over a slow link that takes many heartbeats: they repeat it without."""
+        """True while a probe with entries is in flight. A slow link needs many heartbeats, so repeats are empty."""
         self.pending_snapshot = 0
         self.is_learner = False
         self.inflights = inflights
 
     @property
     def paused(self) -> bool:
-        """No append may be sent now."""
+        """True if no append may be sent to the member now."""
         return self.flow_paused or self.state is SNAPSHOT
 
     def reset(self, last_index: int) -> None:
-        """A new term begins: nothing is known of this member."""
+        """Forget the member's progress, as at the start of a term."""
         self._enter(PROBE)
         self.match_index = 0
         self.next_index = last_index + 1
@@ -130,7 +130,7 @@ class Progress:
         self.inflights.clear()
 
     def become_probe(self) -> None:
-        """Find out anew what the member has; after a snapshot, begin behind it."""
+        """Enter PROBE, starting after the match index, or after the snapshot if one was sent."""
         next_index = self.match_index + 1
         if self.state is SNAPSHOT:
             next_index = max(next_index, self.pending_snapshot + 1)
@@ -139,31 +139,31 @@ class Progress:
         self.sent_commit = min(self.sent_commit, next_index - 1)
 
     def become_replicate(self) -> None:
-        """The logs match up to `match_index`: stream what follows."""
+        """Enter REPLICATE and stream the entries after `match_index`."""
         self._enter(REPLICATE)
         self.next_index = self.match_index + 1
 
     def become_snapshot(self, index: int) -> None:
-        """The snapshot of `index` is on its way."""
+        """Enter SNAPSHOT while the snapshot at `index` is sent."""
         self._enter(SNAPSHOT)
         self.pending_snapshot = index
         self.next_index = index + 1
         self.sent_commit = index
 
     def sent(self, last_index: int, size_bytes: int) -> None:
-        """An append went out with entries up to `last_index`; `size_bytes` is 0 if it had none."""
+        """Record an append with entries up to `last_index`. `size_bytes` is 0 for an empty append."""
         if self.state is REPLICATE:
             if size_bytes:
                 self.next_index = last_index + 1
                 self.inflights.add(last_index, size_bytes)
-            # With a full window even an empty append is a probe: one at a time.
+            # With a full window an empty append acts as a probe, so only one is sent at a time.
             self.flow_paused = self.inflights.is_full()
         elif size_bytes or self.probed:
             assert self.state is PROBE, "an append during a snapshot"
             self.flow_paused = True
 
     def update(self, index: int) -> bool:
-        """Take note that the logs match up to `index`; return whether that is news."""
+        """Record that the logs match up to `index`; return True if `match_index` advanced."""
         if index <= self.match_index:
             return False
         self.match_index = index
@@ -173,7 +173,7 @@ class Progress:
         return True
 
     def decrease(self, rejected: int, match_hint: int) -> bool:
-        """The member has not what was said to be at `rejected`; go back, or return False if that is old news."""
+        """Lower `next_index` after the member rejected the append at `rejected`; return False if that is stale."""
         if self.state is REPLICATE:
             if rejected <= self.match_index:
                 return False
@@ -189,5 +189,5 @@ class Progress:
         return True
 
     def can_bump_commit(self, index: int) -> bool:
-        """True if an empty append with commit index `index` would be news to the member."""
+        """True if an empty append with commit index `index` could advance the member's commit index."""
         return self.sent_commit < index and self.sent_commit < self.next_index - 1

@@ -1,6 +1,6 @@
-"""The state of one node (Raft Figure 2): its term, its vote, its role, and what it is about to say.
+"""The Raft state of one node (Raft Figure 2): its term, vote, role and outgoing messages.
 
-Nothing here reads a clock, a file or a socket. What a message does to this state begins in `step`.
+Nothing here reads a clock, a file or a socket. Message handling starts in `step`.
 """
 
 from __future__ import annotations
@@ -33,30 +33,30 @@ APP_RESP = MessageType.APP_RESP
 TRANSFER_LEADER = MessageType.TRANSFER_LEADER
 
 SCAN_BYTES = 1024 * 1024
-"""How much of the log is decoded at a time when looking for membership changes."""
+"""Bytes of log decoded at a time when scanning for membership changes."""
 
 
 class Election(Protocol):
-    """How a node becomes leader. Replication, commit and membership are the same under every rule."""
+    """An election rule. Replication, commit and membership work the same under every rule."""
 
     def tick(self, raft: Raft) -> None:
-        """One tick has passed for a node that does not lead, before its election timeout is looked at."""
+        """Called on each tick of a node that is not the leader, before its election timeout is checked."""
 
     def campaign(self, raft: Raft, *, transfer: bool) -> None:
-        """The election timeout is over, or (`transfer`) the leader hands over."""
+        """Start an election, after an election timeout or (with `transfer`) for a leadership transfer."""
 
     def ignores(self, raft: Raft, message: Message) -> bool:
-        """True if this request of a later term is to be ignored."""
+        """True if this vote or pre-vote request with a higher term must be ignored."""
 
     def answer(self, raft: Raft, message: Message) -> None:
-        """Somebody asks for this node's vote, or whether it would get it."""
+        """Answer a vote or pre-vote request."""
 
     def count(self, raft: Raft, message: Message) -> None:
-        """An answer has come to this candidate."""
+        """Handle a vote or pre-vote response as a candidate."""
 
 
 class Raft:
-    """One node. Its parts are open to the modules of this package, and to tests."""
+    """The Raft state of one node. Other modules of this package, and tests, access its attributes directly."""
 
     def __init__(
         self,
@@ -83,72 +83,77 @@ class Raft:
         self.election = election
 
         self.log = log
-        # What was applied was committed: the hard state may be older, for a commit index alone is not synced.
+        # Applied entries are committed. The hard state may lag, because a commit index alone is not synced.
         self.raftlog = RaftLog(log, max(hard_state.commit, applied, log.prev_index), applied, config.max_apply_bytes)
         self.tracker = Tracker(config.id, config.max_inflight_messages, config.max_inflight_bytes)
         self.tracker.install(Membership.restore(conf_state), frozenset(), log.last_index)
         self.superseded: Membership | None = None
-        """While a received snapshot is not stored: the membership of the state machine, which is still behind it."""
+        """The state machine's older membership, kept until a received snapshot is stored."""
         self.stamp = 0
         self.barred = False
         self.lease_held: Callable[[], bool] = lambda: False
-        """True if a majority's promise to vote for nobody else stands now. Asked when a lease read comes."""
+        """Callback for lease reads: returns True while a majority is bound by its promise not to vote."""
         self.promised_ticks = config.election_ticks if config.lease_reads and not config.as_reference else 0
-        """So long this node votes for nobody. From the start on: what it promised before, it does not remember."""
+        """Ticks left of the promise not to vote. Also set at startup, because promises are not persisted."""
         self.handed_over = False
-        """In this term somebody was told to take over, and may do so at any time: the lease is void."""
+        """True once TIMEOUT_NOW was sent in this term. The target may take over at any time, so the lease is void."""
         self.transferred = False
-        """The leader before this term handed over, as far as this node knows: for operators alone."""
+        """True if this term began with a leadership transfer, as far as this node knows. Only for reporting."""
         self.abstains_through = 0
-        """This node lost part of what it had stored when it was in this term; 0: it lost nothing. See `abstains`."""
+        """The term in which this node lost stored data, or 0 if it lost nothing. See `abstains`."""
         self.stranger = False
         self.needed = False
-        """In this term it refused a candidate that lacks entries of its log: without priority it campaigns all the
-        same, for nobody else might be able to win."""
+        """True if this node rejected a candidate with an outdated log in this term.
+
+        The node then campaigns even with priority 0, because it may be the only one that can win.
+        """
 
         self.term = hard_state.term
         self.vote = hard_state.vote
         self.role = Role.FOLLOWER
         self.leader_id = NO_NODE
         self.transferee = NO_NODE
-        """Whom the leader hands over to; while it does, it drops proposals."""
+        """The target of the leadership transfer in progress. The leader drops proposals while this is set."""
         self.pending_conf_index = 0
         """The leader accepts no membership change until this index is applied."""
         self.uncommitted_bytes = 0
-        """Payload of the leader's proposals not applied yet. It may be too low, never too high."""
+        """Payload bytes of the leader's unapplied proposals. May be an underestimate, never an overestimate."""
         self.reads = ReadOnly()
         self.postponed_reads: list[Message] = []
-        """Reads that came before the leader had committed in its term."""
+        """Reads that arrived before the leader committed an entry in its term."""
         self.confirmed_reads: list[PendingRead] = []
-        """Reads that wait until this leader has committed what a follower may have committed already."""
+        """Confirmed reads that wait for the leader to commit an index that a follower may have committed already."""
         self.awaited: dict[NodeId, int] = {}
-        """As leader: followers that are sent SYNCED, each until it has heard of this index."""
+        """On the leader: the followers that get SYNCED messages, each with the index that it waits for."""
         self.synced_index = 0
         """The highest index in a SYNCED of this term: sent as leader, or received as follower."""
         self.reads_to_confirm = False
-        """A read came since the last heartbeats, or they are late: the next output sends a round."""
+        """True if the next output must send heartbeats, because a read arrived or the driver asked for them."""
         self.election_elapsed = 0
         self.heartbeat_elapsed = 0
         self.quorum_missed = False
-        """The leader's last check found no majority in reach."""
+        """True if the leader's last quorum check failed."""
         self.timeout_ticks = 0
 
         self.messages: list[Message] = []
-        """May leave at once."""
+        """Outgoing messages that may be sent at once."""
         self.unsent_appends: dict[NodeId, Message] = {}
-        """The last append in `messages` to each peer: what continues it can join it."""
+        """The last append in `messages` for each peer. Entries that follow it can be merged into it."""
         self.after_append: list[Message] = []
-        """May leave when everything before them is on disk, even if addressed to this node."""
+        """Responses, to peers or to this node, that are held until all earlier writes are on disk."""
         self.read_states: list[ReadState] = []
         self._scanned_index = 0
         self._scanned_conf_index = 0
         self.become_follower(self.term, NO_NODE)
 
-    # Facts.
+    # Properties.
 
     @property
     def promotable(self) -> bool:
-        """True if this node may campaign. A learner, a stranger and one whose snapshot is not stored may not."""
+        """True if this node may campaign.
+
+        It must be a voter, have no unstored snapshot, and not be `barred`, abstaining or a `stranger`.
+        """
         own = self.tracker.progress.get(self.id)
         if own is None or own.is_learner or self.raftlog.snapshot is not None:
             return False
@@ -156,29 +161,31 @@ class Raft:
 
     @property
     def abstains(self) -> bool:
-        """True if this node neither votes nor campaigns, because it still lacks entries that its disk lost.
+        """True if this node must not vote or campaign, because it still lacks entries that its disk lost.
 
-        It had acknowledged entries, of terms up to `abstains_through`, that its log shows no more; a majority may have
-        counted on them. A leader of a later term was elected without this node, so it has all of them (Leader
-        Completeness, Raft §5.4.3), and they come before its first entry. Invariant: a log that ends in a later term
-        than `abstains_through` holds whatever this node ever helped to commit, and compares as newer than what it lost.
+        The node acknowledged entries with terms up to `abstains_through` that are no longer in its log, and a majority
+        may have relied on them. The leader of a later term was elected without this node's vote, so it has all those
+        that were committed (Leader Completeness, Raft §5.4.3), ahead of the first entry of its own term.
+
+        Invariant: a log that ends in a term above `abstains_through` holds every entry that this node helped to commit,
+        and is more up to date than the log that was lost.
         """
         return self.abstains_through > 0 and self.log.last_term <= self.abstains_through
 
     @property
     def hard_state(self) -> HardState:
-        """What must survive a restart."""
+        """The state that must survive a restart: term, vote and commit index."""
         return HardState(self.term, self.vote, self.raftlog.commit_index)
 
-    # Time.
+    # Elections.
 
     def campaign(self, *, transfer: bool = False) -> None:
-        """Try to become leader, unless that is not allowed; `transfer`: the leader asked for it."""
+        """Start an election if this node is allowed to. `transfer` means that the leader requested it."""
         if self.role is Role.LEADER or not self.promotable:
             return
         if self.promised_ticks and not transfer and not self.tracker.is_singleton:
             return
-        # An unapplied membership might take this node's vote away, or give others one (etcd#7280).
+        # An unapplied membership change might remove this node as a voter, or add other voters (etcd#7280).
         if self.conf_change_unapplied():
             return
         self.election.campaign(self, transfer=transfer)
@@ -191,7 +198,7 @@ class Raft:
             try:
                 entries = self.log.entries(first, end)
             except NotCached:
-                return True  # Unknown: wait until it is applied.
+                return True  # Cannot tell, so wait until these entries are applied.
             for index, _, _, kind, _ in entries:
                 if kind != ENTRY_NORMAL:
                     self._scanned_conf_index = index
@@ -202,21 +209,21 @@ class Raft:
     # Roles (Raft Figure 4).
 
     def become_follower(self, term: int, leader_id: NodeId) -> None:
-        """Follow `leader_id`, or wait for one."""
+        """Become a follower in `term`. `leader_id` is NO_NODE if the leader is unknown."""
         self.reset(term)
         self.role = Role.FOLLOWER
         self.leader_id = leader_id
 
     def become_pre_candidate(self) -> None:
-        """Ask whether an election could be won, without disturbing anybody: term and vote stay (thesis §9.6)."""
+        """Enter the pre-vote phase, which leaves the term and the vote unchanged (thesis §9.6)."""
         assert self.role is not Role.LEADER, "LEADER -> PRE_CANDIDATE"
         self.tracker.votes.clear()
         self.role = Role.PRE_CANDIDATE
-        # Or a pre-candidate would refuse another one's request because it still believes in the dead leader.
+        # Forget the dead leader, or this node would reject the requests of other pre-candidates.
         self.leader_id = NO_NODE
 
     def become_candidate(self, term: int) -> None:
-        """Stand for election in a new term, and vote for oneself."""
+        """Become a candidate in a new term, and vote for this node."""
         assert self.role is not Role.LEADER, "LEADER -> CANDIDATE"
         assert term > self.term
         self.reset(term)
@@ -224,7 +231,7 @@ class Raft:
         self.role = Role.CANDIDATE
 
     def become_leader(self) -> None:
-        """Lead. What a new leader says and appends first is `leader.begin`."""
+        """Switch to the leader role. `leader.begin` calls this, then appends and sends the term's first entry."""
         assert self.role is Role.CANDIDATE, f"{self.role.name} -> LEADER"
         assert self.raftlog.commit_index <= self.log.last_index
         self.reset(self.term)
@@ -237,7 +244,7 @@ class Raft:
         self.pending_conf_index = self.log.last_index
 
     def reset(self, term: int) -> None:
-        """Begin anew in `term`, which is this one or a later one."""
+        """Reset the timers and the state of the current role, and move to `term`, which must not be lower."""
         assert term >= self.term, f"term {term} after {self.term}"
         if term != self.term:
             self.term = term
@@ -265,7 +272,7 @@ class Raft:
     # Messages.
 
     def send(self, message: Message) -> None:
-        """Queue a message that may leave at once, with our term unless it has one."""
+        """Queue a message that may be sent at once. It gets the current term unless it already has one."""
         assert message.to != self.id, f"{message.type.name} to itself"
         message.sender = self.id
         if not message.term:
@@ -273,18 +280,19 @@ class Raft:
         self.messages.append(message)
 
     def forward(self, message: Message) -> None:
-        """Queue for the leader what is the leader's business, in the name of who asked.
+        """Queue a request for the leader, keeping its original sender.
 
-        Proposals and reads have no term: they are as good in a later one.
+        Proposals and reads carry no term, because they remain valid in a later term.
         """
         message.to = self.leader_id
         message.term = self.term if message.type is TRANSFER_LEADER else 0
         self.messages.append(message)
 
     def send_after_append(self, message: Message) -> None:
-        """Queue an answer that may leave, or take effect here, only after all that came before it is on disk.
+        """Queue a response that is delivered, even to this node, only after all earlier writes are on disk.
 
-        A vote, a refusal and an acknowledgement tell of our term, vote and log: they must survive us (Raft Figure 2).
+        Votes, rejections and acknowledgements reveal our term, vote and log, which must survive a crash (Raft Figure
+        2).
         """
         message.sender = self.id
         if not message.term:
@@ -292,7 +300,7 @@ class Raft:
         self.after_append.append(message)
 
     def acknowledge(self, to: NodeId, index: int) -> None:
-        """Tell a leader, which may be this node, that all up to `index` is stored here: once it is."""
+        """Queue an acknowledgement of the log up to `index`, delivered once it is on disk. `to` may be this node."""
         if self.after_append and not self.as_reference:
             last = self.after_append[-1]
             if last.type is APP_RESP and last.to == to and last.term == self.term and not last.reject:
@@ -303,10 +311,10 @@ class Raft:
         self.after_append.append(message)
 
     def leaving(self, first: int, last: int) -> None:
-        """Entries `first` to `last` are about to leave the log: drop the queued appends that name some of them.
+        """Drop the queued appends that refer to entries `first` to `last`, which are about to be removed.
 
-        By the time they are sent the range could mean other entries, of another leader. To the peer they got lost on
-        the way.
+        By the time they are sent, the range could hold another leader's entries. The peer sees an ordinary message
+        loss.
         """
         kept = []
         for message in self.messages:
@@ -320,14 +328,14 @@ class Raft:
         self.unsent_appends.clear()
 
     def promise(self) -> None:
-        """A leader was heard of: with leases, vote for nobody for an election timeout."""
+        """With lease reads, promise not to vote for one election timeout. Called on contact with the leader."""
         if self.lease_reads:
             self.promised_ticks = self.config.election_ticks
 
     # Membership.
 
     def found(self, conf_state: ConfState) -> None:
-        """Take the first members for what the log says; nothing happens if they are known."""
+        """Install the cluster's founding membership. Does nothing if it is already installed."""
         membership = Membership.restore(conf_state)
         if self.superseded is not None:
             self.superseded = membership

@@ -1,4 +1,4 @@
-"""Where each entry of the log is on its way: stored, committed, applied.
+"""The indexes that track how much of the log is stored, committed and applied.
 
       first       applied     applying      commit               last
     ----|------------|-----------|------------|-------------------|
@@ -6,8 +6,8 @@
     ---------------|-------------------|--------------------------|
         on disk    |   being written   |   not handed out yet
 
-`fastlog.Log` holds the entries, here are only the marks. `commit_index` may be ahead of `stable_index`: others have
-stored what this node has not yet.
+`fastlog.Log` holds the entries; this module holds only the indexes. "Handed out" means passed to the driver in an
+`Output`. `commit_index` may be ahead of `stable_index`, because a majority can store an entry before this node does.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ from smtpraft.fastlog import ENTRY_HEADER_BYTES, Log
 
 
 class RaftLog:
-    """The marks of one log.
+    """Tracks how much of one log is stored, committed and applied.
 
     Invariant: applied <= applying <= commit <= last, and stable <= handed <= last.
 
-    `last_index` and `last_term` are those of `log`, kept here because every step asks for them: whoever changes where
-    the log ends calls `moved`.
+    `last_index` and `last_term` are cached from `log`, because every step reads them. Code that changes the end of the
+    log must call `moved`.
     """
 
     __slots__ = (
@@ -54,14 +54,14 @@ class RaftLog:
         self.last_term = log.last_term
         self.commit_index = commit_index
         self.applying_index = applied_index
-        """Handed out for applying up to here."""
+        """The last index passed to the driver for applying."""
         self.applied_index = applied_index
         self.stable_index = log.last_index
-        """Known to be on this node's disk up to here."""
+        """The last index known to be on this node's disk."""
         self.handed_index = log.last_index
-        """Handed out for storing up to here."""
+        """The last index passed to the driver for storing."""
         self.snapshot: SnapshotMeta | None = None
-        """Received and not yet stored. It is part of the log at once; nothing is applied until it is stored."""
+        """A received snapshot that is not stored yet. It replaces the log at once, and pauses applying until stored."""
         self.snapshot_handed = False
         self._max_apply_bytes = max_apply_bytes or EVERYTHING
         self._applying: deque[tuple[int, int, int]] = deque()  # last index, bytes, payload bytes of each range
@@ -69,20 +69,20 @@ class RaftLog:
         self._apply_paused = False
 
     def moved(self) -> None:
-        """The log ends elsewhere now."""
+        """Refresh `last_index` and `last_term` after the end of the log has changed."""
         self.last_index = self.log.last_index
         self.last_term = self.log.last_term
 
     # Storing.
 
     def cut(self, first: int) -> None:
-        """Entries from `first` on are new or will be replaced: none of them is stored, or handed out."""
+        """Mark the entries from `first` on as not stored and not passed to the driver, because they were replaced."""
         assert first > self.commit_index, f"entry {first} is committed: {self.commit_index}"
         self.stable_index = min(self.stable_index, first - 1)
         self.handed_index = min(self.handed_index, first - 1)
 
     def restore(self, snapshot: SnapshotMeta) -> None:
-        """Replace everything by a received snapshot."""
+        """Replace the whole log with a received snapshot."""
         assert snapshot.index > self.commit_index
         self.log.restore(snapshot.index, snapshot.term)
         self.moved()
@@ -91,7 +91,7 @@ class RaftLog:
         self.snapshot_handed = False
 
     def next_entries(self) -> EntryRange:
-        """Return what has to be stored and is not handed out yet."""
+        """Return the entries that have not been passed to the driver for storing yet."""
         last = self.last_index
         return entry_range(self.handed_index + 1, last) if self.handed_index < last else NO_ENTRIES
 
@@ -101,12 +101,12 @@ class RaftLog:
         return self.stable_index < self.last_index
 
     def handed_out(self) -> None:
-        """Everything there is to store was handed out."""
+        """Record that all entries, and the snapshot if there is one, were passed to the driver for storing."""
         self.handed_index = self.last_index
         self.snapshot_handed = self.snapshot is not None
 
     def stable_to(self, index: int, term: int) -> None:
-        """The disk has all up to the entry of this index and term: if it is still the one we have."""
+        """Record that the log is on disk up to `index`, unless the entry there no longer has this `term`."""
         if not self.stable_index < index <= self.last_index:
             return
         if (self.last_term if index == self.last_index else self.log.term(index)) != term:
@@ -115,7 +115,7 @@ class RaftLog:
         self.handed_index = max(self.handed_index, index)
 
     def snapshot_stored(self, index: int) -> None:
-        """The snapshot of `index` is stored, and the state machine is where it says."""
+        """Record that the snapshot at `index` is stored and the state machine is restored from it."""
         if self.snapshot is not None and self.snapshot.index == index:
             self.snapshot = None
             self.snapshot_handed = False
@@ -133,7 +133,7 @@ class RaftLog:
         return self.commit_index if allow_unstable else min(self.commit_index, self.stable_index)
 
     def has_committed(self, allow_unstable: bool) -> bool:
-        """True if there are entries to hand out for applying."""
+        """True if committed entries are ready to be applied."""
         return (
             not self._apply_paused
             and self.snapshot is None
@@ -141,7 +141,7 @@ class RaftLog:
         )
 
     def next_committed(self, allow_unstable: bool) -> EntryRange:
-        """Return what to apply next, within the limit of bytes, and take it for handed out."""
+        """Return the next entries to apply, within the byte limit, and advance `applying_index` past them."""
         if self._apply_paused or self.snapshot is not None:
             return NO_ENTRIES
         first, end = self.applying_index + 1, self._appliable_index(allow_unstable)
@@ -160,7 +160,7 @@ class RaftLog:
         return entry_range(first, last)
 
     def applied_to(self, index: int) -> int:
-        """All up to `index` is applied; return the payload bytes of the ranges that this completes."""
+        """Record that the log is applied up to `index`; return the payload bytes of the ranges that this completes."""
         payload_bytes = 0
         applying = self._applying
         while applying:

@@ -1,4 +1,4 @@
-# What the compiled half knows of the types in rawnode.py; the plain one does not read it.
+# Cython types for rawnode.py. The pure-Python implementation does not use this file.
 
 import cython
 

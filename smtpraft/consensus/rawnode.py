@@ -1,17 +1,17 @@
-"""The face of the core: say what happened, take what is to be done (the shape of etcd's RawNode).
+"""The API of the Raft core, modelled on etcd's RawNode: the driver feeds in events and collects the work to do.
 
     node.stamp = now_ms
     node.tick() | node.step(message) | node.propose([...]) | …       any number of them
     while node.has_ready():
-        output = node.ready()          everything in it counts as handed out; see `Output`
+        output = node.ready()          each piece of work is returned only once; see `Output`
 
-With asynchronous storage `output.messages` is all there is to do. A message names entries by range: turn ranges into
-bytes (`log.spans`) before the next call into the node, which may replace them. The append and the apply worker are
-each first in, first out, and lose nothing. Each response of a finished message goes to its `to`: into `step` if that is
-this node, else over the network. Compact the log through the node only.
+With asynchronous storage, `output.messages` holds all the work. Messages refer to entries by range: convert ranges to
+bytes (`log.spans`) before the next call into the node, which may replace the entries. The append worker and the apply
+worker must each process every message, in order. When a worker has finished a message, deliver each of its responses to
+its `to`: through `step` for this node, otherwise over the network. Compact the log only through `RawNode.compact`.
 
-Without (`async_storage=False`) do, in this order: store `hard_state`, `snapshot` and `entries`, and sync if
-`must_sync`; apply `committed`; send `messages`; `advance`.
+With `async_storage=False`, do this in order: store `hard_state`, `snapshot` and `entries`, and sync if `must_sync`;
+apply `committed`; send `messages`; call `advance`.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ _new_tuple = tuple.__new__
 
 @dataclass(frozen=True, slots=True)
 class PeerStatus:
-    """What this node, leading, knows of one member."""
+    """The leader's replication status for one member."""
 
     match_index: int
     next_index: int
@@ -75,7 +75,7 @@ class PeerStatus:
 
 @dataclass(frozen=True, slots=True)
 class Status:
-    """One node at one moment. `progress` has every member, in order, if the node leads; else it is empty."""
+    """A node's Raft status. On a leader `progress` lists every member, in order; on other nodes it is empty."""
 
     id: NodeId
     role: Role
@@ -98,7 +98,7 @@ def _no_snapshot() -> SnapshotMeta | None:
 
 
 class RawNode:
-    """One node. Not for several threads; no call waits, none but `ready` and `advance` has to follow another."""
+    """One Raft node. Not thread-safe. No method blocks, and only `ready` and `advance` have a required order."""
 
     def __init__(
         self,
@@ -112,18 +112,18 @@ class RawNode:
         *,
         abstains_through: int = 0,
     ) -> None:
-        """Start as a follower from what the disk says; `log` is shared with the caller from now on.
+        """Start as a follower from the stored state. The node shares `log` with the caller from now on.
 
-        `applied` is what the state machine has applied; it may be ahead of `hard_state.commit`.
+        `applied` is the last index that the state machine has applied. It may be ahead of `hard_state.commit`.
 
-        A node whose disk lost something that was synced gives in `abstains_through` a term that is not below any in
-        which it may have voted or acknowledged, and starts in a later term, without a vote; `hard_state.commit` is of
-        what is left. It follows, and its acknowledgements count, but until its log ends in a later term than that it
-        neither votes nor campaigns. `abstains` tells whether it still does so.
+        If the disk lost synced data, pass as `abstains_through` an upper bound on the terms in which the node may have
+        voted or acknowledged entries. `hard_state` must then have a higher term, no vote, and a commit index within the
+        remaining log. The node follows and its acknowledgements count, but it neither votes nor campaigns until its log
+        ends in a term above `abstains_through`. See `abstains`.
 
         Raises:
-            LogLost: the log lacks what was committed or applied.
-            InvalidConfChange: `conf_state` is no possible membership.
+            LogLost: the log lacks committed or applied entries.
+            InvalidConfChange: `conf_state` is not a valid membership.
         """
         assert not abstains_through or hard_state.term > abstains_through, "it may have voted in this term"
         election = election_rule(config)
@@ -134,7 +134,7 @@ class RawNode:
         self._conf_of: Membership | None = None
         self._conf_state = conf_state
         self._async = config.async_storage
-        # What was handed out last.
+        # The state as of the last output.
         self._last_leader, self._last_role = self.raft.leader_id, self.raft.role
         self._last_term, self._last_vote, self._last_commit = self.raft.hard_state
         self._on_advance: list[Message] = []
@@ -142,7 +142,7 @@ class RawNode:
 
     @property
     def stamp(self) -> int:
-        """Milliseconds that entries appended from now on carry; opaque to the core."""
+        """The timestamp in milliseconds that newly appended entries carry. The core does not interpret it."""
         return self.raft.stamp
 
     @stamp.setter
@@ -151,7 +151,7 @@ class RawNode:
 
     @property
     def barred(self) -> bool:
-        """True if this node must not campaign, say for a slow disk. It votes, follows and, once it leads, leads."""
+        """True if this node must not campaign, e.g. with a slow disk. It still votes, and a leader stays leader."""
         return self.raft.barred
 
     @barred.setter
@@ -160,7 +160,7 @@ class RawNode:
 
     @property
     def lease_held(self) -> Callable[[], bool]:
-        """With lease reads: what says whether promises of a majority, asked for by this leader, stand right now."""
+        """Callback for lease reads: returns True while a majority's promises to this leader not to vote are valid."""
         return self.raft.lease_held
 
     @lease_held.setter
@@ -174,7 +174,7 @@ class RawNode:
 
     @property
     def stranger(self) -> bool:
-        """True if the applied log knows this name with another data directory. Such a node must not campaign."""
+        """True if the applied log records another data directory for this node's id. The node must not campaign."""
         return self.raft.stranger
 
     @stranger.setter
@@ -194,17 +194,17 @@ class RawNode:
 
     @property
     def vote(self) -> NodeId:
-        """Who has this node's vote in this term."""
+        """The node that this node voted for in the current term, or ""."""
         return self.raft.vote
 
     @property
     def role(self) -> Role:
-        """What this node is."""
+        """This node's current role."""
         return self.raft.role
 
     @property
     def leader_id(self) -> NodeId:
-        """Who leads this term, if known; "" if not."""
+        """The leader of the current term, or "" if it is unknown."""
         return self.raft.leader_id
 
     @property
@@ -214,12 +214,12 @@ class RawNode:
 
     @property
     def synced_index(self) -> int:
-        """The last index that a follower may commit by its own disk in this term; see `MessageType.SYNCED`."""
+        """The highest index that a follower may commit once its own disk has it; see `MessageType.SYNCED`."""
         return self.raft.synced_index
 
     @property
     def applied_index(self) -> int:
-        """The last index that the state machine has reported."""
+        """The last index that the state machine has reported as applied."""
         return self.raft.raftlog.applied_index
 
     @property
@@ -231,16 +231,16 @@ class RawNode:
     def conf_state(self) -> ConfState:
         """The membership that was applied last."""
         membership = self.raft.tracker.membership
-        if membership is not self._conf_of:  # Asked for with every message, and it changes once in a blue moon.
+        if membership is not self._conf_of:  # Cached: read for every message, and rarely changes.
             self._conf_of, self._conf_state = membership, membership.conf_state()
         return self._conf_state
 
     def progress(self, node: NodeId) -> Progress | None:
-        """Return what is known of a member, to look at; it means something only while this node leads."""
+        """Return a member's replication progress. Do not modify it. Meaningful only on the leader."""
         return self.raft.tracker.progress.get(node)
 
     def members(self) -> Iterable[Progress]:
-        """Return what is known of all members, this node too, in order; it means something only while it leads."""
+        """Return the replication progress of all members, this node included, in order. Only valid on the leader."""
         return self.raft.tracker.progress.values()
 
     @property
@@ -250,11 +250,11 @@ class RawNode:
         return snapshot.index if snapshot is not None else 0
 
     def commit_may_wait(self, node: NodeId) -> bool:
-        """True if the news of a commit index may wait for this member's next append or heartbeat.
+        """True if a new commit index can wait for the next append or heartbeat to this member.
 
-        Not if the append that tells it is to find out what the member has. And not if a membership change is committed
-        that this leader has not applied: once it has, it may lead no longer, or talk to this member no longer, and
-        those who stay may need that change to elect anybody.
+        It cannot wait if the append that carries it also serves as a probe. Nor can it wait while a membership change
+        is pending: after applying the change, this node may stop leading or stop sending to this member, and the
+        remaining nodes may need the change to elect a leader.
         """
         progress = self.raft.tracker.progress.get(node)
         if progress is None or progress.state is not ProgressState.REPLICATE or progress.inflights.full:
@@ -262,21 +262,21 @@ class RawNode:
         return not self.conf_change_pending
 
     def quorum_active(self) -> bool:
-        """True if this leader has heard from a majority since the last check, which comes every election timeout."""
+        """True if a majority has responded to this leader since the last quorum check (one per election timeout)."""
         return self.raft.tracker.quorum_active()
 
     def recently_active(self) -> frozenset[NodeId]:
-        """Return the voters that this leader has heard from since the last check, itself included."""
+        """Return the voters that have responded to this leader since the last quorum check, and the leader itself."""
         tracker = self.raft.tracker
         return frozenset(node for node in tracker.membership.voters if tracker.progress[node].recent_active)
 
     @property
     def hands_over(self) -> bool:
-        """True if a transfer of leadership is under way. Proposals are dropped until it is there, or given up."""
+        """True during a leadership transfer. Proposals are dropped until it completes or is aborted."""
         return bool(self.raft.transferee)
 
     def status(self) -> Status:
-        """Return everything an operator may want to see."""
+        """Return the node's current status, for monitoring."""
         raft, raftlog = self.raft, self.raft.raftlog
         members = raft.tracker.progress if raft.role is Role.LEADER else {}
         return Status(
@@ -296,10 +296,10 @@ class RawNode:
             progress={node: _peer_status(progress) for node, progress in members.items()},
         )
 
-    # What happened.
+    # Inputs.
 
     def tick(self) -> None:
-        """One tick has passed. After a pause call it once, not once for each tick missed."""
+        """Advance the clock by one tick. After a pause, call this once, not once for each missed tick."""
         step.tick(self.raft)
 
     def beat(self) -> None:
@@ -311,17 +311,17 @@ class RawNode:
         self.raft.campaign()
 
     def step(self, message: Message) -> None:
-        """Take in a message of a peer, or a response of the own workers; it belongs to the node from now on.
+        """Process a message from a peer, or a response from a local worker. The node takes ownership of it.
 
         Raises:
-            PeerNotFound: an answer of somebody who is no member.
-            LocalMessage: a peer sent what never travels.
-            ProposalDropped: nobody here can take the proposal.
-            InvalidMessage, CorruptEntry: a broken peer, or a broken connection.
+            PeerNotFound: a response came from a non-member.
+            LocalMessage: a peer sent a message type that is only valid within a node.
+            ProposalDropped: this node can neither append nor forward the proposal.
+            InvalidMessage, CorruptEntry: the peer or the connection is faulty.
             LogLost, LogConflict: this node must stop.
         """
         kind = message.type
-        # What comes for each entry, first: a look at the tables makes the hash of an enum's member, which is Python.
+        # Test the frequent types first: a set lookup hashes the enum member, which runs Python code.
         if kind is APP and message.term:
             step.step(self.raft, message)
             return
@@ -338,14 +338,14 @@ class RawNode:
             raise LocalMessage(f"{kind.name} from {message.sender!r}")
         if kind in RESPONSE_TYPES and message.sender not in self.raft.tracker.progress:
             if message.sender == self.id and not self.raft.as_reference:
-                return  # It was removed while its own write was under way: that counts for nothing any more.
+                return  # This node was removed during its own write, so the response no longer counts.
             raise PeerNotFound(f"{kind.name} from {message.sender!r}")
         if not message.term and kind in TERM_TYPES and not self.raft.as_reference:
             raise InvalidMessage(f"{kind.name} from {message.sender!r} without a term")
         step.step(self.raft, message)
 
     def propose(self, payloads: Sequence[bytes]) -> None:
-        """Propose normal entries, in this order, all or none. A follower passes them on; they may get lost on the way.
+        """Propose normal entries, in order, all or none. A follower forwards them, and they may be lost in transit.
 
         Raises:
             ProposalDropped: nothing was proposed.
@@ -358,38 +358,38 @@ class RawNode:
             step.step(raft, Message(MessageType.PROP, sender=self.id, payloads=tuple((0, each) for each in payloads)))
 
     def propose_conf_change(self, change: ConfChangeV2, kind: int = ENTRY_CONF_CHANGE_V2) -> None:
-        """Propose a membership change. If it comes out of turn, an empty entry takes its place: no error says so.
+        """Propose a membership change. If it is not allowed now, the leader silently appends an empty entry instead.
 
         Raises:
             ProposalDropped: nothing was proposed.
-            InvalidConfChange: it cannot be written down.
+            InvalidConfChange: the change cannot be encoded.
         """
         payload = encode_conf_change(change)
         step.step(self.raft, Message(MessageType.PROP, sender=self.id, payloads=((kind, payload),)))
 
     def apply_conf_change(self, change: ConfChangeV2) -> ConfState:
-        """A committed membership entry is being applied: switch, and return the membership to store with it.
+        """Apply a committed membership change, and return the new membership for the caller to store.
 
-        Call it before the entry is reported as applied. Do not call it for a change that the application vetoes, nor
-        for entries that a snapshot stored meanwhile has overtaken.
+        Call this before reporting the entry as applied. Do not call it for a change that the application vetoes, or for
+        an entry that is covered by a snapshot stored in the meantime.
 
         Raises:
-            InvalidConfChange: the change does not fit; nothing has changed, as on every other node.
+            InvalidConfChange: the change is not valid for this membership. Every node rejects it alike.
         """
         return step.apply_conf_change(self.raft, change)
 
     def found(self, conf_state: ConfState) -> None:
-        """The first members are known: by this node's own record, or by the log as it is being applied.
+        """Install the cluster's founding membership, from this node's own record or from the log being applied.
 
-        For a node that has led nobody yet; for every other these members are no news.
+        This has an effect only on a node that has never led. Any other node already has this membership.
 
         Raises:
-            InvalidConfChange: that is no possible membership.
+            InvalidConfChange: `conf_state` is not a valid membership.
         """
         self.raft.found(conf_state)
 
     def read_index(self, context: bytes) -> None:
-        """Ask for a linearizable read; `Output.read_states` has it when it is safe. It may get lost: ask again.
+        """Request a linearizable read. The result appears in `Output.read_states`. Requests can be lost, so retry.
 
         Raises:
             ProposalDropped: no leader is known.
@@ -404,34 +404,34 @@ class RawNode:
         step.step(self.raft, Message(MessageType.TRANSFER_LEADER, sender=to))
 
     def forget_leader(self) -> None:
-        """The leader is known to be gone: let others win an election at once."""
+        """Forget a leader that is known to be down, so that another node can win an election at once."""
         step.step(self.raft, Message(MessageType.FORGET_LEADER, sender=self.id))
 
     def report_gone(self, peer: NodeId) -> None:
-        """The process of `peer` has ended. If it led, campaign without waiting for the election timeout."""
+        """Report that the process of `peer` has exited. If it was the leader, campaign before the election timeout."""
         if peer == self.raft.leader_id and self.raft.config.election == ELECTION_RAFT:
             follower.leader_gone(self.raft)
 
     def await_commit(self, peer: NodeId) -> None:
-        """As leader: a client of `peer` waits for the last entry; let `peer` commit it by itself, where it can."""
+        """As leader: note that a client of `peer` waits for the last entry, so `peer` gets SYNCED where possible."""
         self.raft.awaited[peer] = self.raft.raftlog.last_index
 
     def report_unreachable(self, peer: NodeId) -> None:
-        """What was sent to `peer` has probably not arrived."""
+        """Report that messages to `peer` were probably lost."""
         step.step(self.raft, Message(MessageType.UNREACHABLE, sender=peer))
 
     def report_snapshot(self, peer: NodeId, ok: bool) -> None:
-        """The snapshot for `peer` was sent, or not. Without this after every SNAP the peer may get nothing more."""
+        """Report whether a snapshot was sent to `peer`. Required after every SNAP, or replication to it may stall."""
         step.step(self.raft, Message(MessageType.SNAP_STATUS, sender=peer, reject=not ok))
 
     def compact(self, to_index: int) -> None:
-        """Drop the entries up to `to_index` from the log; all that this node needs of them is stored elsewhere."""
+        """Drop the log entries up to `to_index`. The caller must have stored their effects durably."""
         assert to_index <= self.applied_index, f"compact to {to_index}, applied {self.applied_index}"
         assert to_index <= self.stable_index, f"compact to {to_index}, stored {self.stable_index}"
         self.raft.leaving(self.log.first_index, to_index)
         self.log.compact(to_index)
 
-    # What to do.
+    # Outputs.
 
     def has_ready(self) -> bool:
         """True if `ready` would return any work."""
@@ -452,7 +452,7 @@ class RawNode:
         )
 
     def ready(self) -> Output:
-        """Return all there is to do, and take it for handed out."""
+        """Return all pending work. Each piece of work is returned only once."""
         assert not self._advance_due, "two outputs without an advance between them"
         raft, raftlog = self.raft, self.raft.raftlog
         if raft.reads_to_confirm:
@@ -519,8 +519,8 @@ class RawNode:
         snapshot: SnapshotMeta | None,
         responses: list[Message],
     ) -> Message:
-        # Attached whenever anything is not known to be stored, not only if this write has entries: an answer that a
-        # change of term has made worthless is made up for by the next one.
+        # Attach the response whenever any entry is unstable, even if this write has no entries. If a term change
+        # invalidates one response, the next one then makes up for it.
         raftlog = self.raft.raftlog
         if raftlog.stable_index < raftlog.last_index or snapshot is not None:
             responses.append(self._storage_append_response(snapshot))
@@ -533,7 +533,7 @@ class RawNode:
         return message
 
     def _storage_append_response(self, snapshot: SnapshotMeta | None) -> Message:
-        """Return the answer that says, if it comes back in this term, that the whole log of now is stored."""
+        """Return the response that marks the current log as stored, provided that it comes back in the same term."""
         raftlog = self.raft.raftlog
         message = new_message(STORAGE_APPEND_RESP, self.id, APPEND_THREAD, self.raft.term)
         message.snapshot = snapshot
@@ -542,7 +542,7 @@ class RawNode:
         return message
 
     def advance(self, output: Output) -> None:
-        """Synchronous storage only: all of `output`, the last one, is done."""
+        """Report that all work in `output`, the latest output, is done. Only for synchronous storage."""
         assert not self._async, "advance with asynchronous storage"
         assert self._advance_due, "nothing to advance from"
         self._advance_due = False

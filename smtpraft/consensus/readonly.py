@@ -1,7 +1,7 @@
 """Linearizable reads without a log entry (Raft §8, thesis §6.4): the leader confirms that it still leads.
 
-Each read gets a number, one after the other. A heartbeat carries the number of the last read that waits, its answer
-brings it back, and the number that a majority has brought back confirms all reads up to it: one round serves them all.
+Reads are numbered consecutively. A heartbeat carries the number of the last pending read, and the response echoes it.
+A number that a majority has echoed confirms all reads up to it, so one heartbeat round serves them all.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from smtpraft.types import NodeId
 
 @dataclass(frozen=True, slots=True)
 class PendingRead:
-    """A read that `node` asked for, when `index` was the commit index."""
+    """A read requested by `node`, which may be served once `index` is applied."""
 
     node: NodeId
     context: bytes
@@ -22,28 +22,28 @@ class PendingRead:
 
 @dataclass(slots=True)
 class ReadOnly:
-    """The reads of one leadership, oldest first."""
+    """The pending reads of the current leader, oldest first."""
 
     confirmed: int = 0
-    """How many reads were confirmed: the number of the last of them."""
+    """The number of the last confirmed read, which is also the count of confirmed reads."""
     acks: dict[NodeId, int] = field(default_factory=dict)
     _pending: list[PendingRead] = field(default_factory=list)
 
     @property
     def last(self) -> int:
-        """The number of the last read; with it in a heartbeat, all that wait are confirmed."""
+        """The number of the newest read. A heartbeat round that carries it confirms all pending reads."""
         return self.confirmed + len(self._pending)
 
     def add(self, read: PendingRead) -> None:
-        """Let a read wait."""
+        """Queue a read until a heartbeat round confirms it."""
         self._pending.append(read)
 
     def heartbeat_context(self) -> bytes:
-        """Return what a heartbeat carries: 8 bytes, big endian; nothing if no read waits."""
+        """Return the context for a heartbeat: `last` as 8 bytes, big endian, or empty if no read is pending."""
         return self.last.to_bytes(8, "big") if self._pending else b""
 
     def acknowledge(self, node: NodeId, context: bytes) -> bool:
-        """A heartbeat's answer came back; return whether it says something new."""
+        """Record the read number in a heartbeat response; return True if it is valid and new for this node."""
         number = int.from_bytes(context, "big")
         if number > self.last or number <= self.acks.get(node, 0):
             return False
@@ -51,7 +51,7 @@ class ReadOnly:
         return True
 
     def confirm(self, number: int) -> list[PendingRead]:
-        """Return the reads up to `number` that waited."""
+        """Remove and return the pending reads up to `number`."""
         count = max(0, min(number, self.last) - self.confirmed)
         ready = self._pending[:count]
         del self._pending[:count]

@@ -1,6 +1,6 @@
-"""What every message, tick and answer of a worker does to one node: first by its term, then by its role (Raft §5.1).
+"""Dispatch of ticks, messages and worker responses: first by term, then by the node's role (Raft §5.1).
 
-`raft` has the state; what a role does with a message is in `leader` and `follower`, who may lead is `election`.
+`raft` holds the state, `leader` and `follower` hold the handlers of each role, and `election` handles votes.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ FOLLOWER, LEADER = Role.FOLLOWER, Role.LEADER
 
 
 def tick(raft: Raft) -> None:
-    """One tick has passed."""
+    """Advance the node's timers by one tick, and campaign if the election timeout has expired."""
     raft.election_elapsed += 1
     raft.promised_ticks = max(0, raft.promised_ticks - 1)
     if raft.role is Role.LEADER:
@@ -36,10 +36,10 @@ def tick(raft: Raft) -> None:
 
 
 def step(raft: Raft, message: Message) -> None:
-    """Take a message in: first what its term says (Raft §5.1), then what it asks."""
+    """Process a message: compare its term with ours (Raft §5.1), then dispatch it by type and role."""
     kind = message.type
     if raft.promised_ticks and (kind is VOTE or kind is PRE_VOTE) and message.context != TRANSFER:
-        return  # It belongs to a leader's lease. Stickiness does not suffice: with a later term it is forgotten.
+        return  # We promised not to vote. Leader stickiness is not enough, because a higher term resets it.
     if message.term and message.term != raft.term:
         if message.term > raft.term:
             if not _step_higher(raft, message):
@@ -47,14 +47,14 @@ def step(raft: Raft, message: Message) -> None:
         else:
             _step_lower(raft, message)
             return
-    # What comes for every entry goes its way directly; the rest by the table.
+    # Dispatch the frequent types directly, and the others through the handler tables.
     if kind is APP_RESP and raft.role is LEADER:
         leader.on_append_response(raft, message)
     elif kind is APP and raft.role is FOLLOWER:
         follower.on_append(raft, message)
     elif kind is VOTE or kind is PRE_VOTE:
         if message.context == TRANSFER:
-            raft.transferred = True  # Also if the successor's first append has overtaken this request.
+            raft.transferred = True  # Set here too, because the new leader's first append may arrive first.
         raft.election.answer(raft, message)
     else:
         if raft.role is LEADER:
@@ -68,18 +68,18 @@ def step(raft: Raft, message: Message) -> None:
 
 
 def _step_higher(raft: Raft, message: Message) -> bool:
-    """A later term; return False if the message is to be ignored."""
+    """Handle a term higher than ours; return False if the message must be ignored."""
     kind = message.type
     if kind is PRE_VOTE:
-        return not raft.election.ignores(raft, message)  # It asks about a term that has not begun.
+        return not raft.election.ignores(raft, message)  # A pre-vote does not start its term.
     if kind is VOTE:
         if raft.election.ignores(raft, message):
             return False
         raft.become_follower(message.term, NO_NODE)
     elif kind is PRE_VOTE_RESP and not message.reject:
-        pass  # It grants a term that we asked about and have not begun.
+        pass  # A granted pre-vote carries the future term that we asked about.
     elif kind is APP or kind is HEARTBEAT or kind is SNAP:
-        is_successor = message.sender == raft.transferee  # Its heartbeat may overtake its request for a vote.
+        is_successor = message.sender == raft.transferee  # Its heartbeat may arrive before its vote request.
         raft.become_follower(message.term, message.sender)
         raft.transferred = is_successor
     else:
@@ -88,26 +88,26 @@ def _step_higher(raft: Raft, message: Message) -> bool:
 
 
 def _step_lower(raft: Raft, message: Message) -> None:
-    """An earlier term: mostly stale, but a stuck leader must learn that its time is over."""
+    """Handle a message with a lower term: ignore it, or respond so that the sender learns our term."""
     kind = message.type
     if kind is APP or kind is HEARTBEAT:
-        # With stickiness, a node of a higher term cannot get through to the others: they ignore its requests while
-        # they hear this leader. Only the leader can let it back in, by stepping down. Who abstains never requests.
+        # Tell the stale leader our term, so that it steps down. Nothing else lets this node rejoin: with leader
+        # stickiness the others ignore its vote requests, and an abstaining node sends none.
         if raft.config.check_quorum or raft.config.pre_vote or raft.abstains:
             raft.send_after_append(Message(APP_RESP, to=message.sender))
     elif kind is PRE_VOTE:
-        # Or two nodes of which one has the higher term, the other the better log, could wait for ever.
+        # Reject explicitly. Otherwise a node with the higher term and one with the better log could deadlock.
         raft.send_after_append(Message(PRE_VOTE_RESP, to=message.sender, reject=True))
 
 
-# Answers of the driver's workers.
+# Responses from the driver's workers.
 
 
 def stored(raft: Raft, message: Message) -> None:
-    """The append worker has done a write that this answer was attached to.
+    """Handle the append worker's response to a completed write.
 
-    An acknowledgement of an earlier term says nothing of the entries: they may have been replaced since, and even
-    replaced back (the ABA problem). A snapshot is committed state, whatever the term.
+    A response from an earlier term proves nothing about the entries: they may have been replaced since, and even
+    restored again (the ABA problem). A snapshot is committed state, so it counts in any term.
     """
     if message.index and message.term == raft.term:
         raft.raftlog.stable_to(message.index, message.log_term)
@@ -120,7 +120,7 @@ def stored(raft: Raft, message: Message) -> None:
 
 
 def applied(raft: Raft, index: int) -> None:
-    """The state machine has applied all up to `index`."""
+    """Record that the state machine has applied the log up to `index`."""
     payload_bytes = raft.raftlog.applied_to(index)
     raft.uncommitted_bytes = max(0, raft.uncommitted_bytes - payload_bytes)
     _applied_more(raft)
@@ -139,14 +139,14 @@ def _applied_more(raft: Raft) -> None:
 
 
 def apply_conf_change(raft: Raft, change: ConfChangeV2) -> ConfState:
-    """Switch to the membership that a committed change makes.
+    """Apply a committed membership change, and return the resulting membership.
 
     Raises:
-        InvalidConfChange: it makes none; nothing has changed.
+        InvalidConfChange: the change is not valid for this membership. Nothing has changed.
     """
     if raft.superseded is not None:
-        # Handed out before the snapshot came. It holds this change already; until it is stored, and if this node
-        # crashes before that, the state machine is where its entries have brought it.
+        # The driver got this entry before a snapshot arrived that already includes the change. Until the snapshot is
+        # stored, or if the node crashes first, the state machine keeps the membership from its own entries.
         raft.superseded, _ = raft.superseded.applied(change)
         return raft.superseded.conf_state()
     membership, fresh = raft.tracker.membership.applied(change)
@@ -160,7 +160,7 @@ def _membership_changed(raft: Raft) -> None:
         return
     own = raft.tracker.progress.get(raft.id)
     if own is None or own.is_learner:
-        # Removed or demoted. Until it steps down it leads on without counting itself (thesis §4.2.2).
+        # The leader was removed or demoted. Until it steps down, it leads without counting itself (thesis §4.2.2).
         if raft.config.step_down_on_removal:
             raft.become_follower(raft.term, NO_NODE)
         return

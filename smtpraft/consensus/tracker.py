@@ -1,4 +1,4 @@
-"""The members as this node sees them: who they are, what the leader knows of their logs, how an election goes."""
+"""Tracks the membership, the replication progress of each member, and the votes of an election."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from smtpraft.fastlog import quorum_index
 from smtpraft.types import NodeId, node_order
 
 EVERYTHING: Final = 2**64 - 1
-"""What an empty voter set has committed. Only the half of a joint membership that is not there is ever empty."""
+"""The commit index of an empty voter set, which restricts nothing. The outgoing set is empty unless joint."""
 
 
 class VoteResult(enum.Enum):
@@ -29,7 +29,7 @@ def majority_index(matched: Sequence[int]) -> int:
 
 
 def joint_index(incoming: Sequence[int], outgoing: Sequence[int]) -> int:
-    """Return the highest index that majorities of both voter sets have; an absent `outgoing` is empty."""
+    """Return the highest index that majorities of both voter sets have. `outgoing` is empty unless joint."""
     index = majority_index(incoming)
     return min(index, quorum_index(outgoing)) if outgoing else index
 
@@ -82,19 +82,19 @@ class Tracker:
         self.membership = Membership()
         self.progress: dict[NodeId, Progress] = {}
         self.peers: tuple[Progress, ...] = ()
-        """All but this node."""
+        """The progress of every member except this node."""
         self.votes: dict[NodeId, bool] = {}
         self._incoming: tuple[Progress, ...] = ()
         self._outgoing: tuple[Progress, ...] = ()
 
     def install(self, membership: Membership, fresh: frozenset[NodeId], last_index: int) -> None:
-        """Switch to another membership; what is known of a member stays, unless it is in `fresh`."""
+        """Switch to another membership. Members keep their progress, unless they are in `fresh`."""
         progress = {}
         for node in sorted(membership.tracked, key=node_order):
             known = None if node in fresh else self.progress.get(node)
             if known is None:
                 known = Progress(node, max(last_index, 1), self._inflights())
-                # Or the next check of the quorum would count it as silent before it could say a word.
+                # Otherwise the next quorum check could count the new member as down before it can respond.
                 known.recent_active = True
             known.is_learner = node in membership.learners
             progress[node] = known
@@ -108,7 +108,7 @@ class Tracker:
         return Inflights(self._max_inflight_messages, self._max_inflight_bytes)
 
     def reset(self, last_index: int) -> None:
-        """A term or a role begins: no votes, nothing known of anybody but oneself."""
+        """Clear the votes and the progress of all peers, for a new term or role."""
         self.votes.clear()
         for progress in self.progress.values():
             progress.reset(last_index)
@@ -121,7 +121,7 @@ class Tracker:
         index = EVERYTHING
         matched = []
         for progress in self._incoming:
-            matched.append(progress.match_index)  # noqa: PERF401  a comprehension is a scope of its own, without types
+            matched.append(progress.match_index)  # noqa: PERF401  Cython types do not reach into a comprehension
         if matched:
             index = quorum_index(matched)
         if self._outgoing:
@@ -129,7 +129,7 @@ class Tracker:
         return index
 
     def acknowledged(self, counters: dict[NodeId, int]) -> int:
-        """Return the highest counter that majorities of both voter sets have reached; who is not there has 0."""
+        """Return the highest counter that majorities of both voter sets have reached. A missing voter counts as 0."""
         index = EVERYTHING
         for voters in (self._incoming, self._outgoing):
             if voters:
@@ -137,12 +137,12 @@ class Tracker:
         return index
 
     def quorum_active(self) -> bool:
-        """True if a majority has been heard from since the last check."""
+        """True if a majority has responded since the last quorum check."""
         active = {progress.id: progress.recent_active for progress in self.progress.values()}
         return joint_vote(self.membership.incoming, self.membership.outgoing, active) is VoteResult.WON
 
     def election(self) -> VoteResult:
-        """Return how the election stands."""
+        """Return the result of the election so far."""
         return joint_vote(self.membership.incoming, self.membership.outgoing, self.votes)
 
     @property
