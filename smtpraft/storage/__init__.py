@@ -1,4 +1,4 @@
-"""What survives power loss: the write-ahead log, its writer, and the identity of a data directory."""
+"""Durable storage: the write-ahead log, its writer, and the identity of a data directory."""
 
 from __future__ import annotations
 

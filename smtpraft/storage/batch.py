@@ -1,24 +1,25 @@
-"""One write of the log: a header that vouches for what is behind it, then the entries' own bytes.
+"""The format of a batch, the unit of one log write: a checksummed header followed by the encoded entries.
 
 Batch, big endian, at a multiple of 4096 in its segment, 152 bytes before the entries, zeros after them up to the next:
     magic u32 | crc u32 | salt u64 | number u64 | durable u64 | first_index u64 | last_index u64 | floor u64 |
     entries_bytes u32 | entries_crc u32 | previous_crc u32 | vote_length u8 | zero u8[3] |
     term u64 | commit u64 | vote u8[64] | entries
 
-`crc` is CRC-32C over bytes 8 to 152. `entries_crc` is CRC-32C over the `crc` fields of the entries, in order: it binds
-these entries to this header without reading their bytes a second time; each entry checks its own.
+`crc` is CRC-32C over bytes 8 to 152. `entries_crc` is CRC-32C over the `crc` fields of the entries, in order. It binds
+the entries to this header without a second pass over their bytes, which each entry's own checksum covers.
 
-    number         1 for a log's first batch, then one more each; never used again, but for a batch lost in a torn tail
-    durable        the last batch that was synced when this one was written: all up to it must be there for ever after
-    first_index    0 and 0 when the batch has no entries; if not after the last so far, the rest is replaced
-    floor          sequence of the oldest segment that still counts; those before it were compacted
+    number         counts up from 1; a number is reused only if its batch was lost in a torn tail
+    durable        the last batch that was synced when this one was written; recovery must find all batches up to it
+    first_index    0, like `last_index`, without entries; if the log already has this index, it is truncated there
+    floor          sequence number of the oldest live segment; earlier segments were compacted
     previous_crc   `crc` of batch `number - 1`
-    salt           of the segment, so that what a recycled file held before never passes for a batch of today
-    term, commit, vote   the hard state as of this batch (Raft Figure 2), in every batch
+    salt           the segment's salt, so that old data in a recycled file is never mistaken for a current batch
+    term, commit, vote   the hard state as of this batch (Raft Figure 2), repeated in every batch
 
-Whole pages, for three reasons. A torn write, whatever it does to the page it tears, harms no batch written before it. A
-page that is replaced whole need not be read from the disk first, which the kernel does when a recycled segment has left
-its cache. And a page that is lost or damaged never takes a batch and the one that vouches for it together.
+Batches fill whole pages, for three reasons. A torn write cannot harm an earlier batch, whatever it does to the torn
+page. The kernel need not read a page from disk before overwriting all of it, as it otherwise would once a recycled
+segment has left the page cache. And one lost or damaged page never destroys both a batch and the later batch that
+proves it was synced.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ _PREFIX: Final = struct.Struct(">4sI")
 
 
 class HardState(NamedTuple):
-    """What must be on disk before an answer leaves (Raft Figure 2). `commit` may lag; term and vote may not."""
+    """The Raft state that must be on disk before a response is sent (Raft Figure 2). Only `commit` may lag."""
 
     term: int = 0
     vote: str = ""
@@ -50,7 +51,7 @@ class HardState(NamedTuple):
 
 
 class BatchHeader(NamedTuple):
-    """The header of one batch; the module's docstring says what the fields mean."""
+    """The header of one batch. The module docstring describes the fields."""
 
     salt: int
     number: int
@@ -67,12 +68,12 @@ class BatchHeader(NamedTuple):
 
     @property
     def size_bytes(self) -> int:
-        """Bytes of the whole batch: header, entries and what aligns the next one."""
+        """The size of the whole batch: header, entries and padding."""
         return batch_size_bytes(self.entries_bytes)
 
 
 def batch_size_bytes(entries_bytes: int) -> int:
-    """Return the bytes that a batch with so many bytes of entries takes."""
+    """Return the size of a batch with `entries_bytes` of entries, including header and padding."""
     return -(-(BATCH_HEADER_BYTES + entries_bytes) // BATCH_ALIGN_BYTES) * BATCH_ALIGN_BYTES
 
 
@@ -130,7 +131,7 @@ def decode_header(data: Buffer) -> BatchHeader | None:
 
 
 class Survey(NamedTuple):
-    """What a walk along the records of some entries found. Checks sizes and numbers, not the records' checksums."""
+    """A summary of a run of encoded entries. Their sizes and indexes were checked, but not their checksums."""
 
     first_index: int
     last_index: int
@@ -139,11 +140,11 @@ class Survey(NamedTuple):
     entries_bytes: int
     entries_crc: int
     ends: array[int]
-    """Where each record ends, in bytes from the first one."""
+    """The end offset of each record, counted from the start of the first."""
 
 
 def survey(spans: Sequence[Buffer]) -> Survey | None:
-    """Walk along encoded entries, given in pieces of whole records; None if they are not that."""
+    """Summarise encoded entries, given as buffers of whole records. Return None if they are malformed."""
     found = fastlog.survey(spans)
     if found is None:
         return None
@@ -155,7 +156,7 @@ def survey(spans: Sequence[Buffer]) -> Survey | None:
 def header_of(
     found: Survey | None, salt: int, number: int, durable: int, floor: int, previous_crc: int, hard_state: HardState
 ) -> BatchHeader:
-    """Return the header of a batch with these entries, or with none."""
+    """Build the header of a batch with the entries summarised in `found`, or with no entries if that is None."""
     if found is None:
         return BatchHeader(salt, number, durable, 0, 0, floor, 0, 0, previous_crc, hard_state)
     return BatchHeader(

@@ -1,7 +1,7 @@
-"""File descriptors for the log when there are no others: clients, or what else runs here, may have taken all.
+"""A reserve of file descriptors for the log, in case clients or other processes use up all the rest.
 
-A log that cannot open its next segment can vote no more. So some descriptors are held in reserve, on nothing; whoever
-opens a file for the log takes one of them when the system refuses, and waits a while if they are used up.
+A node that cannot open its next log segment can no longer vote. So a few descriptors are kept open on /dev/null. When
+the system refuses to open a file for the log, one of them is released. If the reserve is empty too, the caller waits.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _held: list[int] = []
 
 
 def open_file(path: str, flags: int, mode: int = 0o600) -> int:
-    """As `os.open`, with a descriptor of the reserve if need be; waits up to `WAIT_S` if that is used up, too.
+    """Like `os.open`, but fall back on the reserve, and retry for up to `WAIT_S` if the reserve is empty.
 
     Raises:
         OSError: as `os.open`.

@@ -1,12 +1,12 @@
-"""The disk as the write-ahead log sees it, and the real one.
+"""The `Disk` and `File` interfaces that the write-ahead log uses, and their real implementations.
 
-Paths are strings. Everything here blocks. What a call promises after a power loss:
-    File.sync           the file's bytes and its length, not its name
-    Disk.sync_directory the names in one directory
-    rename              old name or new, never neither or half; which one is open until the directory is synced
-    anything else       nothing: any part of it, in any order, may be on the disk or not
+Paths are strings. Every call blocks. These are the guarantees after a power loss:
+    File.sync           the file's contents and length are durable, but not its name
+    Disk.sync_directory the names in one directory are durable
+    rename              the file has either the old or the new name; which is undecided until the directory is synced
+    anything else       no guarantee: any part of it may have reached the disk, in any order
 
-Assumed of the hardware: a write that is torn harms nothing outside the pages of 4096 bytes that it was to write.
+The hardware assumption: a torn write damages nothing outside the 4096-byte pages that it was writing.
 """
 
 from __future__ import annotations
@@ -28,25 +28,25 @@ log = logging.getLogger(__name__)
 Buffer = bytes | bytearray | memoryview
 
 UNREADABLE: Final = frozenset({errno.EIO, errno.ENODATA, errno.EILSEQ, errno.EBADMSG, errno.EUCLEAN})
-"""What a read fails with when the device, or the file system, cannot give back what was written."""
+"""The errno values of a read when the device or the file system cannot return the stored data."""
 
 _IOVECS_MAX: Final = 1024  # IOV_MAX on Linux
-# Zeros are written and synced in portions, so that the log's own syncs do not queue behind all of them. Measured with a
-# log that syncs 8 KiB beside it: portions of 4 MiB make its median sync 2.7 ms, of 256 KiB 0.22, with pauses 0.14.
+# Zeros are written and synced in chunks, so that the log's own syncs do not queue behind them. The median 8 KiB sync of
+# a concurrent log takes 2.7 ms with 4 MiB chunks, 0.22 ms with 256 KiB chunks, and 0.14 ms with pauses between those.
 _ZEROS: Final = bytes(256 * 1024)
 _PAGE_BYTES: Final = 4096
-_FOLIO_BYTES_MAX: Final = 2 * 1024 * 1024  # Linux caches in pieces up to this size, and drops only whole ones
+_FOLIO_BYTES_MAX: Final = 2 * 1024 * 1024  # Linux caches files in folios up to this size, and drops only whole ones
 
 
 class File(Protocol):
-    """An open file. Reads and writes carry their position, so threads may share it."""
+    """An open file. Reads and writes take an explicit offset, so threads may share it."""
 
     @property
     def path(self) -> str:
-        """The path it was opened by; a rename does not change it."""
+        """The path that the file was opened with. A rename does not change it."""
 
     def size_bytes(self) -> int:
-        """Return its length."""
+        """Return the file's length."""
 
     def pread(self, length: int, offset: int) -> bytes:
         """Return `length` bytes at `offset`, fewer only at the end of the file."""
@@ -55,26 +55,26 @@ class File(Protocol):
         """Write all of `buffers`, one after the other, at `offset`."""
 
     def sync(self) -> None:
-        """Return when every byte written so far would survive a power loss. After an error nothing is known."""
+        """Make every byte written so far durable. After an error, the state on disk is unknown."""
 
     def drop_cache(self, offset: int = 0, length: int = 0) -> None:
-        """Have later reads of these bytes (0: all to the end) come from the device, as far as the system can."""
+        """Evict this range from the page cache, if possible, so that reads hit the device. Length 0: to the end."""
 
     def close(self) -> None:
-        """Close it; once is enough, twice is harmless."""
+        """Close the file. Idempotent."""
 
 
 class Disk(Protocol):
-    """A place for files. Errors are OSError with the `errno` of POSIX."""
+    """A file system. Errors are raised as OSError with a POSIX `errno`."""
 
     def make_directory(self, path: str) -> None:
-        """Make a directory and those above it, durably; harmless if it is there."""
+        """Durably create a directory and its parents, unless it exists."""
 
     def list_directory(self, path: str) -> list[str]:
         """Return the names in a directory, sorted."""
 
     def sync_directory(self, path: str) -> None:
-        """Return when the names in the directory would survive a power loss."""
+        """Make the names in a directory durable."""
 
     def open(self, path: str) -> File:
         """Open an existing file for reading and writing."""
@@ -83,19 +83,19 @@ class Disk(Protocol):
         """Create a file that does not exist yet."""
 
     def allocate_zeroed(self, file: File, size_bytes: int, *, gently: Event | None = None) -> None:
-        """Fill a new file with zeros up to `size_bytes` and sync it, so that writing into it needs no more room.
+        """Fill a new file with `size_bytes` of zeros and sync it, so that later writes need no more disk space.
 
-        With `gently` it leaves the disk to others three quarters of the time, and gives up once that is set.
+        With `gently`, pause three quarters of the time to leave the disk to others, and stop once that event is set.
 
         Raises:
-            OSError: also ECANCELED, if it gave up.
+            OSError: the disk failed, or (ECANCELED) `gently` was set.
         """
 
     def reserve(self, file: File, size_bytes: int) -> None:
-        """Set room aside for `size_bytes` of a new file, which read as zeros, and sync that: quick, where it can be."""
+        """Allocate `size_bytes` for a new file and sync it. It reads as zeros, which are written only if necessary."""
 
     def rename(self, source: str, target: str) -> None:
-        """Give a file another name in the same directory, atomically."""
+        """Atomically rename a file within its directory."""
 
     def unlink(self, path: str) -> None:
         """Remove a file."""
@@ -105,7 +105,7 @@ class Disk(Protocol):
 
 
 class RealFile:
-    """A file of the operating system."""
+    """A `File` backed by a file descriptor."""
 
     __slots__ = ("_fd", "_path")
 
@@ -118,7 +118,7 @@ class RealFile:
         return self._path
 
     def fileno(self) -> int:
-        """Return its descriptor."""
+        """Return the file descriptor."""
         return self._fd
 
     def size_bytes(self) -> int:
@@ -150,13 +150,13 @@ class RealFile:
             written += os.pwrite(self._fd, rest[written:], offset + written)
 
     def sync(self) -> None:
-        # The segments are filled with zeros beforehand: no length to store, so fdatasync has one journey to make.
+        # Segments are preallocated, so their length never changes and fdatasync needs only one trip to the disk.
         os.fdatasync(self._fd)
 
     def drop_cache(self, offset: int = 0, length: int = 0) -> None:
         first = offset - offset % _FOLIO_BYTES_MAX
         end = -(-(offset + length) // _FOLIO_BYTES_MAX) * _FOLIO_BYTES_MAX
-        with suppress(OSError):  # Advice; some file systems do not take it.
+        with suppress(OSError):  # Only a hint, which some file systems reject.
             os.posix_fadvise(self._fd, first, end - first if length else 0, os.POSIX_FADV_DONTNEED)
 
     def close(self) -> None:
@@ -166,7 +166,7 @@ class RealFile:
 
 
 class RealDisk:
-    """The file systems of this machine."""
+    """A `Disk` backed by the operating system's file system."""
 
     def make_directory(self, path: str) -> None:
         path = os.path.abspath(path)
@@ -197,8 +197,8 @@ class RealDisk:
 
     def allocate_zeroed(self, file: File, size_bytes: int, *, gently: Event | None = None) -> None:
         assert isinstance(file, RealFile)
-        # Reserve first: one piece on the disk, and a full disk says so before anything is written. Then write zeros: a
-        # reserved block still costs a journal entry at its first write: 0.20 ms an fdatasync instead of 0.10.
+        # Allocate first: the file is contiguous, and a full disk fails before anything is written. Then write zeros,
+        # because the first write to a merely allocated block costs a journal entry (0.20 ms per fdatasync, not 0.10).
         _reserve(file._fd, size_bytes)
         for offset in range(0, size_bytes, len(_ZEROS)):
             began = monotonic()
@@ -226,7 +226,7 @@ class RealDisk:
 
 
 def pread_sound(file: File, length: int, offset: int) -> bytes:
-    """As `File.pread`, with zeros for pages that the device cannot read: no checksum takes them for what was written.
+    """Like `File.pread`, but return zeros for unreadable pages. They then fail the caller's checksum.
 
     Raises:
         OSError: the disk fails in another way.
@@ -252,7 +252,7 @@ def pread_sound(file: File, length: int, offset: int) -> bytes:
 
 
 def _reserve(fd: int, size_bytes: int) -> bool:
-    """Have the file system set room aside; return whether it can do such a thing."""
+    """Allocate disk space with posix_fallocate; return False if the file system does not support it."""
     try:
         os.posix_fallocate(fd, 0, size_bytes)
     except OSError as error:

@@ -1,4 +1,4 @@
-"""What can go wrong with a node's disk, by what the node may still do about it."""
+"""Storage errors, classified by what the node can still do afterwards."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ from smtpraft.errors import Fatal, NewerFormat, SmtpRaftError
 
 
 class WalCorrupt(Fatal):
-    """The log lacks something that had been synced: the node must not vote or lead as though it had never existed.
+    """The log has lost synced data. The node must not vote or lead as if that data had never existed.
 
-    `file` and `offset` say where the first bad bytes are, `lost_first` to `lost_last` which entries are not to be had.
-    The range is empty (`lost_first > lost_last`) if what is lost holds no entries, as a vote does. Nothing was changed.
+    `file` and `offset` locate the first bad bytes. `lost_first` to `lost_last` are the missing entries; the range is
+    empty (`lost_first > lost_last`) if no entries were lost, for example only a vote. Nothing on disk was changed.
     """
 
     def __init__(self, reason: str, file: str, offset: int, lost_first: int, lost_last: int) -> None:
@@ -35,19 +35,19 @@ class WalNewer(NewerFormat):
 
 
 class WalFailed(Fatal):
-    """A write or sync failed: what is on disk is unknown, and asking again would get a lie (the kernel forgets)."""
+    """A write or sync failed, so the state on disk is unknown. A retry could falsely succeed, and is never made."""
 
 
 class WalFull(SmtpRaftError):
-    """There is no room for the next segment. Nothing was written; the same write may succeed later."""
+    """There is no disk space for the next segment. Nothing was written; the same write may succeed later."""
 
 
 class WalReadOnly(WalFull):
-    """The file system is read-only, and refused a write as a whole. The same write may succeed later."""
+    """The file system is read-only. Nothing was written; the same write may succeed later."""
 
 
 class DirectoryInUse(SmtpRaftError):
-    """Another process works in this data directory."""
+    """Another process has locked this data directory."""
 
 
 class IdentityMismatch(SmtpRaftError):

@@ -1,4 +1,4 @@
-"""Group commit: what was submitted one by one and goes to the disk as one batch. No thread, no clock."""
+"""Group commit: merges queued write requests into one batch. Uses no threads and no clock."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ Done = Callable[[], None]
 
 
 class WriteRequest(NamedTuple):
-    """Entries and hard state to be written, as `Wal.write` takes them; `done` is to be called when they are."""
+    """The arguments of one `Wal.write`, with a `done` callback to call when the write has finished."""
 
     spans: Sequence[Buffer]
     first_index: int
@@ -24,11 +24,11 @@ class WriteRequest(NamedTuple):
     done: Done
     since: float
     job: Done | None = None
-    """Work to be done in its place in the order, alone, instead of a write."""
+    """If set, a function to run instead of a write. It runs alone, at its position in the queue."""
 
 
 def gather(waiting: Iterable[WriteRequest], batch_bytes_max: int) -> list[WriteRequest]:
-    """Return what can go out as one batch: the first of those that wait, and what continues it."""
+    """Return the longest prefix of `waiting` that can be written as one batch."""
     group: list[WriteRequest] = []
     last_index = size_bytes = 0
     for item in waiting:
@@ -36,7 +36,7 @@ def gather(waiting: Iterable[WriteRequest], batch_bytes_max: int) -> list[WriteR
             return group or [item]
         if item.spans:
             if last_index and item.first_index != last_index + 1:
-                break  # A truncation, which begins a batch.
+                break  # A truncation must start a new batch.
             if group and size_bytes + item.size_bytes > batch_bytes_max:
                 break
             last_index = item.last_index
@@ -46,8 +46,7 @@ def gather(waiting: Iterable[WriteRequest], batch_bytes_max: int) -> list[WriteR
 
 
 def write_group(wal: Wal, group: Sequence[WriteRequest]) -> None:
-    """Write a group as one batch, and sync it if one of its members wants that; or do its one job. All of it is done
-    on return.
+    """Write a group as one batch, and sync it if any request asks for that. If the group is a job, run the job.
 
     Raises:
         WalFull, WalFailed, Stopped: as `Wal.write`.
@@ -66,5 +65,5 @@ def write_group(wal: Wal, group: Sequence[WriteRequest]) -> None:
             last_index = item.last_index
         hard_state = item.hard_state or hard_state
         sync = sync or item.sync
-    if spans or hard_state is not None or sync:  # Else only the order was wanted.
+    if spans or hard_state is not None or sync:  # Otherwise the requests only waited for earlier ones.
         wal.write(spans, first_index, last_index, hard_state, sync)

@@ -1,17 +1,17 @@
-"""What becomes of a log that lost something synced: the sound part stays, the rest is put aside, the node abstains.
+"""Repair of a log that lost synced data: keep the intact prefix, set the rest aside, and abstain from elections.
 
     found            wal/1 wal/2 wal/3 wal/4      a bad batch in the middle of 3
-    1  promise       term + 1, and to abstain through the highest term known: durable before anything else changes
-    2  put aside     wal/4 → 4.lost
-    3  the sound     a new file with what comes before the bad batch; wal/3 → 3.lost; the file → wal/3
-    4  goes on       behind that, in the new term
+    1  promise       durably record term + 1, and abstention through the highest known term, before any other change
+    2  set aside     wal/4 → 4.lost
+    3  keep prefix   copy what precedes the bad batch to a new file; wal/3 → 3.lost; the new file → wal/3
+    4  continue      append after the prefix, in the new term
 
-A crash anywhere in between leaves the promise and a log that is as sound, and perhaps shorter: an abstaining node may
-forget anything. When it has got back from the others what it lost, the damaged segment is kept as `.damaged` for
-people to look at, and what else was put aside is removed.
+A crash at any point leaves the promise and a valid log that may be shorter. That is safe, because an abstaining node
+may forget anything. Once the node has got the lost entries back from its peers, the damaged segment is kept as
+`.damaged` for inspection, and the other `.lost` files are removed.
 
-This is safe because the log is not the only place that knows the term (see `promises`): whoever leads a later term was
-elected without this node, so it has all that this node ever helped to commit (`Raft.abstains`).
+The repair is safe because the term is also stored outside the log (see `promises`). The leader of any later term was
+elected without this node's vote, so it has every entry that this node helped to commit (`Raft.abstains`).
 """
 
 from __future__ import annotations
@@ -36,12 +36,14 @@ _COPY_BYTES: Final = 1024 * 1024
 
 
 def reconcile(state: Replayed | None, promises: Promises, directory: str, names: list[str]) -> HardState:
-    """Compare a log that was read whole, or that is new, with what was promised; return the hard state that counts.
+    """Check a fully replayed or new log against the `promises` file; return the hard state to start from.
 
-    A vote that a torn tail took along is in the promise: it goes on to count, whether its answer left or not.
+    A vote that was lost with a torn tail is still in `promises`. It remains binding, whether or not the response was
+    sent.
 
     Raises:
-        WalCorrupt: the log ends before a segment that had been begun, or nobody can tell what was promised.
+        WalCorrupt: the log lacks a segment or batch that `promises` records, the two disagree on a vote, or
+            `promises` is unreadable during a repair.
     """
     promise = promises.current
     if promise is None and any(name.endswith(LOST_SUFFIX) for name in names):
@@ -49,7 +51,7 @@ def reconcile(state: Replayed | None, promises: Promises, directory: str, names:
         raise WalCorrupt(reason, directory, 0, 1, 0)
     if state is None:
         if promise is None:
-            promises.receipt(0)  # The log begins, and counts from there.
+            promises.receipt(0)  # A new log numbers its batches from the start.
             return HardState()
         raise WalCorrupt("all segments are missing", directory, 0, promise.base_index + 1, promise.base_index + 1)
     if promise is not None and state.segments[-1].header.sequence < promise.segment:
@@ -69,13 +71,13 @@ def reconcile(state: Replayed | None, promises: Promises, directory: str, names:
     if promise.term > found.term or (promise.term == found.term and promise.vote):
         found = found._replace(term=promise.term, vote=promise.vote)
     if promise.abstain_term and found.term <= promise.abstain_term:
-        # What was under way when a loss was noted was written after the note, in the old term.
+        # A write that was in flight when the loss was recorded reached the log afterwards, with the old term.
         found = found._replace(term=promise.abstain_term + 1, vote="")
     return found
 
 
 def renounce(promises: Promises, state: Replayed | None, promise: Promise) -> HardState:
-    """Promise, durably, to abstain: before anything of the damaged log is touched. Return the new hard state.
+    """Durably record that the node abstains, and return the new hard state. Call before changing the damaged log.
 
     Raises:
         OSError: the disk failed.
@@ -83,20 +85,20 @@ def renounce(promises: Promises, state: Replayed | None, promise: Promise) -> Ha
     left = state.hard_state if state is not None else HardState()
     through = max(1, promise.term, left.term, promise.abstain_term)
     segment = state.segments[-1].header.sequence if state is not None else promise.segment
-    promises.receipt(0)  # What it names is put aside.
+    promises.receipt(0)  # The batch that the old receipt names is about to be set aside.
     promises.write(replace(promise, term=through + 1, vote="", segment=segment, abstain_term=through, durable=0))
     if state is None:
         return HardState(through + 1, "", promise.base_index)
-    # What was compacted was committed, even if the part that is left does not say so yet.
+    # Compacted entries were committed, even if the commit index in the remaining log is lower.
     base = state.segments[0].header.prev_index
     return HardState(through + 1, "", max(base, min(left.commit, state.last_index)))
 
 
 def put_aside(disk: Disk, directory: str, names: list[str], state: Replayed | None, spares: SparePool) -> None:
-    """Leave of the segments only the sound part, which can be written on.
+    """Rename the damaged and later segments to `.lost`, leaving an intact prefix that can be appended to.
 
     Raises:
-        OSError: the disk failed, or has no room for a copy of the sound part of one segment.
+        OSError: the disk failed, or has no space for a copy of the intact part of one segment.
     """
     kept = {segment.name for segment in state.segments} if state is not None else set()
     floor = state.segments[0].header.sequence if state is not None else 0
@@ -129,10 +131,10 @@ def _copy(source: File, target: File, size_bytes: int) -> None:
 
 
 def clear_away(disk: Disk, directory: str) -> None:
-    """The lost is back: keep the segment that was damaged, the oldest put aside, and remove the rest.
+    """Clean up after a repair: keep the oldest `.lost` segment, the damaged one, as `.damaged`; remove the others.
 
     Raises:
-        OSError: the disk failed. Some of it may be done; the rest can be done at another time.
+        OSError: the disk failed. The cleanup may be incomplete, and can be repeated later.
     """
     names = disk.list_directory(directory)
     lost = [name for name in names if name.endswith(LOST_SUFFIX)]
@@ -149,7 +151,7 @@ def clear_away(disk: Disk, directory: str) -> None:
 
 
 def forget_damaged(disk: Disk, directory: str) -> None:
-    """Remove what is kept for people to look at, and nothing that the node itself may need again.
+    """Remove the damaged segments and torn tails that are kept only for inspection.
 
     Raises:
         OSError: the disk failed.

@@ -1,17 +1,18 @@
-"""Whose data directory this is: `identity.json`, and a lock so that two processes never share it.
+"""Ownership of a data directory: `identity.json`, and a lock so that two processes never share the directory.
 
 The file is one JSON object: `format` (1), `cluster_id` (hex), `cluster_name`, `node_id`, `election` (`raft` or
-`lowest-id`), `incarnation` (hex), `standing`, `founders`, `company` (are there other members?), and `sum`, a CRC-32C of
-all else. A node that votes with another node's log, or leads by another rule on a log that Raft has written, can lose
-what was acknowledged; so can one that votes with an empty log in the place of one that it has lost. Therefore each
-directory has an *incarnation*, a random number that is born with it and never changes, and a *standing*: as what its
-node may take part.
+`lowest-id`), `incarnation` (hex), `standing`, `founders`, `company` (true if there are other members), and `sum`, a
+CRC-32C of the other fields.
 
-    fresh ──▶ founder   every founding member was there, and fresh as well; `founders` has the incarnation of each
-      │ └───▶ admitted  the cluster knows this incarnation: its log says who votes
-    upgraded            written by a release without incarnations: what the configuration lists are the first voters
-    restored            made from a snapshot of another cluster: the same
-    any ────▶ removed   the cluster has let this incarnation go, for good
+Acknowledged entries can be lost if a node votes with another node's log, uses another election rule on a log that Raft
+wrote, or votes with an empty log after losing its own. So each directory has an *incarnation*, a random number that is
+chosen when the directory is created and never changes, and a *standing*, which says how its node may take part:
+
+    fresh ──▶ founder   all founding members were present and fresh too; `founders` has the incarnation of each
+      │ └───▶ admitted  the cluster knows this incarnation; the cluster's log determines the voters
+    upgraded            written by a release without incarnations; the configured members are the first voters
+    restored            created from a snapshot of another cluster; the configured members are the first voters
+    any ────▶ removed   the cluster has removed this incarnation permanently
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ LOG_DIRECTORY: Final = "wal"
 
 
 class Standing(enum.Enum):
-    """As what the node of a directory may take part; see above."""
+    """How the node of a data directory may take part in the cluster. The module docstring describes the values."""
 
     FRESH = "fresh"
     FOUNDER = "founder"
@@ -50,7 +51,7 @@ class Standing(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class Facts:
-    """What `identity.json` says. `founders` has the incarnation of each founding node once this one is a founder."""
+    """The contents of `identity.json`. On a founder, `founders` maps each founding node to its incarnation."""
 
     cluster_id: bytes
     node_id: str
@@ -60,14 +61,14 @@ class Facts:
     standing: Standing = Standing.FRESH
     founders: Mapping[str, int] = field(default_factory=dict)
     company: bool = False
-    """As far as this node knows it is not the only member, whatever its configuration says: it may heal from others."""
+    """True if the node knows of other members, whatever its configuration says. It can then repair its log."""
 
 
 class Identity:
-    """A data directory that is ours, and locked, until `close`."""
+    """A data directory that belongs to this node and is locked until `close`."""
 
     def __init__(self, lock_fd: int, disk: Disk, directory: str, facts: Facts) -> None:
-        """For `open`."""
+        """Use `open` instead."""
         self._lock_fd = lock_fd
         self._disk = disk
         self._directory = directory
@@ -77,13 +78,14 @@ class Identity:
     def open(
         cls, directory: str, *, cluster_id: bytes, node_id: str, election: str, cluster_name: str = ""
     ) -> Identity:
-        """Lock a data directory, and make it this node's if it is nobody's yet.
+        """Lock a data directory, and claim it for this node if it has no owner yet.
 
-        A directory that has a cluster keeps its id: `cluster_name`, if given, must be the one that it was begun with.
+        A directory that already belongs to a cluster keeps that cluster's id. `cluster_name`, if given, must match the
+        stored name.
 
         Raises:
-            DirectoryInUse: another process has it.
-            IdentityMismatch: it is another node's, another cluster's, was written under another election rule, or has
+            DirectoryInUse: another process has locked the directory.
+            IdentityMismatch: it belongs to another node or cluster, was written under another election rule, or has
                 lost its log.
         """
         disk = RealDisk()
@@ -98,7 +100,7 @@ class Identity:
         return cls(lock_fd, disk, directory, facts)
 
     def record(self, standing: Standing, founders: Mapping[str, int] | None = None) -> None:
-        """Note durably as what this node takes part from now on. Blocks for two syncs."""
+        """Durably store a new standing, and the founders if given. Blocks for two syncs."""
         facts = replace(
             self.facts, standing=standing, founders=dict(self.facts.founders if founders is None else founders)
         )
@@ -106,24 +108,24 @@ class Identity:
         self.facts = facts
 
     def note_company(self, company: bool) -> None:
-        """Note durably whether there are other members. Blocks for two syncs if that is news."""
+        """Durably store whether the cluster has other members. Blocks for two syncs if the value changed."""
         if company != self.facts.company:
             facts = replace(self.facts, company=company)
             _write(self._disk, self._directory, self._disk.list_directory(self._directory), _encode(facts))
             self.facts = facts
 
     def close(self) -> None:
-        """Unlock the directory. Harmless a second time."""
+        """Unlock the directory. Idempotent."""
         if self._lock_fd >= 0:
             os.close(self._lock_fd)
             self._lock_fd = -1
 
 
 def claim_directory(disk: Disk, directory: str, wanted: Facts) -> Facts:
-    """Make an existing directory this node's, durably, or check that it already is; return what its file says now.
+    """Durably claim an existing directory for this node, or check that the node owns it; return its identity.
 
     Raises:
-        IdentityMismatch: it is not.
+        IdentityMismatch: the directory has another or an unknown owner, or has lost its log.
     """
     names = disk.list_directory(directory)
     found = read_facts(disk, directory)
@@ -136,14 +138,14 @@ def claim_directory(disk: Disk, directory: str, wanted: Facts) -> Facts:
         facts = replace(wanted, incarnation=_new_incarnation(disk))
         _write(disk, directory, names, _encode(facts))
         return facts
-    disk.sync_directory(directory)  # Its name may be that of a rename which was never synced.
+    disk.sync_directory(directory)  # The file may have got its name from a rename that was never synced.
     facts = found
     _compare(f"{directory}/{IDENTITY_FILE}", facts, wanted)
     has_log = LOG_DIRECTORY in names and any(
         parse_segment_name(name) for name in disk.list_directory(f"{directory}/{LOG_DIRECTORY}")
     )
     if not facts.incarnation:
-        # Of a release that knew no incarnations. Its log, if it has begun one, is what it voted and promised with.
+        # Written by a release without incarnations. If there is a log, the node may already have voted with it.
         standing = Standing.UPGRADED if has_log else Standing.FRESH
         facts = replace(facts, incarnation=_new_incarnation(disk), standing=standing, cluster_name=wanted.cluster_name)
         _write(disk, directory, names, _encode(facts))
@@ -156,10 +158,10 @@ def claim_directory(disk: Disk, directory: str, wanted: Facts) -> Facts:
 
 
 def read_facts(disk: Disk, directory: str) -> Facts | None:
-    """Return what `identity.json` in `directory` says, None if there is no such file.
+    """Return the contents of `identity.json` in `directory`, or None if the file does not exist.
 
     Raises:
-        IdentityMismatch: it is damaged.
+        IdentityMismatch: the file is damaged.
         NewerFormat: a newer release wrote it.
     """
     try:
@@ -177,7 +179,7 @@ def read_facts(disk: Disk, directory: str) -> Facts | None:
         file.close()
     if not isinstance(found, dict) or not isinstance(found.get("format"), int):
         raise _damaged(path)
-    if "sum" in found and found.pop("sum") != _sum(found):  # in every format since there are sums
+    if "sum" in found and found.pop("sum") != _sum(found):  # Older files have no sum; newer formats keep it.
         raise _damaged(path)
     try:
         check_version(path, found["format"], IDENTITY)
@@ -187,10 +189,10 @@ def read_facts(disk: Disk, directory: str) -> Facts | None:
 
 
 def adopt_directory(disk: Disk, directory: str, wanted: Facts) -> Facts:
-    """Make a directory that holds a restored log this node's, as the last step of restoring it; return what it says.
+    """Claim a directory that holds a restored log, as the last step of a restore; return its identity.
 
     Raises:
-        IdentityMismatch: it is somebody's already.
+        IdentityMismatch: the directory already has an owner.
     """
     names = disk.list_directory(directory)
     if IDENTITY_FILE in names:
@@ -201,7 +203,7 @@ def adopt_directory(disk: Disk, directory: str, wanted: Facts) -> Facts:
 
 
 def _new_incarnation(disk: Disk) -> int:
-    """Return a number that no directory has had: 63 random bits, never below 2**32."""
+    """Return a random 63-bit incarnation, never below 2**32."""
     return (disk.random_u64() >> 1) | 1 << 32
 
 
@@ -258,7 +260,8 @@ def _compare(path: str, found: Facts, wanted: Facts) -> None:
             f"{path}: the directory belongs to node {found.node_id!r}, this is node {wanted.node_id!r}. "
             "Set node.id to that, or node.data_dir to this node's own directory"
         )
-    # The list of peers, of which the id is made, counts for a cluster that has not begun; later only the name does.
+    # The cluster id is derived from the peer list, which can change after the cluster is founded. From then on the name
+    # is compared instead, if there is one.
     by_name = found.standing is not Standing.FRESH and found.cluster_name and wanted.cluster_name
     if found.cluster_name != wanted.cluster_name if by_name else found.cluster_id != wanted.cluster_id:
         theirs = f"{found.cluster_name!r} " if found.cluster_name else ""
@@ -275,7 +278,7 @@ def _compare(path: str, found: Facts, wanted: Facts) -> None:
 
 
 def _write(disk: Disk, directory: str, names: list[str], data: bytes) -> None:
-    """Whole or not at all: a name appears only over synced bytes."""
+    """Replace `identity.json` atomically: write and sync a temporary file, then rename it."""
     temporary = f"{IDENTITY_FILE}.tmp"
     if temporary in names:
         disk.unlink(f"{directory}/{temporary}")
@@ -293,7 +296,7 @@ def _lock(directory: str) -> int:
     path = f"{directory}/{LOCK_FILE}"
     fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
-        # The kernel drops it with the process, however that ends; a file that says "locked" would outlive a crash.
+        # The kernel releases a flock when the process ends in any way. A plain lock file would outlive a crash.
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError as error:
         holder = os.pread(fd, 20, 0).decode("ascii", "replace").strip() or "unknown"

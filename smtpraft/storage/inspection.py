@@ -1,4 +1,4 @@
-"""Looking at the log of a node that is stopped, without changing a byte of it."""
+"""Read-only verification and dumping of a stopped node's log."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from smtpraft.storage.segments.segment import (
 
 
 class ReadOnlyDisk(RealDisk):
-    """The file systems of this machine, to look at: nothing is written, and nothing synced."""
+    """A `RealDisk` that opens files read-only and never syncs."""
 
     def open(self, path: str) -> RealFile:
         return _ReadOnlyFile(path, os.open(path, os.O_RDONLY | os.O_CLOEXEC))
@@ -45,7 +45,7 @@ class _ReadOnlyFile(RealFile):
 
 @dataclass(frozen=True, slots=True)
 class LogReport:
-    """What is in a log, and what is the matter with it."""
+    """The result of `verify`: the extent of a log, and any damage found."""
 
     node_id: str
     cluster_id: str
@@ -55,29 +55,29 @@ class LogReport:
     last_index: int
     hard_state: HardState
     torn_bytes: int
-    """Behind the end: of a write that a crash cut short. The next start cuts it off."""
+    """Bytes of a torn write after the end of the log. The next start discards them."""
     abstain_term: int
     damage: WalCorrupt | None
 
 
 @dataclass(frozen=True, slots=True)
 class Piece:
-    """One batch of a segment, or, without a `header`, a place where one should be and none is sound."""
+    """One batch of a segment or, if `header` is None, an offset where a valid batch is missing."""
 
     segment: str
     offset: int
     header: BatchHeader | None
     entries: tuple[tuple[int, int, int, int, int], ...] = ()
-    """Of each entry: index, term, stamp, kind and payload bytes."""
+    """(index, term, stamp, kind, payload size) for each entry."""
     sound: bool = True
 
 
 def verify(data_dir: str) -> LogReport:
-    """Read all of a log, and compare it with what was promised.
+    """Read a whole log, and check it against the `promises` file.
 
     Raises:
-        DirectoryInUse: the node runs, and its log moves.
-        IdentityMismatch: nobody can tell whose directory this is.
+        DirectoryInUse: the node is running, so its log may change.
+        IdentityMismatch: `identity.json` cannot be read.
         WalForeign, WalNewer, OSError: the log cannot be read.
     """
     _check_stopped(data_dir)
@@ -133,7 +133,7 @@ def _verdict(
 
 
 def dump(data_dir: str, *, entries: bool = False) -> Iterator[Piece]:
-    """Yield every batch of every segment, in order and verified; with `entries` tell what is in them.
+    """Yield every batch of every segment, in order and verified. With `entries`, also list each batch's entries.
 
     Raises:
         DirectoryInUse, OSError: as `verify`.
@@ -154,7 +154,7 @@ def dump(data_dir: str, *, entries: bool = False) -> Iterator[Piece]:
 
 
 def _pieces(segment: Segment, header: SegmentHeader, entries: bool) -> Iterator[Piece]:
-    """Yield what is in one segment. A page that begins no batch of this segment is passed over."""
+    """Yield the batches of one segment. Pages that do not start a batch of this segment are skipped."""
     offset, missing = SEGMENT_HEADER_BYTES, 0
     while offset + BATCH_HEADER_BYTES <= header.size_bytes:
         found = decode_header(segment.file.pread(BATCH_HEADER_BYTES, offset))
@@ -162,7 +162,7 @@ def _pieces(segment: Segment, header: SegmentHeader, entries: bool) -> Iterator[
             missing = missing or offset
             offset += BATCH_ALIGN_BYTES
             continue
-        if missing:  # The end of a log is no damage; what comes before a batch is.
+        if missing:  # Pages without a batch are damage only if a valid batch follows them.
             yield Piece(segment.name, missing, None, sound=False)
             missing = 0
         inside, sound = _entries(segment, found, offset) if found.entries_bytes else ((), True)

@@ -1,4 +1,4 @@
-"""What is there when a log is opened: its segments, its spares, its promises, and what of it is sound."""
+"""Opening a log directory: find its segments, spares and `promises` file, then replay and if needed repair them."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ from smtpraft.storage.segments.spares import SparePool, has_size, is_spare_name,
 
 @dataclass(frozen=True, slots=True)
 class OpenedLog:
-    """What is there, ready to go on with."""
+    """The recovered state from which a `Wal` continues."""
 
     state: Replayed | None
-    """None: there is nothing, and the log begins, perhaps anew behind what was compacted."""
+    """The replayed log. None if there are no usable segments: the log then starts after any compacted entries."""
     hard_state: HardState
     promises: Promises | None
     spares: SparePool
     damage: WalCorrupt | None
-    """What was lost, and put aside, just now."""
+    """The damage that was found and set aside during this open, if any."""
 
 
 def find(
@@ -40,9 +40,9 @@ def find(
     promises: str,
     heal: bool,
 ) -> OpenedLog:
-    """Look through `directory`, which is made if need be. What the arguments mean and what is raised: `Wal.open`."""
+    """Recover the log in `directory`, which is created if missing. See `Wal.open` for arguments and errors."""
     disk.make_directory(directory)
-    disk.sync_directory(directory)  # The names seen next may be those of renames that were never synced.
+    disk.sync_directory(directory)  # The names listed next may come from renames that were never synced.
     names = disk.list_directory(directory)
     segments = [name for name in names if parse_segment_name(name)]
     ready = [name for name in names if is_spare_name(name)]
@@ -52,7 +52,7 @@ def find(
     try:
         try:
             if ready and not segments:
-                # The first segment comes before the first spare.
+                # The first segment is always created before the first spare.
                 raise WalCorrupt("all segments are missing, but their spares are here", directory, 0, 1, 1)
             if segments:
                 state = replay(

@@ -1,30 +1,30 @@
-"""What a node has promised, kept a second time, apart from the log: so that damage to the log cannot take it along.
+"""The `promises` file: a second copy of the term, the vote and the log's extent, which survives damage to the log.
 
-A log that lost a synced batch still shows an earlier state of itself, and cannot tell in which term the node voted, nor
-whether a segment came after the last one that is here. This file can. It is written and synced before the log says the
-same, so no answer ever leaves that it does not cover.
+A log that lost a synced batch still looks like a valid earlier state of itself. It cannot show in which term the node
+last voted, or whether its newest segment is missing. This file can. It is written and synced before the log records the
+same, so it covers every response that the node has sent.
 
-The file `promises` has two slots, each a page of 4096 bytes. They are written one after the other, each with a sync,
-the older one first: whichever is torn, the other one has all that was promised when an answer left. Whichever is
-damaged, too, but for a moment: a vote, for which others wait, is written to one slot before the answer and to the
-other one when the log is idle, or some batches later; until then the log's own page and that slot are the two copies.
+The file has two slots of one 4096-byte page each. They are written one after the other, the older one first, each with
+a sync. If one slot is torn or damaged, the other has everything that was promised in a sent response. There is one
+brief exception for damage. Peers wait for a vote, so it is written to only one slot before the response, and to the
+other when the log is idle or some batches later. Until then, the log holds the second copy.
 
-A third page has the *receipt*, the number of the last batch that was synced. It is written after each sync of the log,
-before anybody hears of that, and never waits for the disk: it outlives the process, if not always the power.
+A third page holds the *receipt*: the number of the last synced batch. It is written after each sync of the log, before
+that sync is reported, and is not itself synced. So it survives a process crash, but not always a power loss.
 
 Slot, big endian, zeros after the fields:
     magic u8[8] | crc u32 | version u32 | number u64 | term u64 | segment u64 | floor u64 | base_index u64 |
     base_term u64 | abstain_term u64 | durable u64 | vote_length u8 | vote u8[64]
 
 `crc` is CRC-32C over everything from `version` to `vote`.
-    number        of this write; the higher one counts
-    segment       sequence of the newest segment; it exists before it is noted here
-    floor, base   the oldest segment that counts and the entry before it, so that a log can begin there anew; noted
-                  before those before it are recycled
-    abstain_term  0, or: part of the log was lost, and this is not below any term in which the node had voted or
-                  acknowledged by then. It neither votes nor leads until its log ends in a later term
-    durable       a batch that was synced; noted with whatever else is, and when the log is idle or closed: a log that
-                  ends before it lost something, even if nothing that vouches for it is left
+    number        counts the writes; the slot with the higher number is current
+    segment       sequence number of the newest segment, recorded after that segment exists
+    floor, base   the oldest live segment and the entry before it, from which an empty log can restart; recorded
+                  before older segments are recycled
+    abstain_term  0, unless part of the log was lost. Then it is an upper bound on the terms in which the node had
+                  voted or acknowledged. The node neither votes nor leads until its log ends in a later term
+    durable       a batch known to be synced; updated with any other field, and when the log is idle or closed. A
+                  log that ends before this batch has lost data, even if no later batch remains to prove it
 
 Receipt, big endian, zeros after it: magic u8[8] | crc u32 | number u64. `crc` is CRC-32C over `number`.
 """
@@ -46,7 +46,7 @@ from smtpraft.versions import PROMISES
 PROMISES_FILE: Final = "promises"
 SLOT_BYTES: Final = 4096
 RECEIPT_OFFSET: Final = 2 * SLOT_BYTES
-BEHIND_MAX: Final = 64  # batches under load, a few tenths of a second: a log that is idle writes both at once
+BEHIND_MAX: Final = 64  # Batches that the second slot may lag under load, a few tenths of a second.
 
 _MAGIC: Final = b"SMTPRPRO"
 _RECEIPT_MAGIC: Final = b"SMTPRREC"
@@ -58,7 +58,7 @@ _FIELDS: Final = struct.Struct(">IQQQQQQQQB64s")
 
 @dataclass(frozen=True, slots=True)
 class Promise:
-    """One slot; the module's docstring says what the fields mean."""
+    """The contents of one slot. The module docstring describes the fields."""
 
     term: int = 0
     vote: str = ""
@@ -72,24 +72,24 @@ class Promise:
 
 
 class Promises:
-    """The file of one node, open. Not for several threads at a time."""
+    """An open `promises` file. Not thread-safe."""
 
     def __init__(self, file: File, current: Promise | None, slot: int, alike: bool) -> None:
-        """For `open`. `slot`: where `current` is; `alike`: so is the other one."""
+        """Use `open` instead. `slot` is the slot that holds `current`; `alike` is True if both slots are equal."""
         self.file = file
         self.received = decode_receipt(pread_sound(file, _RECEIPT.size, RECEIPT_OFFSET))
-        """The last batch that was synced, as the last process noted it; 0: it did not."""
+        """The last synced batch according to the previous process's receipt, or 0 if there is none."""
         self._current = current
         self._slot = slot
         self._behind = 0 if alike else 1
 
     @classmethod
     def open(cls, disk: Disk, directory: str) -> Promises:
-        """Open the file in an existing directory, or make it.
+        """Open the file in an existing directory, creating it if needed.
 
         Raises:
-            OSError: the disk does not work, or has no room.
-            WalNewer: a newer release wrote it.
+            OSError: the disk failed or is full.
+            WalNewer: a newer release wrote the file.
         """
         path = f"{directory}/{PROMISES_FILE}"
         names = disk.list_directory(directory)
@@ -114,7 +114,7 @@ class Promises:
 
     @property
     def current(self) -> Promise | None:
-        """What was promised last; None if that cannot be told: the file is new, or damaged."""
+        """The latest promise, or None if the file is new or both slots are damaged."""
         return self._current
 
     @property
@@ -123,16 +123,17 @@ class Promises:
         return not self._behind
 
     def update(self, durable: int, *, soon: bool = False, **changes: int | str) -> None:
-        """Make these fields of the promise durable, unless they are. `durable` is noted on the occasion, or alone.
+        """Durably write the changed fields, together with `durable`. Without `changes`, update only `durable`.
 
-        `soon`: in one slot, and in the other one with one of the next `BEHIND_MAX` calls, or the next without `soon`.
+        With `soon`, only one slot is written now. The other follows within `BEHIND_MAX` calls, or on the next call
+        without `soon`.
 
         Raises:
             WalReadOnly, OSError: as `write`.
         """
         current = self._current
         if current is None or not (
-            # As it nearly always is: this is asked before every write of the log.
+            # Nearly always unchanged: this runs before every write to the log.
             all(getattr(current, name) == value for name, value in changes.items())
             if changes
             else current.durable == durable
@@ -145,14 +146,14 @@ class Promises:
                 self._behind = 0
 
     def write(self, promise: Promise, *, soon: bool = False) -> None:
-        """Make a promise durable; `soon`: see `update`.
+        """Durably write a promise. See `update` for `soon`.
 
         Raises:
-            WalReadOnly: the file system is read-only, and took nothing; the same may be promised again later.
+            WalReadOnly: the file system is read-only and nothing was written. The call may be retried.
             OSError: the disk failed; what is stored is unknown.
         """
         promise = replace(promise, number=self._current.number + 1 if self._current is not None else 1)
-        # The older slot first: a torn write leaves what was promised before.
+        # Write the older slot first, so that a torn write leaves the previous promise intact.
         slot = 1 - self._slot
         self._put(promise, slot)
         self._current, self._slot, self._behind = promise, slot, 1
@@ -161,8 +162,8 @@ class Promises:
             self._behind = 0
 
     def receipt(self, number: int) -> None:
-        """Note that batch `number` of the log was synced; durable with the next promise, or when the system likes."""
-        with suppress(OSError):  # It is a second word on what the log says itself.
+        """Record that batch `number` was synced. Durable only with the next promise, or the kernel's writeback."""
+        with suppress(OSError):  # The receipt is only an extra check on the log.
             self.file.pwritev([encode_receipt(number)], RECEIPT_OFFSET)
 
     def _put(self, promise: Promise, slot: int) -> None:
@@ -175,7 +176,7 @@ class Promises:
         self.file.sync()
 
     def close(self) -> None:
-        """Close the file. Harmless a second time."""
+        """Close the file. Idempotent."""
         self.file.close()
 
 
@@ -201,10 +202,10 @@ def encode_promise(promise: Promise) -> bytes:
 
 
 def decode_promise(slot: bytes) -> Promise | None:
-    """Return what a slot holds, or None if it holds nothing.
+    """Return the promise in a slot, or None if the slot is empty or damaged.
 
     Raises:
-        WalNewer: a newer release wrote it. It is no damage: to write over it would forget what was promised.
+        WalNewer: a newer release wrote it. Treating that as damage would overwrite a valid promise.
     """
     if len(slot) != SLOT_BYTES:
         return None
@@ -226,7 +227,7 @@ def encode_receipt(number: int) -> bytes:
 
 
 def decode_receipt(data: bytes) -> int:
-    """Return the number in a receipt, 0 if there is none, or half of one."""
+    """Return the batch number in a receipt, or 0 if the receipt is missing or torn."""
     if len(data) != _RECEIPT.size:
         return 0
     magic, crc, number = _RECEIPT.unpack(data)
@@ -234,7 +235,7 @@ def decode_receipt(data: bytes) -> int:
 
 
 def _read(file: File) -> tuple[Promise | None, int, bool]:
-    """Return the newest sound slot, None if neither is sound, its number, and whether the other one says the same."""
+    """Return the newest valid promise (or None), the slot that holds it, and whether both slots are equal."""
     slots = [decode_promise(pread_sound(file, SLOT_BYTES, number * SLOT_BYTES)) for number in (0, 1)]
     slot = max((0, 1), key=lambda number: found.number if (found := slots[number]) is not None else -1)
     return slots[slot], slot, slots[0] == slots[1]

@@ -1,22 +1,22 @@
-"""Reading the log back after whatever happened: what is a torn tail, what is damage.
+"""Log replay at startup, which must tell a harmless torn tail from the loss of synced data.
 
-The batches are walked in order. The first bad one, number `n`, ends the walk. Then the question is whether anything
-vouches for `n`, that is, says that it had been synced:
+Batches are read in order until the first bad one, number `n`. Two things can prove that `n` had been synced:
 
-    a later segment           it was begun only when the last batch of this one was synced: all of this one was
-    `durable` of a batch      that is valid and lies behind `n`; it may have survived where `n` did not, since unsynced
-                              writes reach the disk in any order, but then it does not claim `n`
+    a later segment           a segment is started only after all batches of the previous one are synced
+    `durable` of a batch      a valid batch after `n` records `durable >= n`. Its mere presence proves nothing,
+                              because unsynced writes reach the disk in any order
 
-Vouched for: `n` was lost after it was synced, perhaps after it was acknowledged. `WalCorrupt`, and nothing is changed.
-Not vouched for: the sync that would have covered it never returned, so nothing of it was acknowledged. It is cut.
+With such proof, `n` was lost after its sync and may have been acknowledged: replay raises `WalCorrupt` and changes
+nothing. Without it, the sync that would have covered `n` never returned, so nothing in it was acknowledged, and the
+tail is cut off.
 
-Invariant: where a log goes on, nothing further on in the segment carries the segment's salt. So before the first
-write all headers behind the cut are overwritten with zeros and synced. A crash in between finds the same bad batch, or
-a place without one, and cuts at the same point.
+Invariant: no header after the end of the log carries the segment's salt. So all headers after the cut are overwritten
+with zeros and synced before the first new write. After a crash during that step, replay finds the same bad batch, or no
+batch, and cuts at the same point.
 
-What is read may be in memory only: after kill -9 the kernel holds pages that were never synced, and after a failed sync
-it holds pages that it will never write. So the last segment is synced, dropped from memory and read from the device,
-and the directory is synced, before anything is built on them.
+Data that can be read may exist only in memory. After kill -9 the kernel holds pages that were never synced, and after a
+failed sync it holds pages that it will never write. So before replay relies on them, the directory is synced, and the
+last segment is synced, evicted from the page cache and read from the device.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ _SALT_OFFSET: Final = 8
 
 @dataclass(frozen=True, slots=True)
 class Recovery:
-    """What a log held when it was opened."""
+    """A report on the state in which `Wal.open` found the log."""
 
     hard_state: HardState
     first_index: int
@@ -67,37 +67,37 @@ class Recovery:
     last_index: int
     segments: int
     batches: int
-    """The number of the last batch: how many there have been in this log's life."""
+    """The number of the last batch, which is the count of batches since the log was created."""
     torn_bytes: int
-    """Bytes of writes that a crash cut short, and which were cut off; none of them was ever acknowledged."""
+    """Bytes of torn writes that were cut off the end. None of them was ever acknowledged."""
     torn_copy: str
-    """Where a copy of them is; empty if there is none."""
+    """The path of a copy of the torn bytes, or "" if there is none."""
     abstain_term: int = 0
-    """Not 0: something synced was lost, now or in an earlier life, and is not known to be back; see `Promise`."""
+    """Nonzero if synced data was lost, now or before a restart, and is not known to be recovered; see `Promise`."""
     damage: WalCorrupt | None = None
-    """What was found now."""
+    """The damage found during this open, if any."""
 
 
 @dataclass(slots=True)
 class Replayed:
-    """The log as far as it has been walked; at the end, the log."""
+    """The state of a replay: the log as far as it has been read."""
 
     segments: list[Segment]
-    """From the floor on."""
+    """The live segments, from the floor on."""
     obsolete: list[str]
-    """Segments before the floor: a crash came before they were recycled."""
+    """Segments below the floor, left by a crash before they were recycled."""
     index: EntryIndex
     hard_state: HardState
     number: int
-    """The last batch, and its checksum."""
+    """The number of the last batch; `crc` is its checksum."""
     crc: int
     last_term: int
     floor: int = 0
-    """The oldest segment that counts, as stated in what has been walked."""
+    """The sequence number of the oldest live segment, according to the headers read so far."""
     torn_bytes: int = 0
-    """How far what has to be cut reaches behind the end."""
+    """The length of the torn tail after the end of the log."""
     damage: WalCorrupt | None = None
-    """Why the walk ended before the log did, if it was to go as far as it can."""
+    """The damage that stopped `replay_sound_part` before the end of the log, if any."""
 
     @property
     def last_index(self) -> int:
@@ -111,7 +111,7 @@ class Replayed:
 def replay(
     disk: Disk, directory: str, names: Sequence[str], *, cluster_id: bytes, node_id: str, memory: Log, cache_bytes: int
 ) -> Replayed:
-    """Read the segments `names`, of which there is at least one, into `memory`. Changes nothing on disk.
+    """Replay the segments `names` (at least one) into `memory`. Changes nothing on disk.
 
     Raises:
         WalCorrupt, WalForeign, WalNewer: the log cannot be used as it is.
@@ -136,7 +136,8 @@ def replay(
             raise
         if state.floor == floor:
             return state
-        # The batch that said so lies in the torn tail. So nothing was recycled on its word, and nothing may be.
+        # The batch that raised the floor is in the torn tail. So the older segments were not recycled and must be kept:
+        # replay again from the lower floor.
         assert state.floor < floor
         _close(segments)
         floor = state.floor
@@ -153,12 +154,12 @@ def replay_sound_part(
     memory: Log,
     cache_bytes: int,
 ) -> Replayed | None:
-    """Read a damaged log as far as it goes, from segment `floor` on; None if not even that one can be opened.
+    """Replay the intact prefix of a damaged log from segment `floor` on. Return None if that segment is unusable.
 
-    What comes out is what the log was at some time: every sound prefix of the batches is. Changes nothing on disk.
+    Every intact prefix of the batches is an earlier state of the log, so the result is too. Changes nothing on disk.
 
     Raises:
-        WalForeign, WalNewer: a segment is not for this node or program.
+        WalForeign, WalNewer: a segment belongs to another node or cluster, or has a newer format.
     """
     segments: list[Segment] = []
     try:
@@ -174,7 +175,7 @@ def replay_sound_part(
         if not segments:
             return None
         state = _walk(segments, [], floor, memory, cache_bytes, whole=False)
-        state.floor = max(state.floor, floor)  # The batch that said so may be among what is lost.
+        state.floor = max(state.floor, floor)  # The batch that recorded this floor may be lost.
         _close(segments[len(state.segments) :])
     except BaseException:
         _close(segments)
@@ -183,7 +184,7 @@ def replay_sound_part(
 
 
 def cut_tail(disk: Disk, directory: str, segment: Segment, torn_bytes: int) -> str:
-    """Keep a copy of what lies behind the end of the log, then erase it. Return the path of the copy, empty if none.
+    """Save a copy of the torn tail, then overwrite it with zeros. Return the copy's path, or "" if there is none.
 
     Raises:
         OSError: the segment could not be written.
@@ -197,13 +198,13 @@ def cut_tail(disk: Disk, directory: str, segment: Segment, torn_bytes: int) -> s
     return copy
 
 
-# ---------------------------------------------------------------------------------------------------------- the walk
+# ------------------------------------------------------------------------------------------------------------ replay
 
 
 def _walk(
     segments: list[Segment], obsolete: list[str], floor: int, memory: Log, cache_bytes: int, *, whole: bool = True
 ) -> Replayed:
-    """Walk along all batches. Unless the `whole` log is wanted, damage only ends the walk."""
+    """Replay all batches. Damage raises `WalCorrupt` if `whole` is set, and otherwise only ends the replay."""
     base = segments[0].header
     if base.sequence != floor:
         raise _corrupt(segments[0], 0, f"segment {floor}, which comes before it, is missing", 1, base.prev_index)
@@ -240,7 +241,7 @@ def _walk(
 
 
 def _check_joint(state: Replayed, segment: Segment, previous: Segment | None) -> None:
-    """Refuse a segment that does not go on where the one before it ended."""
+    """Raise `WalCorrupt` unless a segment continues exactly where the previous one ended."""
     if previous is None:
         return
     header = segment.header
@@ -262,7 +263,7 @@ def _walk_segment(state: Replayed, segment: Segment, following: Segment | None, 
     while state.number != until:
         header = decode_header(window.read(segment.end_offset, BATCH_HEADER_BYTES))
         if header is not None and header.salt != segment.header.salt:
-            header = None  # what the file held before it was recycled
+            header = None  # Old data in a recycled file.
         if header is None:
             _end(state, segment, None, following, until)
             return
@@ -294,7 +295,7 @@ def _accept(state: Replayed, segment: Segment, header: BatchHeader, found: Surve
 
 
 def _check_place(state: Replayed, segment: Segment, header: BatchHeader) -> None:
-    """Refuse a valid batch that is not the one that was written here; no crash can put it here."""
+    """Raise `WalCorrupt` if a valid batch does not follow the previous one. No crash can cause that."""
     offset = segment.end_offset
     lost = (state.last_index + 1, max(state.last_index, header.last_index))
     if header.number != state.number + 1:
@@ -307,7 +308,7 @@ def _check_place(state: Replayed, segment: Segment, header: BatchHeader) -> None
 
 
 def _read_entries(state: Replayed, segment: Segment, header: BatchHeader, block: bytes, memory: Log) -> Survey | None:
-    """Append a batch's entries to `memory`; None if they are not those that its header vouches for."""
+    """Append a batch's entries to `memory` and return their summary, or None if they do not match the header."""
     found = survey([block])
     if found is None or found.entries_bytes != header.entries_bytes or found.entries_crc != header.entries_crc:
         return None
@@ -318,7 +319,7 @@ def _read_entries(state: Replayed, segment: Segment, header: BatchHeader, block:
     except CorruptEntry:
         return None
     except ValueError as error:
-        # Sound bytes of a batch that never made sense here.
+        # The checksums are valid, so this is no torn write, but the entries do not fit the log.
         lost = (state.last_index + 1, header.last_index)
         raise _corrupt(segment, segment.end_offset, f"batch {header.number}: {error}", *lost) from None
     return found
@@ -327,7 +328,7 @@ def _read_entries(state: Replayed, segment: Segment, header: BatchHeader, block:
 def _end(
     state: Replayed, segment: Segment, bad: BatchHeader | None, following: Segment | None, until: int | None
 ) -> None:
-    """The walk stops at a place without a batch, or at one with bad entries. Decide whether this is the log's end."""
+    """Handle a missing or bad batch: raise `WalCorrupt` if it had been synced, else measure the torn tail."""
     behind = list(_headers(segment.file, segment.header.salt, segment.end_offset, segment.header.size_bytes))
     vouched = max([until or 0, *(header.durable for _, header in behind)])
     if vouched > state.number:
@@ -341,13 +342,13 @@ def _end(
 def _lost(
     state: Replayed, bad: BatchHeader | None, behind: list[tuple[int, BatchHeader]], following: Segment | None
 ) -> tuple[int, int]:
-    """Return the range of entries that nothing readable accounts for, larger rather than smaller than it is."""
+    """Return the range of the lost entries. When in doubt, the range is too large rather than too small."""
     if bad is not None and bad.last_index:
         return bad.first_index, bad.last_index
     first = state.last_index + 1
     for _, header in behind:
         if header.last_index:
-            if header.first_index < first:  # The log was truncated; how far, only what is lost could tell.
+            if header.first_index < first:  # The log was truncated, and only the lost batch recorded how far.
                 first = state.hard_state.commit + 1
             return first, header.first_index - 1
     return first, following.header.prev_index if following is not None else state.last_index
@@ -357,7 +358,7 @@ def _lost(
 
 
 class _Window:
-    """Reads a file from front to back in large pieces and hands out small ones."""
+    """A read-ahead buffer for reading a file sequentially in small pieces."""
 
     def __init__(self, file: File) -> None:
         self._file = file
@@ -375,7 +376,7 @@ class _Window:
 
 
 def _open_segment(disk: Disk, directory: str, name: str, cluster_id: bytes, node_id: str) -> Segment:
-    """Open a segment and check that it is what its name says, complete and ours."""
+    """Open a segment, and check that it matches its name, has its full size and belongs to this node."""
     file = disk.open(f"{directory}/{name}")
     try:
         header = decode_segment_header(pread_sound(file, SEGMENT_HEADER_BYTES, 0))
@@ -414,7 +415,7 @@ def _sequence(name: str) -> int:
 
 
 def _floor(last: Segment) -> int:
-    """Return the oldest segment that still counts, by the headers alone: the last word on it is in the last segment."""
+    """Return the sequence number of the oldest live segment, from the headers in the last segment."""
     window = _Window(last.file)
     floor = last.header.floor
     number = last.header.first_batch - 1
@@ -429,7 +430,7 @@ def _floor(last: Segment) -> int:
 
 
 def _headers(file: File, salt: int, offset: int, end: int) -> Iterator[tuple[int, BatchHeader]]:
-    """Yield every valid batch header of this salt from `offset` on, wherever it is."""
+    """Yield the offset and header of every valid batch with this salt between `offset` and `end`."""
     salt_bytes = _SALT.pack(salt)
     for start in range(offset, end, _WINDOW_BYTES):
         data = pread_sound(file, _WINDOW_BYTES, start)
@@ -456,7 +457,7 @@ def _keep_copy(disk: Disk, directory: str, segment: Segment, torn_bytes: int) ->
             disk.unlink(f"{directory}/{name}")
         disk.sync_directory(directory)
     except (OSError, ValueError) as error:
-        # For people to look at; that a full disk has no room for it is no reason not to start.
+        # The copy is only for inspection, so a full disk must not prevent the start.
         log.warning("no copy of the torn tail file=%s error=%s", segment.file.path, error)
         return ""
     return path

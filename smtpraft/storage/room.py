@@ -1,7 +1,7 @@
-"""How much room a data directory has, and a ballast to throw off when it has none.
+"""Free space of a data directory, and a ballast file that is deleted when the disk fills up.
 
-What is full in earnest can be neither delivered nor deleted: the queue's database needs room to write down that a
-message is gone. So a file is kept that holds some: it goes when there is none left, and comes back when there is.
+On a completely full disk, mail can be neither delivered nor deleted: the queue's database needs space to record that a
+message is gone. The ballast file reserves that space. It is deleted when the disk is full, and recreated afterwards.
 """
 
 from __future__ import annotations
@@ -19,19 +19,19 @@ BALLAST_FILE: Final = "ballast"
 BALLAST_BYTES: Final = 8 * 1024 * 1024
 THROW_OFF_BYTES: Final = 256 * 1024
 READ_ONLY: Final = "the file system is read-only"
-INODES_MIN: Final = 64  # a log that rolls, a database, a snapshot and its parts need a handful
+INODES_MIN: Final = 64  # Rolling the log, the database and a snapshot with its parts each need a few.
 
 
 @dataclass(frozen=True, slots=True)
 class Room:
-    """What one look at a file system found."""
+    """The free space of a file system at one moment."""
 
     free_bytes: int
     free_inodes: int
     read_only: bool
 
     def short_of(self, reserve_bytes: int) -> str:
-        """Return what there is too little of for new mail, in words; empty if there is enough."""
+        """Return the reason why there is no space for new mail, or "" if there is enough."""
         if self.read_only:
             return READ_ONLY
         if self.free_bytes < reserve_bytes:
@@ -42,26 +42,26 @@ class Room:
 
 
 def look(directory: str) -> Room:
-    """Look how much room there is for this process. Blocks, for long if the disk does.
+    """Return the space available to this process. Blocks for as long as the disk does.
 
     Raises:
-        OSError: the directory cannot be looked at.
+        OSError: the directory cannot be examined.
     """
     found = os.statvfs(directory)
-    # A file system that makes inodes as it needs them says that it has none at all.
+    # A file system that allocates inodes on demand reports a total of zero.
     inodes = found.f_favail if found.f_files else INODES_MIN
     return Room(found.f_bavail * found.f_frsize, inodes, bool(found.f_flag & os.ST_RDONLY))
 
 
 class Ballast:
-    """The file in one data directory. For one thread."""
+    """The ballast file of one data directory. Not thread-safe."""
 
     def __init__(self, directory: str) -> None:
         self._path = f"{directory}/{BALLAST_FILE}"
         self._there = os.path.exists(self._path)
 
     def trim(self, room: Room, reserve_bytes: int) -> None:
-        """Throw it off if hardly anything is left, take it on again if there is room for it beside the reserve."""
+        """Delete the ballast if the disk is almost full, or recreate it once there is ample space again."""
         if self._there and room.free_bytes < THROW_OFF_BYTES:
             with suppress(OSError):
                 os.unlink(self._path)
@@ -81,9 +81,9 @@ class Ballast:
 
 
 def watch_room(directory: str) -> Callable[[int], Room]:
-    """Return what looks at the room for `directory`, given its reserve in bytes, and keeps the ballast there.
+    """Return a function that takes the reserve in bytes, measures the free space, and maintains the ballast.
 
-    To be called by one thread at a time; it blocks, and raises, as `look`.
+    The function is not thread-safe. It blocks and raises like `look`.
     """
     ballast = Ballast(directory)
 

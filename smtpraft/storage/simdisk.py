@@ -1,15 +1,14 @@
-"""A disk in memory that forgets like a real one: for tests and for the simulator.
+"""An in-memory disk that loses unsynced data like a real one, for tests and the simulator.
 
-It keeps two states. What programs see is at once there; what a power loss leaves is what was synced, plus any part of
-what was not: each unsynced write in sectors of 512 bytes, each of which reached the platter or did not, or was torn:
-then nothing is known of the whole sector; each change of a directory that was not synced, or not. `crash` draws one
-such outcome from a seed.
+The disk keeps two states. Programs see every change at once. A power loss leaves the synced data, plus any part of the
+rest. Each 512-byte sector of an unsynced write is stored, lost, or torn, in which case the sector's contents are
+undefined. Each unsynced directory change is stored or lost. `crash` draws one such outcome from a seed.
 
     write A, write B, sync, write C, write D          sees  A B C D
                                                       keeps A B, and of C and D any sectors
 
-A failed sync is the kernel's: what it should have stored counts as clean from then on and is never written, though it
-can still be read, until the cache is dropped (fsyncgate).
+A failed sync behaves as in Linux: the dirty data is marked clean and never written, but remains readable until the
+cache is dropped (fsyncgate).
 """
 
 from __future__ import annotations
@@ -32,11 +31,11 @@ PAGE_BYTES: Final = 4096
 
 
 class PowerCut(Exception):
-    """The machine is off: raised by a hook in place of an operation, to be caught by the test that set the hook."""
+    """Simulates a power cut. A test's hook raises it in place of an operation, and the test catches it."""
 
 
 class PowerLoss(Enum):
-    """What becomes of unsynced changes in a power loss."""
+    """The fate of unsynced changes in a power loss."""
 
     NOTHING = "nothing of it was stored"
     ALL = "all of it was stored"
@@ -45,7 +44,7 @@ class PowerLoss(Enum):
 
 
 class DiskOperation(NamedTuple):
-    """One call that changes the disk, or promises something of it."""
+    """One call that changes or syncs the disk, as passed to `SimulatedDisk.hook`."""
 
     number: int
     kind: str
@@ -54,13 +53,13 @@ class DiskOperation(NamedTuple):
 
 @dataclass(slots=True)
 class _Inode:
-    """A file's contents: as seen, as stored, and the writes between the two."""
+    """A file's visible contents, its durable contents, and the unsynced writes between the two."""
 
     seen: bytearray = field(default_factory=bytearray)
     stored: bytearray = field(default_factory=bytearray)
     unsynced: list[tuple[int, bytes]] = field(default_factory=list)
     unreadable: set[int] = field(default_factory=set)
-    """Pages that the device cannot give back, until they are written again."""
+    """Pages that fail to read until they are written again."""
 
 
 _split = lru_cache(maxsize=4096)(posixpath.split)
@@ -68,7 +67,7 @@ _split = lru_cache(maxsize=4096)(posixpath.split)
 
 @dataclass(slots=True)
 class _Directory:
-    """Names: as seen, as stored, and the changes between the two; a change sets some names, None removes."""
+    """A directory's visible names, its durable names, and the unsynced changes. None in a change removes a name."""
 
     seen: dict[str, _Inode] = field(default_factory=dict)
     stored: dict[str, _Inode] = field(default_factory=dict)
@@ -123,7 +122,7 @@ class SimulatedFile:
     def drop_cache(self, offset: int = 0, length: int = 0) -> None:
         self._check_open()
         seen = bytearray(self._inode.stored)
-        for at, data in self._inode.unsynced:  # all of the file, whatever part was asked for
+        for at, data in self._inode.unsynced:  # Always drops the whole file, whatever range was requested.
             _put(seen, at, data)
         self._inode.seen[:] = seen
 
@@ -149,10 +148,10 @@ class SimulatedFile:
 
 
 class SimulatedDisk:
-    """A `Disk` in memory. Its choices come from `seed`; `capacity_bytes` bounds what all files take together.
+    """An in-memory `Disk`. `seed` drives its random choices; `capacity_bytes` limits the total size of all files.
 
-    `hook`, if set, is called before each operation that changes something, and may raise: OSError for a disk that
-    fails, PowerCut for the end of the world. `operations` counts them.
+    `hook`, if set, is called before each operation that changes the disk. It may raise OSError to simulate a disk
+    failure, or PowerCut. `operations` counts these operations.
     """
 
     def __init__(self, seed: int = 0, capacity_bytes: int | None = None) -> None:
@@ -166,7 +165,7 @@ class SimulatedDisk:
     # The Disk protocol.
 
     def make_directory(self, path: str) -> None:
-        # Durable at once: no part of the log depends on a directory that may not be there.
+        # Durable at once: the log never relies on a directory that has not been synced.
         while path not in self._directories:
             self._directories[path] = _Directory()
             path = posixpath.dirname(path)
@@ -213,17 +212,17 @@ class SimulatedDisk:
     def random_u64(self) -> int:
         return self._random.getrandbits(64)
 
-    # What tests do to it.
+    # Fault injection and inspection, for tests.
 
     def room_bytes(self) -> int:
-        """Return how many more bytes the disk takes."""
+        """Return the free space in bytes."""
         if self.capacity_bytes is None:
             return 2**63
         inodes = {id(inode): inode for directory in self._directories.values() for inode in directory.seen.values()}
         return self.capacity_bytes - sum(len(inode.seen) for inode in inodes.values())
 
     def crash(self, outcome: PowerLoss, seed: int = 0) -> SimulatedDisk:
-        """Return what is left after a power loss now: one of many possible disks. This one is not changed."""
+        """Return a new disk with one possible outcome of a power loss now. This disk is not changed."""
         draw = random.Random(seed)
         disk = SimulatedDisk(draw.getrandbits(64), self.capacity_bytes)
         copies: dict[int, _Inode] = {}
@@ -246,25 +245,25 @@ class SimulatedDisk:
         return disk
 
     def copy(self) -> SimulatedDisk:
-        """Return the disk as it is seen, as a new one on which all of it is stored."""
+        """Return a copy of the disk on which all unsynced changes are durable."""
         return self.crash(PowerLoss.ALL)
 
     def contents(self, path: str) -> bytes:
-        """Return a file's bytes as seen."""
+        """Return a file's visible contents."""
         return bytes(self._inode(path).seen)
 
     def damage(self, path: str, offset: int, data: bytes) -> None:
-        """Replace bytes, on the platter and in memory, without anybody having written them."""
+        """Corrupt a file: overwrite both its durable and its cached bytes."""
         inode = self._inode(path)
         _put(inode.seen, offset, data)
         _put(inode.stored, offset, data)
 
     def spoil(self, path: str, page: int) -> None:
-        """Let a page, counted from the start of the file, fail to be read."""
+        """Make reads of one page of a file fail with EIO."""
         self._inode(path).unreadable.add(page)
 
     def lose(self, path: str) -> None:
-        """Let a file be gone, without anybody having removed it."""
+        """Make a file vanish durably, as file system damage would."""
         directory, name = self._parent(path), posixpath.basename(path)
         directory.seen.pop(name)
         directory.stored.pop(name, None)
@@ -276,7 +275,7 @@ class SimulatedDisk:
         """Flip one bit, counted from the start of the file."""
         self.damage(path, bit // 8, bytes([self._inode(path).seen[bit // 8] ^ 1 << bit % 8]))
 
-    # Parts.
+    # Helpers.
 
     def _before(self, kind: str, path: str) -> None:
         self.operations += 1
@@ -315,11 +314,11 @@ def _put(target: bytearray, offset: int, data: bytes) -> None:
 
 
 def _crashed(inode: _Inode, outcome: PowerLoss, draw: random.Random) -> bytearray:
-    """Return what a power loss leaves of a file."""
+    """Return the contents of a file after a power loss."""
     stored = bytearray(inode.stored)
     if outcome is PowerLoss.NOTHING:
         return stored
-    # A disk that loses most sectors, one that loses few, one in between: each finds other mistakes.
+    # Vary the share of sectors that survive: each rate exposes different bugs.
     kept = draw.choice((0.1, 0.5, 0.9))
     for offset, data in inode.unsynced:
         if outcome is PowerLoss.ALL:

@@ -1,4 +1,4 @@
-"""Counters of the write-ahead log, for metrics. Written by one thread, read by any; each number by itself is right."""
+"""Counters of the write-ahead log, for metrics. One thread writes them; any may read, but not as a consistent set."""
 
 from __future__ import annotations
 
@@ -14,22 +14,22 @@ BATCH_BUCKETS: Final = tuple(2**power for power in range(11))
 
 @dataclass(slots=True)
 class WalStats:
-    """What a log has done since it was opened."""
+    """Counters of a log's activity since it was opened."""
 
     batches: int = 0
     entries: int = 0
     batch_counts: list[int] = field(default_factory=lambda: [0] * (len(BATCH_BUCKETS) + 1))
-    """Batches that held entries, by how many; not cumulative."""
+    """Histogram of the entries per batch, for batches with entries. Not cumulative."""
     bytes_written: int = 0
     """Bytes of batches, headers included."""
     syncs: int = 0
     sync_seconds: float = 0.0
     sync_seconds_max: float = 0.0
     sync_counts: list[int] = field(default_factory=lambda: [0] * (len(SYNC_BUCKETS_S) + 1))
-    """Syncs by how long they took; not cumulative."""
+    """Histogram of sync times. Not cumulative."""
     rolls: int = 0
     rolls_without_spare: int = 0
-    """Rolls that had to make their segment in the write path."""
+    """Rolls to a new segment that found no spare, and had to create the file during the write."""
 
     def wrote(self, entries: int) -> None:
         """Count the entries of one batch."""

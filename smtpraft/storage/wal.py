@@ -1,18 +1,20 @@
-"""The write-ahead log: what survives power loss.
+"""The write-ahead log, which stores Raft's entries and hard state durably.
 
 A log is a directory of segments, `SEQUENCE-FIRSTINDEX.wal`, and of spares. One write is one batch: one pwritev, and one
 fdatasync when the caller needs it durable. Entries, term, vote and commit index share the stream, and so the sync.
 
     wal/0000000000000007-0000000000001a2f.wal
         | header | batch 901 | batch 902 | batch 903 | zeros, or what the file held before it was recycled
-                                         ^ end: the next batch goes here
+                                                     ^ end: the next batch goes here
 
-It knows nothing of consensus: it keeps what it is given, in order, and gives back a prefix of it that contains all that
-was synced, or refuses. It never asks a disk twice: after a failed write or sync it does no more. The formats are in
-`batch` and `segment`; what recovery makes of a crash is in `recovery`.
+The log knows nothing about consensus. It stores batches in order, and after a crash it either recovers a prefix that
+includes every synced batch, or raises an error. It never retries: after a failed write or sync, all later writes fail.
+`batch` and `segment` define the formats, and `recovery` describes replay.
 
-Invariant: a batch is written behind all others, into space that was filled and synced before.
-Invariant: a new segment begins only when all batches before it are synced.
+A *mark* is a batch without entries. It records that the batches before it were synced, or that the floor has moved.
+
+Invariant: a batch is written after all earlier ones, into space that was already allocated and synced.
+Invariant: a new segment is started only when all earlier batches are synced.
 """
 
 from __future__ import annotations
@@ -64,12 +66,12 @@ _ZEROS: Final = memoryview(bytes(BATCH_ALIGN_BYTES))
 
 
 class Wal:
-    """One node's log. `write`, `compact` and `close` exclude one another; `read` runs beside them, on any thread."""
+    """One node's write-ahead log. `write`, `compact` and `close` share a lock; `read` may run concurrently."""
 
     def __init__(
         self, disk: Disk, directory: str, cluster_id: bytes, node_id: str, segment_bytes: int, found: OpenedLog
     ) -> None:
-        """For `open`."""
+        """Use `open` instead."""
         self._disk = disk
         self._directory = directory
         self._cluster_id = cluster_id
@@ -81,14 +83,14 @@ class Wal:
         self._failure: WalFailed | None = None
         self._closed = False
 
-        # Under the write lock.
+        # Guarded by the write lock.
         self._hard_state = HardState()
         self._number = 0
         self._durable = 0
         self._crc = 0
         self._last_term = 0
         self._floor = 1
-        self._marked = 0  # the last mark: a batch that holds nothing, and need not be vouched for
+        self._marked = 0  # The number of the last mark, which needs no further mark after it.
 
         self._catalog = Catalog()
         self.stats = WalStats()
@@ -108,17 +110,17 @@ class Wal:
         promises: str = "",
         heal: bool = False,
     ) -> tuple[Wal, Recovery]:
-        """Open the log in `directory`, or begin one, and read it into `log`, which keeps at most `cache_bytes` of it.
+        """Open or create the log in `directory`, and replay it into `log`, which caches at most `cache_bytes`.
 
-        What was read is durable from then on. `background=False` leaves it to the caller to call `prepare_spares`.
-        `promises` is the directory of the file of that name; without it a log that lost its end may pass for a whole
-        one. With `heal` a log that lost something opens as far as it is sound, in a new term, and `abstain_term` of
-        what is returned says what that means for the node (`Raft.abstains`).
+        Everything that was replayed is durable on return. With `background=False` the caller must call
+        `prepare_spares`. `promises` is the directory of the `promises` file; without that file, the loss of the log's
+        end can go undetected. With `heal`, a damaged log is cut to its intact prefix and opens in a new term, and the
+        node must then abstain through `Recovery.abstain_term` (see `Raft.abstains`).
 
         Raises:
-            WalCorrupt: something that had been synced is gone. Nothing was changed.
-            WalForeign, WalNewer: the log is not for this node or program.
-            OSError: the disk does not work, or has no room for a first segment.
+            WalCorrupt: synced data is lost. Nothing was changed.
+            WalForeign, WalNewer: the log belongs to another node or cluster, or has a newer format.
+            OSError: the disk failed, or has no space for a first segment.
         """
         if len(cluster_id) != CLUSTER_ID_BYTES:
             raise ValueError(f"a cluster id has {CLUSTER_ID_BYTES} bytes, not {len(cluster_id)}")
@@ -154,7 +156,7 @@ class Wal:
         )
         return wal, recovery
 
-    # -------------------------------------------------------------------------------------------------------- facts
+    # --------------------------------------------------------------------------------------------------- properties
 
     @property
     def first_index(self) -> int:
@@ -176,31 +178,31 @@ class Wal:
 
     @property
     def spares(self) -> int:
-        """Segments ready for use beyond the one being written."""
+        """The number of spare segments that are ready."""
         return self._spares.count
 
     @property
     def full(self) -> bool:
-        """Whether the disk had no room for a spare lately. What is ready still takes votes; take on nothing new."""
+        """True if the disk had no space for the last spare. Votes can still be stored; accept no new entries."""
         return self._spares.full
 
     def usage(self) -> tuple[int, int]:
-        """Return how many segments are in use, and their bytes as files; spares not counted."""
+        """Return the number of live segments and their total file size, without spares."""
         return self._catalog.usage()
 
     @property
     def batch_bytes_max(self) -> int:
-        """Bytes of entries that a segment of the usual size has room for several times over; a larger batch works."""
+        """The preferred limit on a batch's entries, a quarter of a segment. Larger batches also work."""
         return self._segment_bytes // 4
 
     @property
     def abstain_term(self) -> int:
-        """Not 0: what this log lost is not known to be back; see `Promise`."""
+        """Nonzero if this log lost data that is not known to be recovered; see `Promise`."""
         return self._promises.current.abstain_term if self._promises is not None and self._promises.current else 0
 
     @property
     def failure(self) -> WalFailed | None:
-        """Why the log does no more, if so."""
+        """The error that made the log unusable, or None."""
         return self._failure
 
     # ------------------------------------------------------------------------------------------------------- writing
@@ -213,16 +215,17 @@ class Wal:
         hard_state: HardState | None = None,
         sync: bool = True,
     ) -> None:
-        """Write one batch: the encoded entries `first_index..last_index` in `spans` (pieces of whole records), and the
-        hard state if it changed. Durable on return if `sync`; else with the next batch that is.
+        """Write one batch: the entries `first_index..last_index`, and the hard state if it changed.
 
-        Entries that are there from `first_index` on are replaced. Without entries both indexes are ignored.
+        `spans` holds the encoded entries, as buffers of whole records. Existing entries from `first_index` on are
+        replaced. Without entries both indexes are ignored. With `sync` the batch is durable on return; otherwise it
+        becomes durable with the next synced batch.
 
         Raises:
-            ValueError: the spans are not these entries, they leave a gap, or the commit index is beyond the last entry.
-                Nothing was written.
-            WalFull: there is no room for the next segment. Nothing was written; try again when there is.
-            WalFailed: the disk failed, now or before. What of this batch is on disk is unknown.
+            ValueError: `spans` does not hold these entries, they leave a gap, or the commit index is beyond the last
+                entry. Nothing was written.
+            WalFull: there is no space for the next segment. Nothing was written; retry when there is space.
+            WalFailed: the disk failed, now or earlier. How much of this batch is on disk is unknown.
             Stopped: the log is closed.
         """
         with self.write_lock:
@@ -239,8 +242,9 @@ class Wal:
         hard_state: HardState,
         reserve_bytes: int = MARK_BYTES,
     ) -> None:
-        """Write one batch, and leave `reserve_bytes` in the segment: a mark must fit when nothing else does any more,
-        for only compaction makes room on a full disk, and it needs one.
+        """Write one batch, leaving at least `reserve_bytes` free in the segment.
+
+        The reserve is for a mark. Only compaction can free space on a full disk, and it must write a mark first.
         """
         found = survey(spans) if spans else None
         end_index = self._index.last_index
@@ -286,10 +290,10 @@ class Wal:
         self.stats.bytes_written += size_bytes
 
     def vouch(self) -> bool:
-        """Write, without a sync, that the last batch was synced, unless that is written already. For idle moments.
+        """Write a mark, unsynced, to record that the last batch was synced. Call this when the log is idle.
 
-        Else a last batch that is damaged while nothing follows it would be taken for a torn one. False: a read-only
-        file system refuses it, now.
+        Without the mark, recovery would mistake a damaged last batch for a torn write. Does nothing if the log already
+        ends in a mark. Returns False if the file system is read-only at the moment.
 
         Raises:
             WalFailed: the disk failed now.
@@ -305,10 +309,10 @@ class Wal:
         if self._marked != self._number and segment.end_offset + 2 * MARK_BYTES <= segment.header.size_bytes:
             self._write((), 0, 0, self._hard_state)
             self._marked = self._number
-            self._promise()  # For damage that takes the mark along, too.
+            self._promise()  # Also update `durable` in the promises, in case damage destroys the mark too.
 
     def _sync(self) -> None:
-        """Make all batches so far durable. Those in older segments are: no segment begins before."""
+        """Make all batches durable. Older segments need no sync: they were synced before this one was started."""
         segment = self._segments[-1]
         began = perf_counter()
         try:
@@ -321,9 +325,9 @@ class Wal:
             self._promises.receipt(self._number)
 
     def _roll(self, needed_bytes: int) -> Segment:
-        """Begin the next segment, with room for `needed_bytes`, header included."""
+        """Start the next segment, with space for `needed_bytes` including its header."""
         if self._durable < self._number:
-            self._sync()  # The next sync is of another file; nothing would make these durable any more.
+            self._sync()  # Later syncs go to the new file, and would not cover these batches.
         try:
             name, size_bytes, made = self._spares.take_or_make(needed_bytes)
             segment = self._begin_segment(name, self._segments[-1].header.sequence + 1, size_bytes)
@@ -336,7 +340,7 @@ class Wal:
         return segment
 
     def _begin_segment(self, name: str, sequence: int, size_bytes: int) -> Segment:
-        """Turn the file `name` into the segment `sequence`, durably: a header first, then the name, then its sync."""
+        """Durably turn the file `name` into segment `sequence`, which continues from the current end of the log."""
         header = SegmentHeader(
             cluster_id=self._cluster_id,
             node_id=self._node_id,
@@ -353,18 +357,18 @@ class Wal:
         return begin_segment(self._disk, self._directory, name, header)
 
     def _promise(self, *, soon: bool = False, **changes: int | str) -> None:
-        """Promise what the log is going to say, unless that is promised already. `soon`: others wait for the batch."""
+        """Record changes in the `promises` file before the log gets them. See `Promises.update` for `soon`."""
         if self._promises is not None:
             try:
                 self._promises.update(self._durable, soon=soon, **changes)
             except (OSError, WalFull) as error:
-                if isinstance(error, WalFull) and (soon or not changes):  # It can be repeated.
+                if isinstance(error, WalFull) and (soon or not changes):  # The caller can retry.
                     raise
                 raise self._fail("promise beside", self._directory, error) from error
 
     def _fail(self, what: str, path: str, error: OSError | WalFull) -> WalFailed | WalFull:
         if what == "write" and isinstance(error, OSError) and error.errno == errno.EROFS:
-            return WalReadOnly(f"{path}: {error.strerror}")  # It was refused as a whole, and may be taken later.
+            return WalReadOnly(f"{path}: {error.strerror}")  # Nothing was written, so a retry is safe.
         self._failure = WalFailed(f"could not {what} {path}: {error}")
         log.error("write-ahead log failed action=%r path=%s error=%s", what, path, error)
         return self._failure
@@ -378,15 +382,15 @@ class Wal:
     # ------------------------------------------------------------------------------------------------------- reading
 
     def read(self, lo: int, hi: int, log: Log | None, *, fresh: bool = False) -> bytes:
-        """Return the encoded entries `lo..hi` of `log`, read from the disk and verified. For any thread.
+        """Read and verify the encoded entries `lo..hi` from disk. Thread-safe.
 
-        Where they are, the index here knows; `log` is only asked whether they are still its own. A truncation may be on
-        its way here, and what it replaces must not be sent as though it were in the log. Without `log`, which is for
-        one thread only, that is the caller's to see to; what is committed is never replaced. `fresh`: not from a cache.
+        `log`, if given, is used to check that the entries are still current: a truncation may be queued but not written
+        yet, and replaced entries must not be sent to a peer. `log` is not thread-safe, so other threads pass None and
+        must rule this out themselves; committed entries are never replaced. `fresh` bypasses the page cache.
 
         Raises:
-            Compacted, Unavailable: they are not here, not all of them, or not yet.
-            WalCorrupt: what is on the disk is not what was written.
+            Compacted, Unavailable: some of the entries are no longer on disk, or not yet.
+            WalCorrupt: the data on disk is damaged.
             Stopped: the log is closed.
         """
         return self._catalog.read(lo, hi, log, fresh=fresh)
@@ -394,9 +398,9 @@ class Wal:
     # ---------------------------------------------------------------------------------------------------- compaction
 
     def compact(self, to_index: int) -> int:
-        """Recycle the segments that hold nothing but entries up to `to_index`; return the first index still here.
+        """Recycle the segments that hold only entries up to `to_index`; return the first index that remains.
 
-        The caller vouches that it never needs these entries again, not after a power loss either.
+        The caller guarantees that it will never need these entries again, even after a power loss.
 
         Raises:
             WalFailed, Stopped: as `write`.
@@ -409,9 +413,9 @@ class Wal:
             floor = self._floor
             self._floor = self._segments[count].header.sequence
             try:
-                # The floor first, durably: segments vanish one by one, and one that is missing must not look like loss.
+                # Make the new floor durable first, or recovery would take a recycled segment for data loss.
                 self._write((), 0, 0, self._hard_state, reserve_bytes=0)
-            except WalFull as error:  # The mark of the last compaction took the reserve, and nothing was written since.
+            except WalFull as error:  # The previous compaction's mark used up the reserve.
                 self._floor = floor
                 log.warning("compaction put off error=%s", error)
                 return self._index.first_index
@@ -430,13 +434,13 @@ class Wal:
         return first_index
 
     def restart(self, index: int, term: int, hard_state: HardState, *, keep: bool = False) -> None:
-        """Forget every entry and go on after entry `index` of `term`, which a snapshot holds; durably, or not at all.
+        """Atomically and durably discard all entries, and continue after the snapshot at `index` and `term`.
 
-        A new segment says that it is the oldest: by the rename that makes it one, all before it become obsolete.
-        `keep` leaves them under other names until this node is whole again.
+        The new segment's header names it as the oldest, so the rename that creates it makes all earlier segments
+        obsolete. With `keep`, they are kept as `.lost` until the node has recovered its lost entries.
 
         Raises:
-            ValueError: `hard_state` is committed beyond the new end, or goes back.
+            ValueError: `hard_state` has a commit index beyond `index`, or a lower term than before.
             WalFull, WalFailed, Stopped: as `write`.
         """
         with self.write_lock:
@@ -463,7 +467,7 @@ class Wal:
         log.info("restarted after index=%d term=%d", index, term)
 
     def limit_spares(self, count: int | None) -> None:
-        """Keep at most so many spares, None: as many as usual; give the room of the others back. For any thread.
+        """Keep at most `count` spares and delete the surplus. None restores the default. Thread-safe.
 
         Raises:
             OSError: the disk failed.
@@ -471,7 +475,7 @@ class Wal:
         self._spares.limit(count)
 
     def forget_damaged(self) -> None:
-        """Remove what is kept of damaged segments and torn tails for people to look at. For any thread.
+        """Delete the damaged segments and torn tails that are kept for inspection. Thread-safe.
 
         Raises:
             OSError: the disk failed.
@@ -479,15 +483,15 @@ class Wal:
         forget_damaged(self._disk, self._directory)
 
     def compactable(self, to_index: int) -> bool:
-        """Return whether `compact` would give room back. For any thread."""
+        """True if `compact(to_index)` would free a segment. Thread-safe."""
         return self._catalog.compactable(to_index) > 0
 
     def prepare_spares(self) -> bool:
-        """Make one spare if one is wanted; return whether to call again at once. For logs opened without a thread."""
+        """Create one spare if needed; return True to be called again at once. For use with `background=False`."""
         return self._spares.prepare()
 
     def _begin(self, memory: Log) -> str:
-        """Begin a log, or begin one anew where it begins now, if nothing is left of it."""
+        """Create the first segment of a new log, or of a log that lost all segments and restarts at its base."""
         promise = (self._promises.current if self._promises is not None else None) or Promise(segment=0)
         memory.restore(promise.base_index, promise.base_term)
         self._catalog.index, self._last_term = EntryIndex(promise.base_index), promise.base_term
@@ -499,7 +503,7 @@ class Wal:
         return ""
 
     def _settle(self, hard_state: HardState, *, damaged: bool) -> None:
-        """Go on from a hard state that may be newer than what the log says, and say so in the log too."""
+        """Adopt the recovered hard state, which may be newer than the log's, and write it to the log if so."""
         self._promise(
             term=hard_state.term,
             vote=hard_state.vote,
@@ -509,15 +513,16 @@ class Wal:
             base_term=self._segments[0].header.prev_term,
         )
         behind, self._hard_state = hard_state[:2] != self._hard_state[:2], hard_state
-        if damaged or behind:  # A vote that is not repeated here would go with the file of promises.
+        if damaged or behind:  # A vote that is only in the `promises` file would be lost with that file.
             with suppress(*(() if damaged else (WalFull,))):
                 self._write((), 0, 0, hard_state)
                 self._sync()
 
     def abstain(self, term: int = 0) -> HardState:
-        """Something that had been synced is gone without a trace: promise to abstain, and return the new hard state.
+        """Durably record that the node must abstain, and return the new hard state.
 
-        `term`: one in which the node may have voted or acknowledged, if the log does not know it yet.
+        For a loss of synced data that left no trace in the log. `term` is a term in which the node may have voted or
+        acknowledged, in case it is higher than the log's.
 
         Raises:
             WalFull, WalFailed, Stopped: as `write`.
@@ -532,7 +537,7 @@ class Wal:
             return self._hard_state
 
     def abstained(self) -> None:
-        """What was lost is here again, durably: vote from now on, in this life and in later ones.
+        """Durably end the abstention, because the lost entries are back on disk, and clean up the `.lost` files.
 
         Raises:
             WalFailed, Stopped: as `write`.
@@ -561,12 +566,12 @@ class Wal:
         return copy
 
     def close(self) -> None:
-        """Vouch for all that was written, as far as the disk does, and close the files. Harmless a second time.
+        """Sync the log, end it with a mark, and close the files. Idempotent.
 
-        After it, a damaged batch is known for one even if it is the last.
+        The mark lets recovery recognise damage even in the last batch.
 
         Raises:
-            WalFailed: the disk failed now. What was synced before is safe.
+            WalFailed: the disk failed during this call. Data that was synced earlier is safe.
         """
         with self.write_lock:
             if self._closed:

@@ -1,4 +1,4 @@
-"""The lock around all writing to a log, and what is to be done when it changes hands."""
+"""The lock that guards all writes to a log, with callbacks for a writer that borrows the log's state."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from types import TracebackType
 
 
 class WriteLock:
-    """A lock. While it is lent, its borrower is told before somebody else writes (`take`), and after (`give`)."""
+    """A lock that calls the borrower's `take` callback after each acquire, and `give` before each release."""
 
     def __init__(self) -> None:
         self._lock = Lock()
@@ -16,7 +16,7 @@ class WriteLock:
         self._give: Callable[[], None] | None = None
 
     def lend(self, take: Callable[[], None] | None, give: Callable[[], None] | None) -> None:
-        """Say whom to tell from now on; None and None: nobody."""
+        """Set the borrower's callbacks. Pass None for both to remove them."""
         with self._lock:
             self._take, self._give = take, give
 

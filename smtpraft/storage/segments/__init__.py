@@ -1,1 +1,1 @@
-"""The files of the log: made ahead and recycled, and where in them each entry is."""
+"""The log's segment files: their format, preallocation and recycling, and the index of their entries."""

@@ -1,4 +1,4 @@
-"""The segments of a log that are in use, and where each entry is in them: what readers on any thread need."""
+"""The live segments of a log and the position of each entry, for readers on any thread."""
 
 from __future__ import annotations
 
@@ -12,11 +12,14 @@ from smtpraft.storage.segments.segment import Segment
 
 
 class Catalog:
-    """Changed by who holds the log's write lock, read by all. `changed` is its own lock, never held during I/O."""
+    """A log's segments and entry index. Any thread may read; changes need the log's write lock.
+
+    The catalog's own lock, `changed`, is never held during I/O.
+    """
 
     def __init__(self) -> None:
         self.lock = RLock()
-        """The lock of `changed`. Taken directly, it costs two calls less."""
+        """The lock underlying `changed`. Taking it directly saves two calls."""
         self.changed = Condition(self.lock)
         self.index = EntryIndex(0)
         self.segments: list[Segment] = []
@@ -35,17 +38,17 @@ class Catalog:
             return self.index.last_index
 
     def usage(self) -> tuple[int, int]:
-        """Return how many segments are in use, and their bytes as files."""
+        """Return the number of live segments and their total file size."""
         with self.changed:
             return len(self.segments), sum(segment.header.size_bytes for segment in self.segments)
 
     def append(self, extent: Extent) -> None:
-        """Note the entries of a batch."""
+        """Add the entries of a batch to the index."""
         with self.changed:
             self.index.append(extent)
 
     def begin(self, segment: Segment) -> None:
-        """Note a new segment."""
+        """Add a new segment."""
         with self.changed:
             self.segments.append(segment)
 
@@ -55,7 +58,7 @@ class Catalog:
             return compactable(self.segments, self.index.last_index, to_index)
 
     def drop(self, count: int) -> list[Segment]:
-        """Forget the oldest segments; return them, to be released."""
+        """Remove the `count` oldest segments and return them. The caller must `release` them."""
         with self.changed:
             dropped = self.segments[:count]
             del self.segments[:count]
@@ -63,13 +66,13 @@ class Catalog:
         return dropped
 
     def begin_anew(self, segment: Segment) -> list[Segment]:
-        """Go on with the last segment alone; return the others, to be released."""
+        """Keep only `segment`, the newest, and return the others. The caller must `release` them."""
         with self.changed:
             dropped, self.segments = self.segments[:-1], [segment]
         return dropped
 
     def release(self, segments: Sequence[Segment]) -> None:
-        """Close the files of segments once nobody reads them any more."""
+        """Wait until no read of these segments is in progress, then close their files."""
         with self.changed:
             while any(segment.readers for segment in segments):
                 self.changed.wait()
@@ -77,7 +80,7 @@ class Catalog:
             segment.file.close()
 
     def read(self, lo: int, hi: int, log: Log | None, *, fresh: bool = False) -> bytes:
-        """See `Wal.read`."""
+        """Return the encoded entries `lo..hi` from disk; see `Wal.read`."""
         if lo > hi:
             raise ValueError(f"no range: {lo}..{hi}")
         with self.changed:
@@ -104,7 +107,7 @@ class Catalog:
                     extent.segment.readers -= 1
                 self.changed.notify_all()
         block = pieces[0] if len(pieces) == 1 else b"".join(pieces)
-        # Terms never decrease, and an index and a term name one entry and all before it (Raft §5.3): one look will do.
+        # Checking the last entry is enough: equal index and term imply equal earlier entries (Raft §5.3).
         if log is not None and log.term(hi) != last_term:
             raise Unavailable(f"index {hi} was replaced, and its replacement is not written yet")
         return block

@@ -1,4 +1,4 @@
-"""Where the entries are on disk: for every batch with entries one extent, in the order of their indexes."""
+"""The in-memory index from log index to disk position: one extent for each batch with entries, in log order."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from smtpraft.storage.segments.segment import Segment
 
 
 class Extent(NamedTuple):
-    """The entries `first..last` of one batch, in a piece from `position` on; `ends` says where each one ends in it."""
+    """The entries `first..last` of one batch, stored from `position` on. `ends` has their relative end offsets."""
 
     first: int
     last: int
@@ -24,13 +24,13 @@ class Extent(NamedTuple):
     ends: array[int]
 
     def range(self, lo: int, hi: int) -> tuple[int, int]:
-        """Return (offset in the segment, length) of those entries of `lo..hi` that are here."""
+        """Return (offset in the segment, length) of the entries of `lo..hi` that are in this extent."""
         start = self.ends[lo - self.first - 1] if lo > self.first else 0
         return self.position + start, self.ends[min(hi, self.last) - self.first] - start
 
 
 class EntryIndex:
-    """The extents of a log. Not safe for threads: the log holds a lock around every call.
+    """The extents of a log. Not thread-safe: the caller holds a lock around every call.
 
     Invariant: extents are contiguous, the first one begins at `first_index`, the last one ends at `last_index`.
     """
@@ -42,16 +42,16 @@ class EntryIndex:
 
     @property
     def first_index(self) -> int:
-        """The lowest index here, if there is any."""
+        """The lowest index in the log; `last_index + 1` if the log is empty."""
         return self._first_index
 
     @property
     def last_index(self) -> int:
-        """The highest index here; one less than `first_index` when there is none."""
+        """The highest index in the log; `first_index - 1` if the log is empty."""
         return self._extents[-1].last if self._extents else self._first_index - 1
 
     def append(self, extent: Extent) -> None:
-        """Add an extent, in place of whatever is there from its first entry on (a truncation)."""
+        """Add an extent, first truncating any entries from its first index on."""
         if not self._extents or self._extents[-1].last + 1 != extent.first:
             self._make_way(extent)
         self._firsts.append(extent.first)
@@ -66,13 +66,13 @@ class EntryIndex:
             self._extents[-1] = self._extents[-1]._replace(last=extent.first - 1)
 
     def find(self, lo: int, hi: int) -> list[Extent]:
-        """Return the extents that hold `lo..hi`, which are all here."""
+        """Return the extents that hold `lo..hi`. The whole range must be in the index."""
         assert self._first_index <= lo <= hi <= self.last_index
         begin = bisect_right(self._firsts, lo) - 1
         return self._extents[begin : bisect_right(self._firsts, hi)]
 
     def drop_through(self, prev_index: int) -> None:
-        """Forget the entries up to `prev_index`, with which an extent ends."""
+        """Forget the entries up to `prev_index`, which must be the last entry of an extent."""
         count = bisect_right(self._firsts, prev_index)
         assert not count or self._extents[count - 1].last <= prev_index
         del self._firsts[:count], self._extents[:count]
@@ -80,10 +80,10 @@ class EntryIndex:
 
 
 def read_extent(extent: Extent, lo: int, hi: int) -> tuple[bytes, int]:
-    """Return the entries `lo..hi` of one extent, verified, and the term of the last.
+    """Read and verify the entries `lo..hi` of one extent; return their bytes and the term of the last one.
 
     Raises:
-        WalCorrupt: what is there is not what was written.
+        WalCorrupt: the data on disk is damaged.
     """
     offset, length = extent.range(lo, hi)
     piece = pread_sound(extent.segment.file, length, offset)
@@ -97,16 +97,16 @@ def read_extent(extent: Extent, lo: int, hi: int) -> tuple[bytes, int]:
 
 
 def drop_cache(extents: Sequence[Extent]) -> None:
-    """Have the next read of these extents come from the device, and leave the rest of their segments in memory."""
+    """Evict these extents from the page cache, but not the rest of their segments."""
     for _, group in groupby(extents, key=lambda extent: extent.segment.name):
         here = list(group)
         here[0].segment.file.drop_cache(here[0].position, here[-1].position + here[-1].ends[-1] - here[0].position)
 
 
 def compactable(segments: Sequence[Segment], last_index: int, to_index: int) -> int:
-    """Return how many of the oldest segments are not needed for what comes after `to_index`.
+    """Return how many of the oldest segments can be dropped without losing an entry after `to_index`.
 
-    The log can begin with a segment only if no truncation in it, or later, reaches back before it.
+    A segment can become the oldest only if no truncation in it, or in a later one, reaches into an earlier segment.
     """
     lowest = last_index + 1
     for position in range(len(segments) - 1, 0, -1):

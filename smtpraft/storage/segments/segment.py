@@ -1,4 +1,4 @@
-"""A segment of the log: one file, zero-filled ahead and recycled, and where the entries are in it.
+"""The format of a segment: one preallocated, recyclable file of the log.
 
 Header, one block of 4096 bytes, big endian, zeros after the fields:
     magic u8[8] | version u32 | crc u32 | cluster_id u8[16] | sequence u64 | salt u64 | floor u64 |
@@ -8,17 +8,17 @@ Header, one block of 4096 bytes, big endian, zeros after the fields:
 `crc` is CRC-32C over the block without the four bytes of the checksum itself. Every version keeps the first 16 bytes
 and the checksum, so that an old program can tell a newer format from a damaged one.
 
-    first_batch, previous_crc   the batch that this segment begins with, and the checksum of the one before it. All
-                                before it was synced before this header was written
-    size_bytes                  of the file, so that a file cut short is noticed
+    first_batch, previous_crc   the number of this segment's first batch, and the checksum of the batch before it.
+                                All earlier batches were synced before this header was written
+    size_bytes                  the file's size, so that a truncated file is detected
     prev_index, prev_term       the last entry before this segment
     floor                       as in a batch
-    term, commit, vote          the hard state, restated
+    term, commit, vote          a copy of the hard state
 
 Batches follow from offset 4096 on. A batch never straddles segments.
 
-The header is written and synced under a spare's name; only then does the file become a segment, by rename. So a segment
-whose header cannot be read is never the trace of a crash: it is damage.
+The header is written and synced while the file still has a spare's name, and a rename then makes it a segment. So a
+crash cannot leave a segment with an unreadable header: such a header always means damage.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ _SEGMENT_NAME: Final = re.compile(r"([0-9a-f]{16})-([0-9a-f]{16})\.wal")
 
 @dataclass(frozen=True, slots=True)
 class SegmentHeader:
-    """The first block of a segment; the module's docstring says what the fields mean."""
+    """The first block of a segment. The module docstring describes the fields."""
 
     cluster_id: bytes
     node_id: str
@@ -65,17 +65,17 @@ class SegmentHeader:
 
 @dataclass(slots=True)
 class Segment:
-    """A segment in use: its file, and what a compaction must know of it."""
+    """An open segment: its file, its header, and the state that writes and compaction need."""
 
     file: File
     name: str
     header: SegmentHeader
     end_offset: int = SEGMENT_HEADER_BYTES
-    """Where the next batch goes."""
+    """The offset at which the next batch is written."""
     lowest_first: int = 0
-    """Lowest first index of its batches with entries; 0 when it has none."""
+    """The lowest entry index written to this segment, or 0 if it has no entries."""
     readers: int = 0
-    """Reads under way; its file is not given away before they are done."""
+    """The number of reads in progress. The file is not closed or recycled until they finish."""
 
     def holds_from(self, first_index: int) -> None:
         """Note that a batch with entries from `first_index` on was written here."""
@@ -88,7 +88,7 @@ def segment_name(sequence: int, first_index: int) -> str:
 
 
 def parse_segment_name(name: str) -> tuple[int, int] | None:
-    """Return (sequence, first index), or None if this is no segment's name."""
+    """Return (sequence, first index), or None if `name` is not a segment's name."""
     found = _SEGMENT_NAME.fullmatch(name)
     return (int(found[1], 16), int(found[2], 16)) if found else None
 
@@ -125,7 +125,7 @@ def encode_segment_header(header: SegmentHeader) -> bytes:
 def decode_segment_header(block: bytes) -> SegmentHeader | None:
     """Return the header in a segment's first block, or None if it is damaged.
 
-    Of a newer version than ours only `version` means anything.
+    If the format is newer than ours, only the `version` field of the result is valid.
     """
     if len(block) != SEGMENT_HEADER_BYTES:
         return None
@@ -170,7 +170,7 @@ def decode_segment_header(block: bytes) -> SegmentHeader | None:
 
 
 def begin_segment(disk: Disk, directory: str, name: str, header: SegmentHeader) -> Segment:
-    """Turn the file `name` into a segment, durably: a header first, then the name, then its sync.
+    """Durably turn the file `name` into a segment: write and sync the header, rename, then sync the directory.
 
     Raises:
         OSError: the disk failed; the file may have either name.
@@ -183,5 +183,5 @@ def begin_segment(disk: Disk, directory: str, name: str, header: SegmentHeader) 
     finally:
         file.close()
     disk.rename(f"{directory}/{name}", f"{directory}/{target}")
-    disk.sync_directory(directory)  # A new segment's name lives there, not in the file.
+    disk.sync_directory(directory)  # The new name is stored in the directory, not in the file.
     return Segment(disk.open(f"{directory}/{target}"), target, header)

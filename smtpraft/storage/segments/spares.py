@@ -1,8 +1,9 @@
-"""Files made ready to become segments, so that the write path never waits for one and a full disk is known in advance.
+"""Spares: files prepared as future segments, so that writes need not wait and a full disk is noticed early.
 
-A spare is zero-filled and synced, or a recycled segment. It is named `NUMBER.spare`; while being made, `NUMBER.tmp`.
-To fill one takes seconds beside a busy log. Who needs a segment while there is none makes one without zeros, in
-milliseconds: writing into that is dearer for a while, but nobody waits, and no disk seems to hang.
+A spare is either zero-filled and synced, or a recycled segment. It is named `NUMBER.spare`, and `NUMBER.tmp` while it
+is being prepared. Zero-filling takes seconds beside a busy log. If the log needs a segment and no spare is ready, it
+allocates one without zeros, in milliseconds. Writes to that file are slower for a while, but nothing stalls, and the
+disk does not appear to hang.
 """
 
 from __future__ import annotations
@@ -23,8 +24,8 @@ log = logging.getLogger("smtpraft.storage.spares")
 
 SPARES_WANTED: Final = 2
 LOST_SUFFIX: Final = ".lost"
-"""Of segments that were put aside until this node is whole again."""
-SPARES_MAX: Final = 4  # What compaction frees beyond this goes back to the file system.
+"""Suffix of the segments that are set aside until the node has recovered its lost entries."""
+SPARES_MAX: Final = 4  # Segments that compaction frees beyond this number are deleted.
 RETRY_S: Final = 1.0
 
 NO_SPACE: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
@@ -33,17 +34,17 @@ _SPARE_NAME: Final = re.compile(r"([0-9a-f]{16})\.(spare|tmp)")
 
 
 def is_spare_name(name: str) -> bool:
-    """Tell whether a file of this name is ready for use."""
+    """True if `name` is the name of a finished spare."""
     return name.endswith(".spare") and _SPARE_NAME.fullmatch(name) is not None
 
 
 def is_unfinished_name(name: str) -> bool:
-    """Tell whether a file of this name was being made when its process ended."""
+    """True if `name` is the name of a spare that was never finished."""
     return name.endswith(".tmp") and _SPARE_NAME.fullmatch(name) is not None
 
 
 def has_size(disk: Disk, path: str, size_bytes: int) -> bool:
-    """Tell whether a file has this length."""
+    """True if the file is exactly `size_bytes` long."""
     file = disk.open(path)
     try:
         return file.size_bytes() == size_bytes
@@ -52,7 +53,7 @@ def has_size(disk: Disk, path: str, size_bytes: int) -> bool:
 
 
 class SparePool:
-    """The spares of one log. `take` and `recycle` are for the log, `prepare` for a thread or for a simulator."""
+    """The spares of one log. The log calls `take` and `recycle`; a thread or the simulator calls `prepare`."""
 
     def __init__(self, disk: Disk, directory: str, size_bytes: int, ready: Sequence[str]) -> None:
         self._disk = disk
@@ -70,21 +71,21 @@ class SparePool:
 
     @property
     def count(self) -> int:
-        """Spares ready for use."""
+        """The number of spares that are ready."""
         return len(self._ready)
 
     @property
     def full(self) -> bool:
-        """Whether the last attempt to make a spare found no room on the disk."""
+        """True if the last attempt to create a spare failed for lack of disk space."""
         return self._full
 
     def start(self) -> None:
-        """Keep `SPARES_WANTED` ready from a thread of its own."""
+        """Start a thread that keeps `SPARES_WANTED` spares ready."""
         self._thread = Thread(target=self._run, name="wal-spares", daemon=True)
         self._thread.start()
 
     def close(self) -> None:
-        """End the thread. A spare in the making is given up: to fill it may take longer than a node has to stop."""
+        """Stop the thread. An unfinished spare is abandoned, because filling it could delay the shutdown too long."""
         with self._changed:
             self._closed.set()
             self._changed.notify_all()
@@ -93,10 +94,10 @@ class SparePool:
             self._thread = None
 
     def limit(self, count: int | None) -> None:
-        """Keep at most so many from now on, None: as many as usual. The others go back to the file system.
+        """Keep at most `count` spares from now on, and delete the surplus. None restores the default.
 
         Raises:
-            OSError: one could not be removed.
+            OSError: a spare could not be deleted.
         """
         with self._changed:
             self._wanted, self._max = (SPARES_WANTED, SPARES_MAX) if count is None else (count, count)
@@ -106,17 +107,17 @@ class SparePool:
             self._disk.unlink(f"{self._directory}/{name}")
 
     def take(self) -> str | None:
-        """Return the name of a spare, which is the caller's from now on; None when there is none."""
+        """Remove a spare from the pool and return its name, or None if none is ready."""
         with self._changed:
             self._changed.notify_all()
             return self._ready.pop(0) if self._ready else None
 
     def take_or_make(self, needed_bytes: int) -> tuple[str, int, bool]:
-        """Return a file's name, its size, and whether it had to be made: a spare, or a larger file if none will do.
+        """Return (name, size, newly created) of a file with at least `needed_bytes`: a spare if one fits.
 
         Raises:
-            WalFull: there is no room.
-            OSError: the disk does not work.
+            WalFull: the disk is full.
+            OSError: the disk failed.
         """
         name = self.take() if needed_bytes <= self._size_bytes else None
         if name is not None:
@@ -127,7 +128,7 @@ class SparePool:
         except OSError as error:
             if error.errno not in NO_SPACE:
                 raise
-            with self._changed:  # The one that is being made may have got the last room.
+            with self._changed:  # The spare being prepared may have taken the last free space.
                 while self._making:
                     self._changed.wait()
             if size_bytes == self._size_bytes and (name := self.take()) is not None:
@@ -135,10 +136,10 @@ class SparePool:
             raise WalFull(f"no room for a segment of {size_bytes} bytes in {self._directory}") from error
 
     def make(self, size_bytes: int, *, filled: bool = False) -> str:
-        """Make a file and return its name, which is still that of an unfinished one; `filled`: in no hurry, with zeros.
+        """Create a file and return its `.tmp` name. With `filled`, write zeros at low priority; else only allocate.
 
         Raises:
-            OSError: of what is there, nothing is left behind.
+            OSError: the disk failed or is full. The partial file is removed.
         """
         with self._changed:
             name = f"{self._next_number:016x}.tmp"
@@ -164,7 +165,7 @@ class SparePool:
         return name
 
     def prepare(self) -> bool:
-        """Make one spare if fewer than wanted are ready. Return whether another one is wanted and worth trying now."""
+        """Create one spare if too few are ready. Return True if the caller should call again at once."""
         with self._changed:
             if self._closed.is_set() or len(self._ready) >= self._wanted:
                 return False
@@ -180,7 +181,7 @@ class SparePool:
         except OSError as error:
             if (
                 error.errno != errno.ECANCELED and str(error) != self._complaint
-            ):  # once for each thing that is wrong, not once a try
+            ):  # Log each distinct error once, not on every retry.
                 self._complaint = str(error)
                 log.warning("no spare segment directory=%s error=%s", self._directory, error)
             return False
@@ -193,10 +194,10 @@ class SparePool:
         return len(self._ready) < self._wanted
 
     def recycle(self, names: Sequence[str]) -> None:
-        """Make spares of segments that are no longer needed; remove those of an odd size and those that are too many.
+        """Turn obsolete segments into spares. Delete those with a non-standard size, and any surplus.
 
         Raises:
-            OSError: some may be spares already, some still have their old names; a recovery finds both harmless.
+            OSError: the disk failed. Some segments may be renamed and others not; recovery accepts both.
         """
         spares: list[str] = []
         for name in names:
@@ -209,7 +210,7 @@ class SparePool:
                 spares.append(spare)
             else:
                 self._disk.unlink(path)
-        # Before anything is written into them: a power loss could bring the old names back, over new contents.
+        # Sync before reuse. Otherwise a power loss could bring back the old names with new contents.
         self._disk.sync_directory(self._directory)
         with self._changed:
             self._ready += spares
@@ -217,10 +218,10 @@ class SparePool:
             self._changed.notify_all()
 
     def put_aside(self, names: Sequence[str]) -> None:
-        """Keep segments that count no more under other names, in case nobody else has what is in them.
+        """Rename obsolete segments to `.lost` instead of recycling them, in case no other node has their entries.
 
         Raises:
-            OSError: some still have their old names, and may be recycled.
+            OSError: the disk failed. Segments that still have their old names may be recycled later.
         """
         for name in names:
             self._disk.rename(f"{self._directory}/{name}", f"{self._directory}/{name}{LOST_SUFFIX}")
@@ -230,7 +231,7 @@ class SparePool:
         try:
             self._disk.rename(path, f"{self._directory}/{spare}")
         except OSError as error:
-            if error.errno in NO_SPACE:  # The directory may have to grow. Removing gives room instead.
+            if error.errno in NO_SPACE:  # A rename may need to grow the directory; a deletion frees space.
                 return False
             raise
         return True

@@ -81,7 +81,7 @@ BANK: Final = (
     Bug(
         "pre-vote changes the term",
         "consensus/step.py",
-        "        return not raft.election.ignores(raft, message)  # It asks about a term that has not begun.",
+        "        return not raft.election.ignores(raft, message)  # A pre-vote does not start its term.",
         "        raft.become_follower(message.term, NO_NODE)",
     ),
     Bug(
@@ -220,7 +220,7 @@ BANK: Final = (
     Bug(
         "a transfer that fails holds proposals up for ever",
         "consensus/leader.py",
-        "        # Whoever could not take over in an election timeout will not: lead on.\n"
+        "        # Abort a leadership transfer that has not finished within an election timeout.\n"
         "        raft.transferee = NO_NODE\n",
         "",
     ),
@@ -375,7 +375,7 @@ BANK: Final = (
         "a truncation within a batch",
         "storage/group.py",
         "            if last_index and item.first_index != last_index + 1:\n"
-        "                break  # A truncation, which begins a batch.\n",
+        "                break  # A truncation must start a new batch.\n",
         "",
         needs="usurp stall",
     ),
@@ -430,7 +430,7 @@ BANK: Final = (
     Bug(
         "the directory is not synced after a rename",
         "storage/segments/segment.py",
-        "    disk.sync_directory(directory)  # A new segment's name lives there, not in the file.\n",
+        "    disk.sync_directory(directory)  # The new name is stored in the directory, not in the file.\n",
         "",
         needs="power",
     ),
