@@ -1,4 +1,4 @@
-"""A running node that replicates a state machine: consensus, storage and transport put together. It knows no mail."""
+"""A node that replicates a state machine, built from consensus, storage and transport. Independent of mail."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-/* The clock of `clock.passed_s`, for compiled code that compares its times with those that Python has read. */
+/* The same clock as `clock.passed_s`, so that times read in C and in Python can be compared. */
 #ifndef SMTPRAFT_CLOCK_H
 #define SMTPRAFT_CLOCK_H
 

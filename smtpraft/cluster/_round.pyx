@@ -1,14 +1,13 @@
 # cython: language_level=3, boundscheck=False, wraparound=False, cdivision=True, initializedcheck=False
 # cython: autotestdict=False, auto_pickle=False
-"""What the core has ready in nearly every turn, carried out in one go: entries for the disk and for every peer,
-acknowledgements, a commit.
+"""The driver's compiled fast path for the common Raft output: appends, acknowledgements and commits.
 
-The plain twin is `Driver._do_ready` with `RawNode.ready`, `Appends` and `Outbound`: the same is stored, sent and
-applied, in the same order. `turn` looks at all that is ready before it touches any of it. Unless all is usual it
-returns False, and the plain twin does it.
+The pure-Python implementation is `Driver._do_ready` with `RawNode.ready`, `Appends` and `Outbound`. Both store, send
+and apply the same things in the same order. `turn` inspects all pending work before it changes anything. If the fast
+path does not cover all of it, `turn` returns False and the pure-Python implementation does the work.
 
-With a log on a real disk and connections of the real transport (`direct`) the entries go from the log to both without
-an object for each step: one frame for all peers. Else (the simulator) the driver's own methods store and send.
+With a real disk and the real transport (`direct`), entries go from the log to both without intermediate objects, and
+one frame serves all peers. Otherwise, as in the simulator, the driver's own methods store and send.
 """
 
 from __future__ import annotations
@@ -50,7 +49,7 @@ cdef extern from "<sys/uio.h>" nogil:
     Py_ssize_t writev(int, const iovec *, int)
 
 cdef enum:
-    SPANS_MAX = 16  # of a turn's entries; where there are more, the plain twin sends them
+    SPANS_MAX = 16  # limit on the buffers of one turn's entries; beyond it `Driver._send` sends them
     APP_HEAD = 32
     APP_RESP_HEAD = 41
     ENTRY_HEADER = 36
@@ -69,7 +68,7 @@ cdef uint64_t write_bytes_max = PIECE_BYTES_MAX
 
 @cython.final
 cdef class _Write:
-    """Entries on their way to the disk; called when they, and all before them, are there."""
+    """A pending write of entries. The writer calls it once these and all earlier entries are on disk."""
 
     cdef Round round
     cdef uint64_t last, last_term, term
@@ -82,7 +81,7 @@ cdef class _Write:
 
 @cython.final
 cdef class Round:
-    """The usual turns of one node's driver. For the loop's thread."""
+    """The fast path of one node's driver. Event loop thread only."""
 
     cdef RawNode core
     cdef Raft raft
@@ -96,14 +95,14 @@ cdef class Round:
     cdef bint direct
     cdef uint64_t answered_index
     cdef readonly uint64_t taken
-    """Turns that were carried out here."""
+    """The number of turns that took the fast path."""
     cdef readonly uint64_t left
-    """Turns that were left to the plain twin."""
+    """The number of turns that fell back to the pure-Python implementation."""
 
     def __init__(self, Driver driver, Outbound outbound, Acknowledging acknowledging, writer, dict links, watch):
-        """`writer` is the log's compiled writer and `links` are the real transport's; else both are None.
+        """`writer` is the compiled WAL writer and `links` are the real transport's links, or both are None.
 
-        `watch`, if it is not None, is given the core's messages that leave here.
+        `watch`, if not None, is called with the core's outgoing messages in each turn.
         """
         self.watch = watch
         self.driver = driver
@@ -126,7 +125,7 @@ cdef class Round:
     # ------------------------------------------------------------------------------------------------------------- in
 
     def take(self, str peer, int kind, bytes head, bytes tail):
-        """Give the core a usual frame of `peer`: entries, or an acknowledgement; False if it is none of these."""
+        """Pass an append or an acknowledgement from `peer` to the core. Return False for any other frame."""
         cdef const uint8_t *p = <const uint8_t *>PyBytes_AS_STRING(head)
         cdef Message message
         if kind == FRAME_APP:
@@ -155,7 +154,7 @@ cdef class Round:
     # ----------------------------------------------------------------------------------------------------------- turn
 
     cdef bint is_usual(self) except -1:
-        """Whether `turn` knows all that is ready. Changes nothing."""
+        """True if the fast path covers all of the core's pending work. Changes nothing."""
         cdef Raft raft = self.raft
         cdef RawNode core = self.core
         cdef RaftLog raftlog = self.raftlog
@@ -175,11 +174,11 @@ cdef class Round:
                 return False
         if first > raftlog.last_index or not self.direct:
             return True
-        # What replaces other entries changes what their writes mean, and what is long goes in pieces.
+        # Leave out truncations, which affect the writes in flight, and large writes, which must be split.
         return self.appends.follows(first) and self.log.size_bytes(first, raftlog.last_index) <= write_bytes_max
 
     def turn(self):
-        """Carry out what the core has ready, and return True; if it is not all usual, touch nothing and return False."""
+        """Do the core's pending work and return True, or change nothing and return False if it needs the slow path."""
         cdef Raft raft = self.raft
         cdef RaftLog raftlog = self.raftlog
         cdef RawNode core = self.core
@@ -208,12 +207,12 @@ cdef class Round:
             self.replicate(messages, spans, entries)
         else:
             if self.direct and not answers and raftlog.stable_index == raftlog.last_index:
-                self.answer()  # a commit index alone is not stored
+                self.answer()  # a commit index alone is not written to disk
             elif entries.last or news or answers:
                 message = core._storage_append(entries, True if news else None, None, answers)
                 self.driver._store(message, entries.last != 0)
                 if not entries.last:
-                    self.answer()  # before the peers hear of it
+                    self.answer()  # reply to local clients before telling the peers
             for message in messages:
                 self.driver._send(message)
         if committed.last:
@@ -227,7 +226,7 @@ cdef class Round:
         return True
 
     cdef int answer(self) except -1:
-        """Answer whoever waits here for a commit, if there is a new one."""
+        """Reply to the local callers that wait for a commit, if the commit index has advanced."""
         if self.raftlog.commit_index > self.answered_index:
             self.answered_index = self.raftlog.commit_index
             self.driver._answer()
@@ -236,7 +235,7 @@ cdef class Round:
     # ---------------------------------------------------------------------------------------------------------- store
 
     cdef int store(self, EntryRange entries, list spans, list answers) except -1:
-        """Have new entries written, and `answers` leave when they are durable."""
+        """Submit new entries to the writer. `answers` are delivered once the entries are durable."""
         cdef _Write write = _Write.__new__(_Write)
         cdef Message answer
         cdef bytes ack = b""
@@ -266,7 +265,7 @@ cdef class Round:
         return 0
 
     cdef int written(self, _Write write) except -1:
-        """Entries are on the disk: the core counts them, and who sent them hears of it."""
+        """Finish a write: mark its entries stable in the core and deliver their acknowledgements."""
         cdef Message answer
         cdef bint acknowledged = write.acknowledges and self.writer.acknowledged
         cdef Py_ssize_t place
@@ -287,14 +286,14 @@ cdef class Round:
         except Exception as error:
             driver.fail(error)
         if acknowledged and self.appends._under_way and not driver._waits_for_disk():
-            return 0  # the loop hears of several such writes at once; the last, or a tick, has them all applied
+            return 0  # more writes will finish soon; the last one, or a tick, applies all their entries
         driver._do_now()
         return 0
 
     # ------------------------------------------------------------------------------------------------------ replicate
 
     cdef int replicate(self, list messages, list spans, EntryRange entries) except -1:
-        """Send each peer what it lacks. For most that is what was appended just now: one frame serves them all."""
+        """Send the appends in `messages`. Peers that need exactly the new `entries` share one encoded frame."""
         cdef Message message, before = None
         cdef Connection connection
         cdef bytes frame = None
@@ -336,7 +335,7 @@ cdef class Round:
         return 0
 
     cdef Connection free_connection(self, Message message, EntryRange entries):
-        """Return the connection that `entries` can be written to at once, if they are what `message` is to bring."""
+        """Return the peer's connection if `message` carries exactly `entries` and can be written now, else None."""
         cdef Connection connection
         if message.entries.first != entries.first or message.entries.last != entries.last:
             return None

@@ -1,9 +1,9 @@
-"""What the core wants stored, on its way to the disk and back: in which order, and what may be said afterwards.
+"""Tracks the core's pending log writes: their order, and when their responses may be sent.
 
-    take(STORAGE_APPEND)  ──▶  a Write for the log's writer, or nothing to wait for
-    finished(the same)    ◀──  it, and all before it, is durable: now its responses may leave (Raft Figure 2)
+    take(STORAGE_APPEND)  ──▶  a Write for the WAL writer, or None if there is nothing to wait for
+    finished(the same)    ◀──  this write and all earlier ones are durable: its responses may be sent (Raft Figure 2)
 
-No thread, no clock, no file: the driver has a thread that writes, the simulator a disk in virtual time.
+This module uses no threads, clocks or files. The driver writes on a thread, the simulator in virtual time.
 """
 
 from __future__ import annotations
@@ -22,12 +22,14 @@ from smtpraft.storage import HardState
 STORAGE_APPEND_RESP = MessageType.STORAGE_APPEND_RESP
 
 PIECE_BYTES_MAX: Final = 4 * 1024 * 1024
-"""Of entries in one write, if there is more than one entry: a turn may bring many megabytes, and a disk that was busy
-with all of them at once would seem to hang."""
+"""Limit on the entries in one write, except for a single larger entry.
+
+One turn can bring many megabytes, and a disk that wrote them all at once would appear to hang.
+"""
 
 
 class Write(NamedTuple):
-    """Arguments of `WalWriter.submit`; a write of nothing, without a sync, only keeps its place in the order."""
+    """The arguments of `WalWriter.submit`. An empty write without a sync only waits for the earlier writes."""
 
     spans: Sequence[memoryview]
     first_index: int
@@ -37,34 +39,34 @@ class Write(NamedTuple):
 
 
 class Appends:
-    """The writes of one node that are not finished, oldest first."""
+    """The unfinished log writes of one node, oldest first."""
 
     def __init__(self, core: RawNode, entries: Log, *, piece_bytes_max: int = PIECE_BYTES_MAX) -> None:
-        """`piece_bytes_max`: of entries in one write, if there is more than one entry."""
+        """`piece_bytes_max` limits the entries in one write; see `PIECE_BYTES_MAX`."""
         self._core = core
         self._piece_bytes_max = piece_bytes_max
         self._entries = entries
         self._under_way = 0
-        self._writing: deque[int] = deque()  # the last index of each write of entries, as far as it stands
+        self._writing: deque[int] = deque()  # the last index of each pending write, lowered by later truncations
         self.durable_index = entries.last_index
-        """Entries up to here are on this node's disk."""
+        """The last index that is on this node's disk."""
 
     def take(self, message: Message, must_sync: bool) -> Write | None:
-        """Return what has to be written for a STORAGE_APPEND; None if it is finished already.
+        """Return the write for a STORAGE_APPEND, or None if the message is finished without one.
 
-        A commit index that moved alone is not worth a write: it is learnt again from the leader, and from the machine.
+        A new commit index alone is not written: after a restart the leader and the state machine supply it again.
         """
         snapshot = message.snapshot
         if snapshot is not None:
-            # The log on disk is restarted behind it first. Of what is still being written before that, nothing will
-            # count, and this write says when the restart is done.
+            # The WAL restarts after the snapshot first, which voids the writes still in flight. This write completes
+            # when the restart is done.
             must_sync = True
             self.durable_index = min(self.durable_index, snapshot.index)
             self._writing = deque(0 for _ in self._writing)
         if not must_sync and not self._under_way:
             return None
         if not must_sync and all(answer.type is STORAGE_APPEND_RESP for answer in message.responses):
-            # Nobody waits for this. That the entries are stored, their own write will say.
+            # No peer waits for this message. The pending writes will report their own entries as stored.
             message.responses = ()
             return None
         self._under_way += 1
@@ -74,7 +76,7 @@ class Appends:
         spans: Sequence[memoryview] = ()
         if entries:
             spans = self._entries.spans(entries.first, entries.last)
-            # A conflicting suffix is being replaced; of what is still being written of that, nothing will count.
+            # If this replaces a conflicting suffix, the pending writes of that suffix no longer count.
             self.durable_index = min(self.durable_index, entries.first - 1)
             if self._writing and self._writing[-1] >= entries.first:
                 self._writing = deque(min(last, entries.first - 1) for last in self._writing)
@@ -84,11 +86,11 @@ class Appends:
         return Write(spans, entries.first, entries.last, hard_state, sync=True)
 
     def submit(self, write: Write, submit: Callable[..., None], done: Callable[[], None], ack: bytes = b"") -> None:
-        """Give `write` to the writer's `submit`, in pieces if it is long; `done` is run when all of it is written.
+        """Pass `write` to the writer's `submit`, in pieces if it is large, and call `done` when all are written.
 
-        `ack`: what a writer that acknowledges by itself is to send then.
+        `ack` is the frame that a writer which sends acknowledgements itself should send at that point.
 
-        A crash between two of them leaves a shorter log, of which nothing was said to anybody yet.
+        A crash between two pieces leaves a shorter log, and none of these entries has been acknowledged yet.
         """
         before: Write | None = None
         for piece in self._pieces(write):
@@ -107,7 +109,7 @@ class Appends:
         while write.spans and first < last and size_bytes(first, last) > size_bytes_max:
             fitting = bisect_right(range(first, last), size_bytes_max, key=partial(size_bytes, first))
             to = first + max(1, fitting) - 1
-            # The log on disk never says that more is committed than it has.
+            # The stored commit index must never exceed the last stored entry.
             piece_state = state._replace(commit=min(state.commit, to)) if state is not None else None
             yield Write(self._entries.spans(first, to), first, to, piece_state, write.sync)
             first = to + 1
@@ -118,25 +120,25 @@ class Appends:
         )
 
     def follows(self, first: int) -> bool:
-        """Return whether entries from `first` on continue what was taken last, and replace nothing."""
+        """True if entries from `first` on directly follow the last write, and replace nothing."""
         return first == (self._writing[-1] if self._writing else self.durable_index) + 1
 
     def begin(self, last: int) -> None:
-        """Count a write of entries up to `last`, which `follows`, without a message that asks for it."""
+        """Register a fast-path write of entries up to `last`. The caller has checked `follows`."""
         self._under_way += 1
         self._writing.append(last)
 
     def end(self) -> None:
-        """The writer has done one that was counted by `begin`."""
+        """Record that a write registered with `begin` has finished."""
         self._under_way -= 1
         self.durable_index = max(self.durable_index, self._writing.popleft())
 
     def written(self) -> None:
-        """The writer has done one write, in the order of `take`."""
+        """Record that the oldest write returned by `take` has finished."""
         self._under_way -= 1
 
     def finished(self, message: Message) -> Sequence[Message]:
-        """Return what may be said now that `message`, and every one before it, is on the disk."""
+        """Record that `message` and all earlier ones are on disk; return the responses that may now be sent."""
         if message.snapshot is not None:
             self.durable_index = max(self.durable_index, message.snapshot.index)
         if message.entries:
@@ -145,4 +147,4 @@ class Appends:
 
 
 def _nothing() -> None:
-    """A piece is written, and there is more to come."""
+    """The completion callback of every piece but the last."""

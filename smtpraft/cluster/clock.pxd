@@ -1,4 +1,4 @@
-# The types of clock.py for the compiled half; the plain one does not read this.
+# Cython types for clock.py. The pure-Python implementation does not use this file.
 
 cdef class StampClock:
     cdef public object _wall

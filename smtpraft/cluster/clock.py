@@ -1,11 +1,11 @@
-"""Cluster time: the stamps of log entries, in milliseconds since the epoch. Mail is retried and given up by it.
+"""Cluster time: the timestamps of log entries, in milliseconds since the epoch. It drives mail retries and expiry.
 
-It begins as its first leader's wall clock. From then on it counts what has passed: whoever leads goes on from the
-newest stamp that it has applied and the time since, whatever its wall clock says. If cluster time is behind the wall
-clock, it runs faster by a thousandth.
+Cluster time starts at the first leader's wall clock, and from then on counts elapsed time. Each leader continues from
+the newest stamp that it has applied plus the time since, whatever its own wall clock says. While cluster time is behind
+the wall clock, it runs 0.1% faster.
 
-A stamp that is further ahead than the time that has passed here is a *jump*: all nodes were off, or a leader of an
-older release trusted its wall clock. What was accepted before a jump is not that much older (`jumped_since`).
+A stamp that is further ahead than the locally elapsed time is a *jump*: all nodes were off, or a leader of an older
+release trusted its wall clock. A jump does not count towards the age of mail accepted before it (`jumped_since`).
 """
 
 from __future__ import annotations
@@ -18,18 +18,18 @@ from typing import Final
 from smtpraft import fastlog
 
 JUMP_MS: Final = 60_000
-"""Less than this is the time that an entry takes to be applied, or a restart."""
+"""A smaller gap is not a jump: it may be the time that applying an entry, or a restart, takes."""
 JUMPS_KEPT: Final = 64
 STEER: Final = 0.001  # far below the jitter of retries
 
 Jump = tuple[int, int]
-"""(cluster time before it, how far it went), milliseconds."""
+"""(cluster time before the jump, length of the jump), in milliseconds."""
 
 
 passed_s: Final[Callable[[], float]] = (
     partial(time.clock_gettime, time.CLOCK_BOOTTIME) if hasattr(time, "CLOCK_BOOTTIME") else time.monotonic
 )
-"""Return the seconds since this machine started, those included in which it was suspended: leases go by it."""
+"""Return the seconds since boot, including time spent suspended. Leases use this clock."""
 
 
 def newest_stamp(entries: fastlog.Log) -> int:
@@ -42,7 +42,7 @@ def newest_stamp(entries: fastlog.Log) -> int:
 
 
 class StampClock:
-    """Cluster time as one node knows it: never ahead of what stamps and passing time prove."""
+    """One node's view of cluster time: the newest stamp that it has seen, plus the time elapsed since."""
 
     def __init__(self, wall: Callable[[], float] = time.time, passed: Callable[[], float] = passed_s) -> None:
         self._wall = wall
@@ -52,16 +52,16 @@ class StampClock:
         self.jumps: list[Jump] = []
 
     def now_ms(self) -> int:
-        """Return cluster time now; while this node leads, the stamp for an entry appended now."""
+        """Return the current cluster time. A leader uses it as the stamp of new entries."""
         return self._stamp_ms + int((self._passed() - self._at_s) * 1000)
 
     @property
     def known(self) -> bool:
-        """False on a node that has heard no stamp yet."""
+        """True once this node has seen a stamp."""
         return self._stamp_ms > 0
 
     def heard(self, stamp_ms: int, *, passed: bool = False) -> None:
-        """Cluster time is at least `stamp_ms`. `passed`: somebody was there to count that time, so it is no jump."""
+        """Advance the clock to at least `stamp_ms`. `passed` means that a node measured the gap, so it is no jump."""
         now_ms = self.now_ms()
         if stamp_ms <= now_ms and self.known:
             return
@@ -70,13 +70,13 @@ class StampClock:
         self._stamp_ms, self._at_s = stamp_ms, self._passed()
 
     def lead(self) -> None:
-        """This node begins to lead. The first leader of a cluster has nothing but its wall clock."""
+        """Called when this node becomes leader. A cluster's first leader sets the time from its wall clock."""
         self._steered_at_s = self._passed()
         if not self.known:
             self.heard(int(self._wall() * 1000))
 
     def steer(self) -> None:
-        """As leader, now and then: catch up with the wall clock, slowly."""
+        """Move cluster time slowly towards a wall clock that is ahead. The leader calls this periodically."""
         at_s = self._passed()
         gained_ms = int((at_s - self._steered_at_s) * 1000 * STEER)
         if gained_ms > 0:
@@ -85,5 +85,5 @@ class StampClock:
                 self._stamp_ms += gained_ms
 
     def jumped_since(self, stamp_ms: int) -> int:
-        """Return how much of the cluster time since `stamp_ms` has not passed as far as this node knows."""
+        """Return the total length in milliseconds of the known jumps since `stamp_ms`."""
         return sum(far_ms for before_ms, far_ms in self.jumps if before_ms >= stamp_ms)

@@ -1,4 +1,4 @@
-# The types of contact.py for the compiled half; the plain one does not read this.
+# Cython types for contact.py. The pure-Python implementation does not use this file.
 
 from smtpraft.cluster.commands.proposals cimport Proposals
 from smtpraft.cluster.heartbeats cimport Heartbeats

@@ -1,7 +1,7 @@
-"""What a node may do by what it has heard lately: hold its lease, answer reads as leader, take proposals, grant leases.
+"""Decisions that depend on recent contact with the cluster: node leases, lease reads, and accepting proposals.
 
-Times are read at the moment of use, never from the event loop's cached time, and count while the machine is suspended:
-CLOCK_MONOTONIC stands still then, and a node that wakes would believe in its lease.
+Times are read at the moment of use, never from the event loop's cache, and include time spent suspended.
+CLOCK_MONOTONIC stops during a suspend, so with it a node would wake up believing that its lease is still valid.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ HANDED_OVER: Final = "handed over"
 
 
 class Contact:
-    """The judgement of one node's contact with the others. Loop thread only."""
+    """Judges how recent one node's contact with its leader or a majority is. Event loop thread only."""
 
     def __init__(
         self,
@@ -48,31 +48,31 @@ class Contact:
         self._leader_gone_at = -inf
         self._lost_leader, self._lost_term, self._lost_why = NO_NODE, 0, ""
         self.leader_started_index = 0
-        """Of the first entry of this node's own leadership."""
+        """The index of the first entry that this node appended as leader."""
 
     @property
     def up_to_date(self) -> bool:
-        """True if this node, as leader, has applied what its predecessors left."""
+        """True if this node, as leader, has applied all entries of earlier terms."""
         return self._core.applied_index >= self.leader_started_index
 
     def lease_expires_in_s(self, leads: bool) -> float:
-        """Return how long this node's lease lasts; 0 if it holds none. `leads`: the driver knows that it leads."""
+        """Return the seconds left on this node's lease, or 0. `leads` is True once the driver acts as leader."""
         session = self._proposals.session
         now = self._clock()
-        # As for the others: until it knows what its predecessors left, a leader knows of no session, not of its own
-        # either. The end of that one may be committed, even applied on its thread, and its work in others' hands.
+        # A leader grants no lease, even to itself, until it has applied the entries of earlier terms. One of them may
+        # have ended its own session, and other nodes may have taken over its work.
         if leads and self._core.role is Role.LEADER and self.up_to_date:
             self._heartbeats.holder.granted_by_quorum(self._heartbeats.quorum_contact_at(now), session)
         return self._heartbeats.holder.remaining_s(now, session)
 
     def has_quorum(self) -> bool:
-        """Return whether a proposal made now would likely commit: there is a leader, and contact is recent."""
+        """True if a proposal made now would probably commit: there is a leader, and contact is recent."""
         return self._silence_s() <= self._window_s
 
     def is_fresh(self) -> bool:
-        """Return whether a majority, or a leader, was heard within an election timeout. Any thread may ask.
+        """True if the leader, or on the leader a majority, responded within an election timeout. Thread-safe.
 
-        For work that must be recorded when it is done, and can wait: a false alarm costs it a moment.
+        This stricter test is for work that can wait, and whose result must be recorded. A false alarm only delays it.
         """
         return self._silence_s() <= self._fresh_s
 
@@ -83,13 +83,13 @@ class Contact:
         return now - self._heartbeats.leader_contact_at if self._core.leader_id != NO_NODE else inf
 
     def gone(self, peer: NodeId) -> None:
-        """The process of `peer` has ended: if it led, do not wait for its heartbeats."""
+        """Report that the process of `peer` has exited. If it was the leader, stop waiting for its heartbeats."""
         if peer == self._core.leader_id:
             self._leader_gone_at = self._clock()
             self._core.report_gone(peer)
 
     def lost(self, leader: NodeId, term: int, now: float) -> None:
-        """Record that `leader`, who led in `term`, leads no more, and why."""
+        """Record and log why `leader`, the leader of `term`, no longer leads."""
         self._lost_leader, self._lost_term = leader, term
         self._lost_why = self._why_lost(leader, self._core.term > term, now)
         log.info("leader lost leader=%s term=%d reason=%r", leader, term, self._lost_why)
@@ -108,20 +108,20 @@ class Contact:
 
     @property
     def leader_lost(self) -> str:
-        """Why the leader before the present one, or the last one, leads no more, as this node knows it; "" if none."""
+        """A description of the last leader that was lost and why, as far as this node knows; "" if there is none."""
         if self._lost_leader == NO_NODE:
             return ""
-        # The request for a vote that names a hand-over may arrive after the loss was recorded.
+        # The vote request that reveals a leadership transfer may arrive after the loss was recorded.
         handed_over = self._core.raft.transferred and self._core.term == self._lost_term + 1
         return f"{self._lost_leader} {HANDED_OVER if handed_over else self._lost_why}"
 
     def read_lease_held(self) -> bool:
-        """True if a majority has lately promised this leader to vote for nobody else. By the clock of this moment."""
+        """True if a majority's promise to this leader not to vote is still valid right now."""
         now = self._clock()
         return now - self._heartbeats.quorum_contact_at(now) < self._read_lease_s
 
     def judge_leases(self, now: float) -> None:
-        """As leader: whose lease has run out is declared down, through the log."""
+        """As leader: propose a DOWN entry for each node whose lease has expired."""
         beats = self._heartbeats
         if beats.granter is None or not self.up_to_date:
             return

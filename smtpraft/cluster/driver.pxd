@@ -1,4 +1,4 @@
-# The types of driver.py for the compiled half; the plain one does not read this.
+# Cython types for driver.py. The pure-Python implementation does not use this file.
 
 import cython
 
@@ -19,7 +19,7 @@ from smtpraft.consensus.rawnode cimport RawNode
 
 
 cdef class Driver:
-    cdef dict __dict__  # what no turn looks at
+    cdef dict __dict__  # holds the attributes that the hot path does not use
     cdef public object options
     cdef public object id
     cdef public object now

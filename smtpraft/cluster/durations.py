@@ -1,4 +1,4 @@
-"""Histograms of durations that are counted on the loop: plain numbers, read by whoever exports metrics."""
+"""Histograms of durations, updated on the event loop and read by the metrics exporter."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ SNAPSHOT_BUCKETS_S: Final = tuple(0.01 * 2**power for power in range(15))
 
 
 class Durations(Histogram):
-    """A histogram of seconds, with the names that users of `Node.commit_times` know."""
+    """A histogram of seconds, with the `add` and `seconds` names that users of `Node.commit_times` rely on."""
 
     __slots__ = ()
     add = Histogram.observe

@@ -1,11 +1,11 @@
-"""What rides on heartbeats besides Raft's own fields: node leases, contact times, the floor of compaction, digests.
+"""The data that heartbeats carry besides Raft's fields: leases, contact times, the compaction limit and digests.
 
-Leader to follower: the question whose lease is granted and the session it is for, the index below which no node needs
-the log any more, a digest point, and the leader's clock. Follower to leader: the next question, its own digest point,
-the age of its disk's oldest unfinished write, and the leader's clock sent back, which dates the contact without
-trusting the network.
+A heartbeat carries the nonce and session of the lease request that it grants, the index up to which no node needs the
+log, a state digest with its index, and the leader's clock. The response carries the next lease request, the follower's
+own digest, the age of its oldest unfinished disk write, and the leader's clock echoed back. The echo dates the contact
+regardless of network delay.
 
-Times are seconds, monotonic, given by the caller.
+Times are monotonic seconds, passed in by the caller.
 """
 
 from __future__ import annotations
@@ -21,16 +21,16 @@ from smtpraft.errors import Fatal
 from smtpraft.types import NodeId
 
 NO_ROOM_BIT: Final = 1 << 63
-"""In the age of a disk's writes, milliseconds: no mail is taken there. To an older release it is a very slow disk."""
+"""A flag in a follower's disk lag field: its disk is too full for mail. Older releases read it as a very slow disk."""
 
 NEAR_S: Final = 0.001
-"""A peer that has answered a heartbeat so quickly is at the same site: a frame more costs it what a round trip does."""
+"""A peer that answers a heartbeat this quickly is at the same site, where a frame costs as much as a round trip."""
 
-_ALWAYS_US: Final = 1 << 62  # this node has heard of itself just now, whenever that is
+_ALWAYS_US: Final = 1 << 62  # a node's contact time with itself: later than any real time
 
 
 class Heartbeats:
-    """The heartbeat side of one node."""
+    """Encodes and decodes one node's heartbeats, and tracks the information that they carry."""
 
     def __init__(
         self,
@@ -47,7 +47,7 @@ class Heartbeats:
         self.near: set[NodeId] = set()
         """As leader: the peers that have answered within `NEAR_S` in this term."""
         self.majority_is_near = False
-        """True if those peers, one at least, make a majority with this leader."""
+        """True if `near` is not empty and forms a majority together with this leader."""
         self.set_voters(voters)
         self._grant_window_s = grant_window_s
         self._digest_at = digest_at
@@ -55,14 +55,14 @@ class Heartbeats:
         self.granter: LeaseGranter | None = None
         self._sessions: dict[NodeId, int] = {}
         self.sessions_ended = 0
-        """Sessions of other nodes that ended since the start: live nodes took over what those owned."""
+        """The number of other nodes' sessions that ended since startup, so that live nodes took over their work."""
         self.unsent = 0
-        """Heartbeats that could not be sent."""
+        """The number of heartbeats that could not be sent."""
         self.round_trips: dict[NodeId, Durations] = {}
-        """As leader: of each peer's heartbeats."""
+        """As leader: a histogram of heartbeat round-trip times for each peer."""
         self.digest: tuple[int, int] = (0, 0)
         self.retain_index = 0
-        """As follower: below this no node that the leader hears of needs the log."""
+        """As follower: the index up to which, according to the leader, no reachable member needs the log."""
         self.disk_lag_ms: dict[NodeId, int] = {}
         self.short_of_room: set[NodeId] = set()
         self.applied: dict[NodeId, int] = {}
@@ -70,11 +70,11 @@ class Heartbeats:
         self._sent_us: dict[NodeId, int] = {}
         self.leader_contact_at = 0.0
         self.heard_as_leader_at: dict[NodeId, float] = {}
-        """By node, because a successor's first frame comes before the driver asks why the leader before was lost."""
+        """Last contact with each leader. Kept per node, so that a successor's first frame does not overwrite it."""
 
     @property
     def sessions(self) -> dict[NodeId, int]:
-        """Every node's open session as far as this node has applied the log."""
+        """Each node's open session, according to the log that this node has applied."""
         return self._sessions
 
     @sessions.setter
@@ -84,7 +84,7 @@ class Heartbeats:
         self._sessions = sessions
 
     def lead(self, now: float) -> None:
-        """This node has become leader."""
+        """Start granting leases and forget all peer data, because this node has become leader."""
         self.granter = LeaseGranter(self.holder.lease_s, self._grant_window_s, now)
         self._contact_at.clear()
         self._contact()
@@ -95,15 +95,15 @@ class Heartbeats:
         self.short_of_room.clear()
 
     def leader_heard(self, leader: NodeId, now: float) -> None:
-        """Record that `leader`, whom this node follows, was heard."""
+        """Record a message from `leader`, which this node follows."""
         self.leader_contact_at = self.heard_as_leader_at[leader] = now
 
     def follow(self) -> None:
-        """This node leads no longer."""
+        """Stop granting leases, because this node is no longer the leader."""
         self.granter = None
 
     def set_voters(self, voters: ConfState) -> None:
-        """Other members have the say from now on; of a joint membership, majorities of both sets."""
+        """Switch to new voters. In a joint membership, contact needs a majority of both sets."""
         self._voter_sets = [nodes for nodes in (voters.voters, voters.voters_outgoing) if nodes]
         self._contact()
         self._count_near()
@@ -115,11 +115,11 @@ class Heartbeats:
         )
 
     def quorum_contact_at(self, now: float) -> float:
-        """As leader: when the newest heartbeat left that a majority, this node included, has answered; 0 if none."""
+        """As leader: the send time of the newest heartbeat answered by a majority (counting this node), or 0."""
         return min(now, self._quorum_contact_s)
 
     def _contact(self) -> None:
-        """Whom a majority heard from has changed; it is asked for many times until it changes again."""
+        """Recompute the cached quorum contact time, which is read far more often than it changes."""
         latest = [
             fastlog.quorum_index(
                 [_ALWAYS_US if node == self._me else int(self._contact_at.get(node, 0.0) * 1e6) for node in nodes]
@@ -129,7 +129,7 @@ class Heartbeats:
         self._quorum_contact_s = min(latest, default=0) / 1e6
 
     def contact_at(self, node: NodeId) -> float:
-        """As leader: when the newest heartbeat left that `node` has answered; 0 if none."""
+        """As leader: the send time of the newest heartbeat that `node` has answered, or 0."""
         return self._contact_at.get(node, 0.0)
 
     def encode(self, message: Message, now: float, retain_index: int, may_grant: bool) -> bytes:
@@ -150,7 +150,7 @@ class Heartbeats:
         )
 
     def decode(self, sender: NodeId, head: bytes) -> tuple[Message, Callable[[float], None]]:
-        """Return the core's message, and what to do (with the time) once the core has followed its sender."""
+        """Decode a heartbeat into the core's message, and a callback to call with the time if the core accepts it."""
         term, commit, context, retain_index, nonce, session, digest_index, digest, sent_us = fastlog.decode_heartbeat(
             head
         )
@@ -165,7 +165,7 @@ class Heartbeats:
 
         def accepted(now: float) -> None:
             self.leader_heard(sender, now)
-            # Sent back to whose clock it is: two leaders, of two terms, may be answered in one turn.
+            # Kept per sender, because leaders of two different terms may be answered in one turn.
             self._sent_us[sender] = sent_us
             self.retain_index = retain_index
             if nonce:
@@ -187,7 +187,7 @@ class Heartbeats:
         )
 
     def decode_response(self, sender: NodeId, head: bytes, term: int, now: float) -> Message:
-        """Return the core's message; note the contact if it is of our leadership in `term` (0: we do not lead)."""
+        """Decode a heartbeat response, and record its data if it is for `term`. Pass 0 if this node is not leader."""
         fields = fastlog.decode_heartbeat_response(head)
         answer_term, context, nonce, applied_index, _, _, disk, sent_us = fields
         if answer_term == term and self.granter is not None:
@@ -217,7 +217,7 @@ class Heartbeats:
         )
 
     def _compare(self, sender: NodeId, index: int, digest: int) -> None:
-        """Nodes that applied the same log must be the same. One that differs stops before it answers anybody."""
+        """Raise `Fatal` if our state digest at `index` differs from the leader's: the state machines have diverged."""
         if not index:
             return
         mine = self._digest_at(index)

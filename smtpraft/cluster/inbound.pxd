@@ -1,4 +1,4 @@
-# The types of inbound.py for the compiled half; the plain one does not read this.
+# Cython types for inbound.py. The pure-Python implementation does not use this file.
 
 import cython
 

@@ -1,4 +1,4 @@
-"""Frames of peers on their way in: each becomes a message of the core, or goes to the part that it is for."""
+"""Dispatch of frames from peers: to the consensus core, or to membership, snapshots or proposal batching."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ APP, PROP, READ_INDEX = MessageType.APP, MessageType.PROP, MessageType.READ_INDE
 
 
 class Inbound:
-    """Takes in for one node. `step` gives the core a message, `clock` has the time of the heartbeats (seconds)."""
+    """Dispatches one node's incoming frames. `step` passes a message to the core; `clock` is the driver's clock."""
 
     def __init__(
         self,
@@ -45,19 +45,19 @@ class Inbound:
         self._step = step
         self._clock = clock
         self.round: Round | None = None
-        """Takes usual frames."""
+        """The compiled fast path, if available. It gets each frame first."""
 
     def receive(self, peer: NodeId, frames: list[tuple[int, bytes, bytes]]) -> None:
-        """Take all frames of one read from `peer`, in order: type, head, tail.
+        """Process all frames of one socket read from `peer`, in order. Each is (type, head, tail).
 
         Raises:
-            CorruptFrame, CorruptEntry: what came cannot be what a node sent.
+            CorruptFrame, CorruptEntry: the data is invalid.
         """
         core, heartbeats, step = self._core, self._heartbeats, self._step
         for kind, head, tail in frames:
             is_for_core = kind < FRAME_DRIVER_FIRST and self._admission.taking_part
             if not (is_for_core or self._membership.receive(peer, kind, head)):
-                continue  # no message of Raft, or this node is nobody yet: it has no vote, and nothing to answer
+                continue  # not a Raft message, or this node is not a member yet and must not vote or respond
             if self.round is not None and self.round.take(peer, kind, head, tail):
                 if kind == FRAME_APP and core.leader_id == peer:
                     heartbeats.leader_heard(peer, self._clock())

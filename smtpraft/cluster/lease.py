@@ -1,16 +1,16 @@
-"""Node leases: at any true moment at most one node may work on what a node owns.
+"""Node leases, which ensure that at any moment at most one node works on the items that a node owns.
 
-A node asks with every answer to a heartbeat and is granted with the next heartbeat. The holder counts from when it
+A node requests a lease in every heartbeat response, and the next heartbeat grants it. The holder counts from when it
 asked, the granter from when it answered, each on its own monotonic clock, so the holder always stops first:
 
     holder    ask t0 ──────────────── valid until t0 + lease ─┤
     granter        ──── grant t1 ──────────── waits until t1 + lease + margin ─┤ then NODE DOWN may be proposed
 
-A leader leases to itself by the same rule: from when it sent the heartbeat that a majority has answered. It grants only
-while that moment is fresh, so a deposed leader's last grant is at most `grant_window_s` younger than its successor's
-election, and the successor waits that much longer before it declares anybody down.
+A leader grants its own lease by the same rule, counting from when it sent the last heartbeat that a majority answered.
+It grants leases only while that heartbeat is recent. So a deposed leader's last grant comes at most `grant_window_s`
+after its successor's election, and the successor waits that much longer before it declares any node down.
 
-Nothing here reads a clock: the caller says what time it is (seconds, monotonic).
+Nothing here reads a clock. The caller passes in the time, in monotonic seconds.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ from typing import Final
 
 from smtpraft.types import NodeId
 
-ASKS_KEPT: Final = 64  # a grant for an older question is worth nothing any more at 50 ms a heartbeat
+ASKS_KEPT: Final = 64  # at 50 ms per heartbeat, a grant for an older request has already expired
 DRIFT_PERCENT: Final = 10  # how far two machines' clock rates may differ over one lease
 
 
 @dataclass(slots=True)
 class HeldLease:
-    """The side that works. `session` says for which of its sessions the lease was granted."""
+    """The holder's side of a lease. `session` is the node's session for which the lease was granted."""
 
     lease_s: float
     session: int = 0
@@ -36,8 +36,8 @@ class HeldLease:
     _asked_at: dict[int, float] = field(default_factory=dict)
 
     def ask(self, now: float) -> int:
-        """Return the number to put into the question that leaves now."""
-        # From the clock, not from 1: a grant to the process before this one may still be on its way.
+        """Record a lease request that is sent now, and return its nonce."""
+        # Derive nonces from the clock, not from 1: a grant to this node's previous process may still be in transit.
         self._nonce = max(self._nonce + 1, int(now * 1e6))
         self._asked_at[self._nonce] = now
         if len(self._asked_at) > ASKS_KEPT:
@@ -45,24 +45,24 @@ class HeldLease:
         return self._nonce
 
     def granted(self, nonce: int, session: int) -> None:
-        """A leader answered question `nonce` for `session`."""
+        """Extend the lease, because the leader granted request `nonce` for `session`."""
         asked_at = self._asked_at.get(nonce)
         if asked_at is None:
             return
         self._extend(asked_at + self.lease_s, session)
 
     def granted_by_quorum(self, contact_at: float, session: int) -> None:
-        """This node leads, and a majority has answered a heartbeat that it sent at `contact_at`."""
+        """Extend the leader's own lease, because a majority answered the heartbeat sent at `contact_at`."""
         self._extend(contact_at + self.lease_s, session)
 
     def give_up(self) -> None:
-        """Hold nothing from now on, and forget the questions that are still out."""
+        """Give up the lease, and forget all outstanding requests."""
         self.expires_at = 0.0
         self.session = 0
         self._asked_at.clear()
 
     def remaining_s(self, now: float, session: int) -> float:
-        """Return for how long this node may still work under `session`; 0 if not at all."""
+        """Return the seconds for which this node may still work under `session`; 0 without a valid lease."""
         if session == 0 or session != self.session:
             return 0.0
         return max(0.0, self.expires_at - now)
@@ -76,7 +76,7 @@ class HeldLease:
 
 @dataclass(slots=True)
 class LeaseGranter:
-    """The leader's side, from one election to the next."""
+    """The leader's side of the leases, for one term."""
 
     lease_s: float
     grant_window_s: float
@@ -86,18 +86,18 @@ class LeaseGranter:
     _answered_at: dict[NodeId, float] = field(default_factory=dict)
     _going_down: dict[NodeId, int] = field(default_factory=dict)
     _known: dict[NodeId, tuple[int, float]] | None = None
-    """Each node's session, and since when this leader knows of it; None before it has looked for the first time."""
+    """Each node's session, and when this leader first saw it. None until the first call of `expired`."""
 
     def asked(self, node: NodeId, nonce: int) -> None:
-        """`node` asked; `nonce` 0 is no question."""
+        """Record a lease request from `node`. Nonce 0 means no request."""
         if nonce:
             self._asked[node] = nonce
 
     def grant(self, node: NodeId, session: int | None, now: float, contact_at: float) -> int:
-        """Return the question to answer with a grant in the heartbeat that leaves now, or 0 for none.
+        """Return the nonce of the request to grant in the heartbeat that is sent now, or 0 to grant nothing.
 
-        `session` is the node's open session as far as this leader has applied the log, None if it has none;
-        `contact_at` is when the last heartbeat left that a majority has answered.
+        `session` is the node's open session according to the leader's applied log, or None. `contact_at` is the send
+        time of the last heartbeat that a majority answered.
         """
         nonce = self._asked.pop(node, 0)
         if not nonce or session is None or now - contact_at > self.grant_window_s:
@@ -109,10 +109,10 @@ class LeaseGranter:
         return nonce
 
     def expired(self, sessions: Mapping[NodeId, int], me: NodeId, now: float) -> list[tuple[NodeId, int]]:
-        """Return the nodes, with their session, whose lease has certainly run out; they get no grant from now on."""
+        """Return (node, session) for each lease that has certainly expired. These sessions get no further grants."""
         wait_s = self.lease_s * (100 + DRIFT_PERCENT) / 100
-        floor = self.since + self.grant_window_s  # what a predecessor may have granted
-        # A new session gets its first grant with the next heartbeat: until then it has not run out, it has not begun.
+        floor = self.since + self.grant_window_s  # the latest time at which an earlier leader may have granted a lease
+        # A new session gets its first grant with the next heartbeat, so count from when it was first seen.
         known = self._known or {}
         new_at = self.since if self._known is None else now
         self._known = {
@@ -127,7 +127,7 @@ class LeaseGranter:
         return gone
 
     def live(self, nodes: Iterable[NodeId], me: NodeId, now: float) -> list[NodeId]:
-        """Return those of `nodes` that hold a lease now as far as this leader knows, itself among them."""
+        """Return those of `nodes` that hold a lease as far as this leader knows, including the leader itself."""
         return [
             node
             for node in nodes

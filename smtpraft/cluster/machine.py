@@ -1,7 +1,7 @@
-"""What a replicated state machine must offer to run on a cluster, and what it is given.
+"""The interface that a replicated state machine implements, and the items that it applies.
 
-All methods but two are called on one worker thread, never on the event loop and never two at a time; `digest_at` and
-`write_snapshot` say so.
+Methods are called one at a time on a single worker thread, never on the event loop. The exceptions are `digest_at`,
+`write_snapshot` and the optional `is_urgent`.
 """
 
 from __future__ import annotations
@@ -16,26 +16,26 @@ from smtpraft.types import NodeId
 
 
 class NoRoom(SmtpRaftError):
-    """There is no room to apply a batch; nothing of it was applied. The same batch is given again until there is."""
+    """Raised by `apply` if the disk is full and nothing of the batch was applied. The same batch is retried."""
 
 
 class StateDamaged(Fatal):
-    """The machine's own files are not what it wrote. With others, or with all of the log, it can be built anew."""
+    """The state machine's files are damaged. The state can be rebuilt from peers, or from an uncompacted log."""
 
     def note(self) -> None:
-        """Remember it durably: until `put_aside`, `open` raises this again. Any thread."""
+        """Durably record the damage, so that `open` raises this error until `put_aside` is called. Thread-safe."""
         raise NotImplementedError
 
     def put_aside(self) -> None:
-        """Keep the files for people to look at, under other names; `open` then begins with nothing."""
+        """Rename the damaged files and keep them for inspection. `open` then starts with an empty state."""
         raise NotImplementedError
 
 
 class Command(msgspec.Struct, frozen=True, gc=False):
     """One replicated command, applied at most once however often it was proposed.
 
-    `stamp` is milliseconds since the epoch as the leader saw it when it appended the entry: the only clock a machine
-    may look at, and it never goes back. `crc` is the entry's checksum, for a digest that need not read the bytes again.
+    `stamp` is the leader's time when it appended the entry, in milliseconds since the epoch. It never decreases, and is
+    the only clock that a machine may use. `crc` is the entry's checksum, so that a digest need not reread the bytes.
     """
 
     index: int
@@ -47,11 +47,11 @@ class Command(msgspec.Struct, frozen=True, gc=False):
     data: bytes
     """The command as given to `Node.replicate`."""
     level: int = 0
-    """What the machines of all members know, as of this entry: see `StateMachine`."""
+    """The level that the machines of all members support as of this entry; see `StateMachine`."""
 
 
 class NodeUp(msgspec.Struct, frozen=True, gc=False):
-    """`node` has (re)started or come back: what it proposes counts from here on. `index` is its new incarnation."""
+    """`node` has started or come back, and its proposals are valid from here on. `index` identifies its new session."""
 
     index: int
     term: int
@@ -62,7 +62,7 @@ class NodeUp(msgspec.Struct, frozen=True, gc=False):
 
 
 class NodeDown(msgspec.Struct, frozen=True, gc=False):
-    """`node` holds no lease any more: what it owned belongs to others. `live` can take over; they are in order."""
+    """`node` has lost its lease, so its work passes to others. `live` lists the nodes that can take over, in order."""
 
     index: int
     term: int
@@ -83,7 +83,7 @@ class Skipped(msgspec.Struct, frozen=True, gc=False):
 
 
 class Raised(Skipped, frozen=True, gc=False):
-    """From here on the cluster works at a higher level. `level` is the machine's; it may be what it was."""
+    """The cluster's level was raised at this entry. `level` is the machine's level, which may be unchanged."""
 
     level: int
 
@@ -92,93 +92,99 @@ Item = Command | NodeUp | NodeDown | Skipped
 
 
 class Run(Protocol):
-    """Commands in a row that count, as a machine has read them from the log itself: see `StateMachine`."""
+    """Consecutive valid commands that a machine decoded from the log itself; see `read_run` in `StateMachine`."""
 
     @property
     def count(self) -> int:
-        """How many they are."""
+        """The number of commands."""
 
     @property
     def index(self) -> int:
-        """Log index of the last."""
+        """The log index of the last command."""
 
     @property
     def stamp(self) -> int:
-        """The last one's."""
+        """The stamp of the last command."""
 
 
 class Applied(msgspec.Struct, frozen=True, gc=False):
-    """How far a machine is: the last index it applied and the cluster's own notes, both of one transaction."""
+    """A machine's last applied index, and the cluster's bookkeeping (`notes`) stored in the same transaction."""
 
     index: int
     notes: bytes
     copied_index: int | None = None
-    """Of entries up to here it needs nothing any more, or `before_compaction` has copied it; None: it reads no entries
-    again. A log that begins later than that belongs to a newer state of the machine than the one that it has."""
+    """The machine no longer reads entries up to this index: it has copied them in `before_compaction`, if needed.
+
+    None if the machine never rereads entries. A log that starts after this index belongs to a newer state of the
+    machine than the one on disk.
+    """
 
 
 class StateMachine(Protocol):
-    """A deterministic machine: the same items give the same state on every node.
+    """A deterministic state machine: the same items produce the same state on every node.
 
-    No clock but the items' stamps, no randomness, no iteration over unordered sets, no local configuration, no floats.
+    It must not use any clock but the items' stamps, nor randomness, iteration over unordered sets, local configuration
+    or floats.
 
-    A machine whose next release does something else with the same command says so in an attribute `level_known`, a
-    number that grows with its releases. Each item has the `level` that the machines of all members knew at that entry:
-    a new rule asks for it, and nodes of two releases agree. See `level.py`.
+    A machine may also have these optional members:
 
-    A machine whose files may have room to spare can have a method `give_back_room()`: it is called now and then while
-    the disk is full.
-
-    A machine that is quicker with many commands at once can have a method `read_run(entries, start, sessions)`. It
-    takes, from `start` of the encoded entries on, the commands that count, as `Sessions.admit_command` does; and
-    returns a `Run` with where the next entry begins, or None if there is no command at `start`. `apply` is given the
-    run in the place of its commands; its result is a list, (session, number, result) of what this node proposed. Such
-    a machine also has `is_urgent(entries)`, called on the loop's thread: True if one of them must not wait for others,
-    though nobody waits for its result.
+    - `level_known`, a number that is raised in each release that handles an existing command differently. Each item
+      carries the `level` that all members' machines supported at that entry. New behaviour checks that level, so that
+      nodes of two releases agree. See `level.py`.
+    - `give_back_room()`, which releases unused space in the machine's files. It is called periodically while the disk
+      is full.
+    - `read_run(entries, start, sessions)`, for a machine that is faster with many commands at once. It decodes
+      consecutive commands from offset `start` of the encoded entries, and admits them as `Sessions.admit_command` does.
+      It returns a `Run` and the offset of the next entry, or None if the entry at `start` is not a command. `apply`
+      gets the run instead of its commands, and its result is a list of (session, seq, result) for the commands that
+      this node proposed.
+    - `is_urgent(entries)`, which is required with `read_run` and called on the event loop. It returns True if one of
+      the entries must be applied without delay, even though no caller waits for its result.
     """
 
     def open(self) -> Applied:
-        """Return what survived the last run. A fresh machine answers `Applied(0, b"")`.
+        """Load the stored state and return its position. A new machine returns `Applied(0, b"")`.
 
-        It may be called again after it raised `StateDamaged`, which any method may.
+        Any method may raise `StateDamaged`. After that, `open` may be called again.
         """
 
     def apply(self, items: Sequence[Item], notes: bytes) -> Sequence[object]:
         """Apply contiguous items in order, and store the last index and `notes` in the same transaction.
 
-        Returns one result an item. `Node.replicate` hands the result of its command to its caller, on the proposing
-        node. An exception but `NoRoom` stops the node: it is for a broken machine, never for a bad command (that is a
-        result).
+        Return one result per item. On the proposing node, `Node.replicate` returns a command's result to its caller.
+        Any exception but `NoRoom` stops the node, so raise only if the machine is broken. Report a bad command in its
+        result.
         """
 
     def checkpoint(self) -> int:
-        """Make what was applied survive power loss; return the index up to which it does. The log may be cut there."""
+        """Make the applied state durable, and return the last durable index. The log may be compacted up to it."""
 
     def before_compaction(self, to_index: int) -> None:
-        """The log is about to forget entries up to `to_index`: copy what is still needed of them. May read entries."""
+        """Copy whatever is still needed from the entries up to `to_index`, which are about to be compacted."""
 
     def write_snapshot(self, path: str) -> Applied:
-        """Write a whole copy of the state to the new file `path`; return of which index, with its notes.
+        """Write a full copy of the state to the new file `path`; return the copy's index and notes.
 
-        Called on a thread of its own, beside `apply`: the copy must be of one moment all the same. The log forgets
-        nothing meanwhile. An SmtpRaftError or OSError says that it cannot be done now.
+        This runs on its own thread, concurrently with `apply`, and must still produce a consistent copy. The log is not
+        compacted meanwhile. Raise SmtpRaftError or OSError if no snapshot can be made now.
         """
 
     def install_snapshot(self, path: str) -> None:
-        """Put the copy in the file `path` in the place of this state, durably; `open` is called next.
+        """Durably replace the state with the snapshot in the file `path`. `open` is called next.
 
-        The machine may be open or not. Rename the file or read it; the caller removes what is left. A crash must leave
-        the old state and the file, or the new state: if the file is still there, this is called again.
+        The machine may or may not be open. Rename the file or read it; the caller removes it if it remains. A crash
+        must leave either the old state and the file, or the new state. If the file is still there after a crash, this
+        method is called again.
         """
 
     def digest(self) -> tuple[int, int]:
-        """Return (index, first 8 bytes of the digest at it) of the newest digest point, or (0, 0).
+        """Return (index, first 8 bytes of the state's digest) for the newest digest point, or (0, 0).
 
-        Points are indexes that every node reaches alike (every 64th index, say), so that nodes can compare.
+        Digest points are indexes that every node chooses alike, such as every 64th, so that nodes can compare states.
         """
 
     def digest_at(self, index: int) -> int | None:
         """Return the first 8 bytes of the digest at a recent point `index`, else None. Called from any thread."""
 
     def close(self) -> None:
-        """Release files. Nothing else is called afterwards."""
+        """Release the machine's files. No method is called afterwards."""

@@ -1,12 +1,12 @@
-"""A state machine whose state fits in memory: what it does is yours to write, keeping it is done here.
+"""A base class for state machines whose state fits in memory. Subclasses supply the logic; this class persists it.
 
-The state is a file, written anew when the log is about to be cut: under another name, synced, renamed. What was applied
-after that is in the log, and is applied again at the next start. The same file is the snapshot that is sent to a member
-which was away for too long.
+The state is stored in one file, which is rewritten before the log is compacted: under a temporary name, then synced and
+renamed. Entries applied after that are still in the log, and are applied again at the next start. The same file is the
+snapshot for a member that has fallen too far behind.
 
 File, big endian: `magic 8 bytes | CRC32 of the rest u32 | index u64 | length of notes u32 | notes | state`.
 
-Not for states of many megabytes: while the file is written nothing is applied.
+Not suitable for states of many megabytes: nothing is applied while the file is written.
 """
 
 from __future__ import annotations
@@ -30,10 +30,10 @@ from smtpraft.types import NodeId
 log = logging.getLogger(__name__)
 
 MAGIC: Final = b"smtpraft"
-POINT_INTERVAL: Final = 1024  # entries between two comparisons of the nodes, each of which costs a `dump`
-POINT_BYTES: Final = 64 * 1024  # a larger state is compared less often: half as often for each doubling
+POINT_INTERVAL: Final = 1024  # entries between two digest points, each of which costs a `dump`
+POINT_BYTES: Final = 64 * 1024  # above this size, the interval doubles each time the state does
 POINTS_MAX: Final = 16
-COMPARED_BYTES_MAX: Final = 1024 * 1024  # a larger state takes too long to dump so often
+COMPARED_BYTES_MAX: Final = 1024 * 1024  # a larger state is not compared: dumping it takes too long
 SINCE_BYTES_MAX: Final = 16 * 1024 * 1024
 _IMMUTABLE: Final = (type(None), bool, int, float, str, bytes)
 _HEADER: Final = struct.Struct(">8sI")
@@ -41,14 +41,16 @@ _FACTS: Final = struct.Struct(">QI")
 
 
 class MemoryMachine(ABC):
-    """Inherit, write `command`, `dump` and `load`, and give it to a `Node` with a `path` of its own for the file.
+    """Subclass this, implement `command`, `dump` and `load`, and pass an instance to `Node`. `path` is its state file.
 
-    Methods run on one thread that is not the event loop's; what the loop reads of the state it reads beside them.
+    The methods run on one worker thread. Code on the event loop that reads the state runs concurrently with them.
     """
 
     dump_version: int = 0
-    """Nodes compare what they `dump`. Raise this with a release that writes other bytes for the same state: then nodes
-    of the two releases are not compared."""
+    """The version of `dump`'s format. Increase it in a release that dumps the same state as different bytes.
+
+    Nodes compare digests of their dumps, but only with nodes of the same version.
+    """
 
     def __init__(self, path: str) -> None:
         self.path = path
@@ -58,43 +60,43 @@ class MemoryMachine(ABC):
         self._newest = 0
         self._interval = POINT_INTERVAL
         self._compares = True
-        self._state = threading.Lock()  # of one moment: state, index and notes
-        self._first = b""  # the state of a machine that has applied nothing
-        self._since: list[Command | NodeUp | NodeDown] = []  # what was applied after the file was written
+        self._state = threading.Lock()  # keeps state, index and notes consistent with each other
+        self._first = b""  # the dump of the initial state
+        self._since: list[Command | NodeUp | NodeDown] = []  # items applied since the file was written
         self._since_bytes = 0
         self._node: NodeId | None = None
 
     @abstractmethod
     def command(self, item: Command) -> object:
-        """Do what `item.data` says; return what `Node.replicate` shall return. A bad command is a result too.
+        """Execute `item.data`, and return the result for `Node.replicate`. Report a bad command in the result.
 
-        Deterministic: a function of the state and of `item`, whose `stamp` is the only clock. No randomness, no order
-        of sets, no local settings. If it raises, the state is put back and `Node.replicate` raises `CommandFailed`: on
-        every node alike. Errors of the machine it runs on (`OSError`, `MemoryError`) stop the node.
+        This must be deterministic: a function of the state and of `item`, whose `stamp` is the only clock. Do not use
+        randomness, the order of sets or local settings. If it raises, every node rolls its state back, and
+        `Node.replicate` raises `CommandFailed`. System errors (`OSError`, `MemoryError`) stop the node instead.
         """
 
     @abstractmethod
     def dump(self) -> bytes | Iterable[bytes]:
-        """Return the whole state; the same bytes for the same state, on every node.
+        """Serialise the whole state. Equal states must give equal bytes on every node.
 
-        Of a state of more than a megabyte return pieces (a generator): one long call of C code, such as `json.dumps`,
-        keeps the node from sending heartbeats, and costs it its leadership.
+        Return a state of more than a megabyte in pieces, from a generator. One long call into C code, such as
+        `json.dumps`, keeps the node from sending heartbeats, and can cost it the leadership.
         """
 
     @abstractmethod
     def load(self, state: bytes) -> None:
-        """Take the state that `dump` returned in place of the present one."""
+        """Replace the current state with one that `dump` returned."""
 
     def node_changed(self, item: NodeUp | NodeDown) -> None:  # noqa: B027 - most machines do not care
-        """A node works now, or works no more: for machines that give work to nodes."""
+        """Called when a node comes up or goes down. Override this in a machine that assigns work to nodes."""
 
-    # What the node asks for: see `StateMachine`.
+    # The `StateMachine` interface.
 
     def open(self) -> Applied:
-        """Read the file, if there is one.
+        """Load the state file, if it exists.
 
         Raises:
-            Fatal: it is damaged, or something else.
+            Fatal: the file is damaged, or is not a state file.
         """
         try:
             with open(self.path, "rb") as file:
@@ -110,11 +112,11 @@ class MemoryMachine(ABC):
         return self._applied
 
     def serve(self, node: NodeId) -> None:
-        """Give answers to callers at `node`: `Node` says so once, before it opens the machine."""
+        """Set the local node's id, so that only its commands return results. `Node` calls this before `open`."""
         self._node = node
 
     def apply(self, items: Sequence[Item], notes: bytes) -> Sequence[object]:
-        """Apply what was committed."""
+        """Apply committed items in order, and return their results."""
         results: list[object] = []
         with self._state:
             for item in items:
@@ -131,14 +133,14 @@ class MemoryMachine(ABC):
             try:
                 result = self.command(item)
             except (Fatal, NoRoom, OSError, MemoryError):
-                raise  # not the command's fault, and not the same on other nodes
-            except BaseException as error:  # SystemExit, too: it would end this thread, at every start again
+                raise  # a local failure, which other nodes do not share
+            except BaseException as error:  # includes SystemExit, which would end this thread after every restart
                 log.warning("command failed index=%d error=%s: %s", item.index, type(error).__name__, error)
                 self._put_back()
                 return CommandFailed(f"{type(error).__name__}: {error}")
             self._since.append(item)
             self._since_bytes += len(item.data)
-            # A caller at this node may change what it gets, while the state goes on.
+            # Only a local caller needs the result. It gets a copy, because both it and the state may change it later.
             if self._node is not None and self._node != item.node:
                 return None
             return result if isinstance(result, _IMMUTABLE) else _own_copy(result)
@@ -148,7 +150,7 @@ class MemoryMachine(ABC):
         return None
 
     def _put_back(self) -> None:
-        """Make the state what it was before a command that has failed in the middle."""
+        """Roll back a failed command: reload the last stored state, and replay the items applied since."""
         state = self._first
         if self._durable_index:
             with open(self.path, "rb") as file:
@@ -176,7 +178,7 @@ class MemoryMachine(ABC):
             log.info("the state is compared with other nodes' no more size_bytes=%d", size_bytes)
 
     def checkpoint(self) -> int:
-        """Write the file, if something was applied since."""
+        """Write the state file if it is out of date; return the last durable index."""
         if self._applied.index > self._durable_index:
             new = self.path + ".new"
             try:
@@ -184,7 +186,7 @@ class MemoryMachine(ABC):
             except OSError as error:
                 if error.errno not in (errno.ENOSPC, errno.EDQUOT):
                     raise
-                log.warning("state not written: no room path=%s error=%s", self.path, error)  # the log stays longer
+                log.warning("state not written: no room path=%s error=%s", self.path, error)  # delays compaction
             else:
                 _put_in_place(new, self.path)
                 self._durable_index = applied.index
@@ -192,7 +194,7 @@ class MemoryMachine(ABC):
         return self._durable_index
 
     def before_compaction(self, to_index: int) -> None:  # noqa: B027
-        """Nothing of the state is only in the log."""
+        """Do nothing: the state never depends on old log entries."""
 
     def write_snapshot(self, path: str) -> Applied:
         """Write the state to `path` and sync it."""
@@ -210,11 +212,11 @@ class MemoryMachine(ABC):
         return applied
 
     def install_snapshot(self, path: str) -> None:
-        """Put a file that another member wrote in the place of ours."""
+        """Replace the state file with a snapshot from another member."""
         _put_in_place(path, self.path)
 
     def digest(self) -> tuple[int, int]:
-        """Return the newest point at which nodes can be compared, with its digest."""
+        """Return (index, digest) of the newest digest point, or (0, 0)."""
         return (self._newest, self._points[self._newest]) if self._newest else (0, 0)
 
     def digest_at(self, index: int) -> int | None:
@@ -222,7 +224,7 @@ class MemoryMachine(ABC):
         return self._points.get(index)
 
     def close(self) -> None:  # noqa: B027
-        """There is nothing to release."""
+        """Do nothing: no file is kept open."""
 
 
 def _pieces(state: bytes | Iterable[bytes]) -> Iterable[bytes]:
@@ -230,10 +232,10 @@ def _pieces(state: bytes | Iterable[bytes]) -> Iterable[bytes]:
 
 
 def _own_copy(result: object) -> object:
-    """Return a copy of `result`."""
+    """Return a deep copy of `result`, or `result` itself if it cannot be copied."""
     try:
         return copy.deepcopy(result)
-    except Exception:  # what cannot be copied is no part of a state
+    except Exception:  # an object that cannot be copied is not part of the state
         return result
 
 
@@ -253,6 +255,6 @@ def _put_in_place(new: str, path: str) -> None:
     os.replace(new, path)
     folder = os.open(os.path.dirname(os.path.abspath(path)), os.O_RDONLY)
     try:
-        os.fsync(folder)  # the new name is only safe once its folder is synced
+        os.fsync(folder)  # the rename is durable only once the directory is synced
     finally:
         os.close(folder)

@@ -1,4 +1,4 @@
-# The types of reads.py for the compiled half; the plain one does not read this.
+# Cython types for reads.py. The pure-Python implementation does not use this file.
 
 cdef class Reads:
     cdef public double _retry_s

@@ -1,7 +1,7 @@
-"""Linearizable reads: what was asked for together is confirmed together (ReadIndex, Raft thesis §6.4).
+"""Linearizable reads, confirmed in batches with ReadIndex (Raft thesis §6.4).
 
-A round carries a context; when the core says at which index it is safe, its readers wait until this node has applied
-that far. A lost round is repeated. Loop thread only.
+Reads that arrive together form a round, identified by a context. When the core returns the round's read index, its
+readers wait until this node has applied that index. A lost round is retried. Event loop thread only.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ class _Round:
 
 
 class Reads:
-    """The reads of one node that are not answered yet."""
+    """The pending linearizable reads of one node."""
 
     def __init__(self, incarnation: bytes, retry_s: float = ROUND_RETRY_S) -> None:
         """`retry_s` must be longer than a round takes: two round trips at a follower."""
@@ -38,32 +38,32 @@ class Reads:
         self._confirmed: list[tuple[int, asyncio.Future[int]]] = []
 
     def ask(self, loop: asyncio.AbstractEventLoop) -> asyncio.Future[int]:
-        """Return a future that gets the index once this node has applied it and it is safe to read."""
+        """Start a read. The future returns the read index once this node has applied it."""
         future: asyncio.Future[int] = loop.create_future()
         self._new.append(future)
         return future
 
     def ask_core(self, core: RawNode, now: float) -> None:
-        """Have the core confirm the rounds that are due."""
+        """Call `read_index` on the core for the rounds that are due."""
         if self.has_work(now):
             for context in self.contexts(now):
-                with contextlib.suppress(ProposalDropped):  # no leader now: the round is repeated
+                with contextlib.suppress(ProposalDropped):  # no leader now: the round is retried later
                     core.read_index(context)
 
     def retry_all(self) -> None:
-        """There is another leader: repeat the open rounds with the next turn."""
+        """Retry all pending rounds in the next turn, because the leader has changed."""
         for read in self._rounds.values():
             read.retry_at = 0.0
 
     def contexts(self, now: float) -> list[bytes]:
-        """Return the contexts to ask the core for now: one for all new readers and all that met silence."""
+        """Start one round for all new and timed-out readers, if any, and return its context in a list."""
         contexts = []
         for read in list(self._rounds.values()):
             read.waiters = [waiter for waiter in read.waiters if not waiter.done()]
             if not read.waiters:
                 del self._rounds[read.context]
             elif now >= read.retry_at:
-                # A new context: an answer to the old one may stem from before these readers' retry, and may still come.
+                # Retry under a new context: a late answer to the old one could predate the new round's other readers.
                 self._new.extend(read.waiters)
                 del self._rounds[read.context]
         if self._new:
@@ -74,14 +74,14 @@ class Reads:
         return contexts
 
     def confirmed(self, state: ReadState, applied_index: int) -> None:
-        """The core says that `state.index` is safe for the round `state.context`."""
+        """Record the read index that the core has confirmed for the round `state.context`."""
         read = self._rounds.pop(state.context, None)
         if read is not None:
             self._confirmed.extend((state.index, waiter) for waiter in read.waiters)
             self.applied(applied_index)
 
     def applied(self, applied_index: int) -> None:
-        """This node has applied the log up to `applied_index`."""
+        """Wake the readers whose read index is at or below `applied_index`."""
         if not self._confirmed:
             return
         still = []
@@ -103,13 +103,13 @@ class Reads:
         return bool(self._new or self._rounds)
 
     def has_work(self, now: float) -> bool:
-        """Whether `contexts` would return anything."""
+        """True if new readers are waiting, or a round is due for a retry."""
         if self._new or not self._rounds:
             return bool(self._new)
         return now >= min([read.retry_at for read in self._rounds.values()])
 
     def close(self, error: Exception) -> None:
-        """Fail everything that waits."""
+        """Fail all pending reads with `error`."""
         waiters = [*self._new, *(waiter for _, waiter in self._confirmed)]
         for read in self._rounds.values():
             waiters.extend(read.waiters)

@@ -1,6 +1,7 @@
-"""The door to the compiled round: what the driver does in nearly every turn, in one go (`_round.pyx`).
+"""Loader and interface of the driver's compiled fast path (`_round.pyx`).
 
-Its plain twin is `Driver._do_ready`, which does all that it declines, and everything where it is not compiled.
+`Driver._do_ready` is the pure-Python implementation. It handles all work that the fast path declines, and all work if
+the extension is not built.
 """
 
 from __future__ import annotations
@@ -18,17 +19,17 @@ from smtpraft.types import NodeId
 
 
 class Round(Protocol):
-    """What is needed of it."""
+    """The interface of the driver's fast path."""
 
     def take(self, peer: NodeId, kind: int, head: bytes, tail: bytes) -> bool:
-        """Give the core a usual frame of `peer`: entries, or an acknowledgement; False if it is none of these."""
+        """Pass an append or an acknowledgement from `peer` to the core. Return False for any other frame."""
 
     def turn(self) -> bool:
-        """Carry out what the core has ready, and return True; if it is not all usual, touch nothing."""
+        """Do the core's pending work and return True, or change nothing and return False if it needs the slow path."""
 
 
 class Parts(Protocol):
-    """A driver, as far as this module looks at it."""
+    """The attributes of `Driver` that this module uses."""
 
     core: RawNode
     writer: WalWriter
@@ -36,10 +37,10 @@ class Parts(Protocol):
 
 
 def compiled_round(driver: Parts, outbound: Outbound, acknowledging: Acknowledging) -> Round | None:
-    """Return the round of `driver`, whose the other parts are; None if there is none in this process."""
+    """Return the compiled fast path for `driver` and its parts, or None if it is disabled or unavailable."""
     watch = getattr(driver.core, "handed_out", None)
     if not lane.ENABLED or (type(driver.core) is not RawNode and watch is None):
-        return None  # A core that has a `ready` of its own would miss it.
+        return None  # The fast path would bypass a subclass's own `ready`.
     try:
         import smtpraft.cluster._round as _round  # `from … import` would raise a plain ImportError
     except ModuleNotFoundError as error:

@@ -1,8 +1,8 @@
-"""What a node gets from the machine that it runs on: clocks, threads, randomness, the ways to its disk and network.
+"""A node's access to its environment: clocks, threads, randomness, disk and network.
 
-The parts of a node take none of these by themselves. `REAL` is the machine that this process runs on; the simulator
-hands in a virtual one, so that one seed gives one history. Callbacks, timers and tasks are the event loop's: a node
-uses the running one, and the simulator brings that too.
+The parts of a node get all of these through a `Runtime`. `REAL` uses the operating system. The simulator passes a
+virtual runtime, so that each seed gives one history. Callbacks, timers and tasks use the running event loop, which the
+simulator replaces too.
 """
 
 from __future__ import annotations
@@ -27,27 +27,27 @@ from smtpraft.storage.room import Room, watch_room
 
 @dataclass(frozen=True, slots=True)
 class Runtime:
-    """One machine, as a node sees it."""
+    """The functions through which a node uses its host. Each defaults to the real one."""
 
     now: Callable[[], float] = passed_s
-    """Return the seconds since the machine started, those included in which it was suspended."""
+    """Return the seconds since boot, including time spent suspended."""
     wall: Callable[[], float] = time.time
     """Return the seconds since the epoch by the machine's wall clock, which may jump."""
     start_id: Callable[[], str] = machine_start
-    """Return what names this start of the machine."""
+    """Return an id that is unique to this boot of the host."""
     random_bytes: Callable[[int], bytes] = secrets.token_bytes
     pool: Callable[[int, str], Executor] = started_pool
-    """Start so many threads of this name for jobs that block."""
+    """Start a thread pool with the given size and name, for blocking jobs."""
     watch_room: Callable[[str], Callable[[int], Room]] = watch_room
-    """Return what looks how much room a data directory has, given its reserve in bytes. Blocks."""
+    """Return a function that measures a data directory's free space; see `storage.room.watch_room`. Blocks."""
     begin_writing: Callable[..., WalWriter] = begin_writing
-    """Start what writes the log, beside the loop."""
+    """Start the WAL writer, which runs outside the event loop."""
     applier: Callable[..., Applier] = Applier
-    """Make what runs the state machine, beside the loop."""
+    """Create the `Applier`, which runs the state machine outside the event loop."""
     transport: Callable[..., Transport] = Transport
-    """Make the connections to the other nodes."""
+    """Create the transport to the other nodes."""
     core: Callable[..., RawNode] = RawNode
-    """Make the consensus core."""
+    """Create the consensus core."""
 
     def connections(
         self,
@@ -56,7 +56,7 @@ class Runtime:
         receiver: Receiver,
         on_failure: Callable[[BaseException], None],
     ) -> Transport:
-        """Return the connections to the other nodes for one with these options, and the directory of `identity`."""
+        """Create the transport for a node with these options and this data directory."""
         return self.transport(
             node_id=options.node_id,
             cluster_id=options.cluster_id,
@@ -73,4 +73,4 @@ class Runtime:
 
 
 REAL: Final = Runtime()
-"""The machine that this process runs on."""
+"""The real host."""

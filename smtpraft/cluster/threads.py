@@ -1,7 +1,7 @@
-"""Pools of threads that are all there from the start.
+"""Thread pools that start all their threads up front.
 
-A pool of the standard library starts a thread when there is work for it. On a machine that has no more to give by then,
-that raises where work is handed over, and a node would end over it.
+The standard library's pool starts a thread when work is submitted. If the system has run out of threads by then,
+`submit` raises, which would stop the node.
 """
 
 from __future__ import annotations
@@ -11,10 +11,10 @@ from threading import Barrier
 
 
 def started_pool(count: int, name: str) -> ThreadPoolExecutor:
-    """Return a pool of so many threads, all of which run.
+    """Return a pool whose `count` threads are all running.
 
     Raises:
-        RuntimeError: the system has no thread for it.
+        RuntimeError: the system could not start a thread.
     """
     pool = ThreadPoolExecutor(count, thread_name_prefix=name)
     met = Barrier(count + 1)

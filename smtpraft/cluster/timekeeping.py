@@ -1,10 +1,10 @@
-"""What a node knows of cluster time when it comes up, and how a new leader learns of time that it did not see pass.
+"""Recovery of cluster time after a restart, and how a new leader learns how much time passed while it was down.
 
-`clock.json` in the data directory says what cluster time was at one moment, by the time since the machine started and
-by its wall clock. After a restart of the process that is exact. After a restart of the machine only its wall clock
-tells how long it was off, and that may be wrong: a leader that knows no better asks the members. One that was there
-meanwhile knows; if none was, the time that a majority's wall clocks agree on has passed. The file is only a help: a
-node without it goes on from the newest entry of its log.
+`clock.json` in the data directory records cluster time at one moment, with the host's uptime and wall clock. After a
+process restart, the uptime gives the exact elapsed time. After a reboot only the wall clock is left, and it may be
+wrong, so a leader in that position asks the members. A member that stayed up knows the time. If none did, the leader
+uses the latest time that the wall clocks of a majority have reached. The file is optional: without it a node continues
+from the newest entry in its log.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ AskMembers = Callable[[], Awaitable[Mapping[NodeId, object | None]]]
 
 
 class _Note(msgspec.Struct):
-    """Cluster time, and what two clocks of this machine said at the same moment. `boot` names the machine's start."""
+    """The contents of `clock.json`: cluster time, uptime and wall clock at one moment, and the host's boot id."""
 
     cluster_ms: int
     boot: str
@@ -45,7 +45,7 @@ class _Note(msgspec.Struct):
 
 
 class _Word(msgspec.Struct, array_like=True):
-    """A member's answer: was it there all along, what cluster time it knows, what cluster time is by its wall clock."""
+    """A member's reply: whether it kept time without a gap, its cluster time, and an estimate from its wall clock."""
 
     was_there: bool
     now_ms: int
@@ -53,7 +53,7 @@ class _Word(msgspec.Struct, array_like=True):
 
 
 def machine_start() -> str:
-    """Return what names this start of the machine; empty if nothing does."""
+    """Return the host's boot id, or "" if it is unavailable."""
     try:
         return Path("/proc/sys/kernel/random/boot_id").read_text("ascii").strip()
     except (OSError, ValueError):
@@ -61,7 +61,7 @@ def machine_start() -> str:
 
 
 class Timekeeper(StampClock):
-    """The cluster clock of a running node. Loop thread only, but for `save`."""
+    """The cluster clock of a running node. Event loop thread only, except for `save`."""
 
     def __init__(
         self,
@@ -72,7 +72,7 @@ class Timekeeper(StampClock):
         passed: Callable[[], float] = passed_s,
         boot: str | None = None,
     ) -> None:
-        """`newest_stamp_ms`: of the last entry in the log, 0 if there is none."""
+        """`newest_stamp_ms` is the stamp of the last entry in the log, or 0 if the log is empty."""
         super().__init__(wall, passed)
         self._path = Path(data_dir, FILE)
         self._boot = machine_start() if boot is None else boot
@@ -83,7 +83,7 @@ class Timekeeper(StampClock):
         """How far this node's wall clock was ahead of cluster time when it last knew both."""
         self._task: asyncio.Task[None] | None = None
         self.ask_members: AskMembers
-        """Asks every member, this one too, `QUESTION`; set before the node runs."""
+        """Sends `QUESTION` to every member, including this one. Must be set before the node runs."""
         note = self._read()
         if note is not None:
             self.jumps = note.jumps
@@ -105,11 +105,11 @@ class Timekeeper(StampClock):
             return None
 
     def joined(self) -> None:
-        """This node's session was opened in this run: from now on it hears what time it is."""
+        """Record that this process has opened a session, and so receives current stamps from now on."""
         self._joined = True
 
     def leader_changed(self) -> None:
-        """What was heard of former leaders counts; what this one says may be its guess."""
+        """Trust the time learnt from earlier leaders, if this node had joined. The new leader's may be a guess."""
         self._was_there = self._was_there or self._joined
 
     async def answer(self, _arguments: object) -> object:
@@ -120,7 +120,7 @@ class Timekeeper(StampClock):
     # ---- as leader --------------------------------------------------------------------------------------------------
 
     def begin(self, majority: Callable[[], int]) -> None:
-        """As `lead`; ask the members what time it is if this node was not there to count it."""
+        """Call `lead`, and ask the members for the time if this node's own count has a gap."""
         self.leader_changed()
         fresh = not self.known
         self.lead()
@@ -128,7 +128,7 @@ class Timekeeper(StampClock):
             self._task = asyncio.get_running_loop().create_task(self._inquire(majority), name="cluster-time")
 
     def follow(self) -> None:
-        """This node leads no longer, or ends: ask nobody any more."""
+        """Stop asking the members, because this node is no longer the leader or is stopping."""
         if self._task is not None:
             self._task.cancel()
 
@@ -136,14 +136,14 @@ class Timekeeper(StampClock):
         for _ in range(ASKED_MAX):
             words = []
             for answer in (await self.ask_members()).values():
-                with contextlib.suppress(msgspec.ValidationError):  # None, or a release that knows no such question
+                with contextlib.suppress(msgspec.ValidationError):  # no reply, or a release without this request
                     words.append(msgspec.convert(answer, _Word))
             if self._take(words, majority()):
                 return
             await asyncio.sleep(ASK_AGAIN_S)
 
     def _take(self, words: list[_Word], majority: int) -> bool:
-        """Set the clock by what members said; return whether that was enough."""
+        """Set the clock from the members' replies; return False if they are not enough to decide."""
         known = [word.now_ms for word in words if word.was_there]
         if known:
             self.heard(max(known), passed=True)
@@ -159,14 +159,14 @@ class Timekeeper(StampClock):
     # ---- the file ---------------------------------------------------------------------------------------------------
 
     def wants_saving(self, now_s: float) -> bool:
-        """True if the file is old, or a jump is not in it. `now_s` is monotonic; what is wanted is taken for done."""
+        """True if the file is old or lacks a jump. The caller must then call `save`. `now_s` is monotonic."""
         if not self.known or (now_s < self._saved_at_s + NOTE_S and len(self.jumps) == self._saved_jumps):
             return False
         self._saved_at_s, self._saved_jumps = now_s, len(self.jumps)
         return True
 
     def save(self) -> None:
-        """Write the file. Any thread; a full disk costs no more than the help that it is."""
+        """Write `clock.json`, from any thread. Errors are only logged, because the file is optional."""
         if not self.known:
             return
         cluster_ms, passed_ms, wall_ms = self.now_ms(), int(self._passed() * 1000), int(self._wall() * 1000)

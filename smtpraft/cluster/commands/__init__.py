@@ -1,1 +1,1 @@
-"""Commands of this node: on their way into the log, and back to who waits for them."""
+"""This node's commands: proposing them to the log, and returning their results to the callers."""

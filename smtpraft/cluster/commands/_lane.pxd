@@ -2,11 +2,11 @@ from libc.stdint cimport uint64_t
 
 
 cdef enum:
-    COMMAND_BYTES = 25  # before a command in its payload: kind, session, number, done_below (see `envelope.py`)
+    COMMAND_BYTES = 25  # size of a command's header: kind, session, seq, done_below (see `envelope.py`)
 
 
 cdef class LaneProposal:
-    cdef bytes payload  # the first COMMAND_BYTES are the lane's to write; nobody changes it once it is handed out
+    cdef bytes payload  # `Lane` fills in the first COMMAND_BYTES; immutable once proposed to the leader
     cdef readonly uint64_t seq
     cdef readonly double began
     cdef readonly double deadline_s
@@ -17,8 +17,8 @@ cdef class LaneProposal:
 
 cdef class Lane:
     cdef object _proposals, _times
-    cdef object _clock  # None: the machine's, which is read in C
-    cdef dict _open  # by number, oldest first
+    cdef object _clock  # None: read the system clock in C
+    cdef dict _open  # uncommitted proposals by seq, oldest first
     cdef dict _foreseen
     cdef list _outbox
     cdef bint _closed

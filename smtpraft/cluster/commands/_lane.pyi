@@ -1,4 +1,4 @@
-# The types of the compiled lane; `lane.py` says what each is for.
+# Type stubs for `_lane.pyx`. `lane.py` documents each member.
 
 from collections.abc import Callable
 

@@ -1,10 +1,10 @@
 # cython: language_level=3, boundscheck=False, wraparound=False, cdivision=True, initializedcheck=False
 # cython: autotestdict=False, auto_pickle=False
-"""Usual commands of this node: from the proposal into the log, and from the commit to the answer.
+"""The compiled fast path for this node's commands, from proposal to the reply at commit.
 
-A command comes here with its payload complete but for session, number and `done_below`, which `Lane` writes into it.
-`committed` reads committed entries once, and answers those of the lane. Everything else is for `Proposals`, which is
-given back what is not usual any more: see `lane.py`, whose `PlainLane` is the specification.
+A command arrives with a complete payload, except for the session, seq and `done_below`, which `Lane` fills in.
+`committed` scans committed entries once and replies to the fast path's commands. `Proposals` handles everything else,
+and takes over the pending commands when the fast path no longer applies. `lane.PlainLane` is the specification.
 """
 
 from __future__ import annotations
@@ -27,14 +27,14 @@ cdef extern from "../_clock.h" nogil:
 
 cdef enum:
     NORMAL = 0  # fastlog.ENTRY_NORMAL
-    OPEN = 0  # kinds of `envelope.py`
+    OPEN = 0  # payload kinds from `envelope.py`
     COMMAND = 1
     CANCEL = 2
     DOWN = 3
 
 
 cdef int observe(histogram, double value) except -1:
-    """As `Histogram.observe`."""
+    """Add `value` to a histogram; the C equivalent of `Histogram.observe`."""
     cdef list counts = histogram.counts
     cdef Py_ssize_t place = 0
     cdef double bound
@@ -48,27 +48,27 @@ cdef int observe(histogram, double value) except -1:
 
 
 cdef class LaneProposal:
-    """One command: its payload, since when somebody waits, and, in a subclass, who that is."""
+    """One command on the fast path: its payload and times. A subclass adds the caller that waits for it."""
 
     cdef object commit(self, uint64_t index):
-        """The command is committed at `index` and certain to be applied: tell who waits, return the machine's answer.
+        """Reply to the caller and return the predicted result: the command is committed at `index` and will apply.
 
-        In the middle of the node's own work: it must be quick, must not raise, and proposes nothing.
+        This runs inside a driver turn, so it must be quick, must not raise, and must not propose anything.
         """
         raise NotImplementedError
 
     @property
     def command(self):
-        """What the state machine is to be given."""
+        """The command for the state machine, without its header."""
         return self.payload[COMMAND_BYTES:]
 
     def waiter(self):
-        """Return `done` and `foreseen` of `Proposals.propose`."""
+        """Return the `done` and `foreseen` callbacks for `Proposals.propose`."""
         raise NotImplementedError
 
 
 cdef class _Submitted(LaneProposal):
-    """A command of Python's."""
+    """A command that Python code submitted through `Lane.submit`."""
 
     cdef object done, foreseen
 
@@ -82,7 +82,7 @@ cdef class _Submitted(LaneProposal):
 
 
 cdef class Lane:
-    """The lane of one node."""
+    """One node's fast path for commands, compiled."""
 
     def __init__(self, proposals, dict foreseen, clock=machine_clock):
         self._clock = None if clock is machine_clock else clock
@@ -107,26 +107,26 @@ cdef class Lane:
 
     @property
     def has_some(self):
-        """True if a command waits to be handed out."""
+        """True if a command is waiting to be sent to the leader."""
         return len(self._outbox) > 0
 
     @property
     def first_open(self):
-        """The least number of a command in the lane that is not committed; 0: there is none."""
+        """The lowest seq of an uncommitted fast-path command, or 0 if there is none."""
         for seq in self._open:
             return seq
         return 0
 
     @property
     def first_began(self):
-        """When the oldest command in the lane was proposed."""
+        """The time at which the oldest uncommitted command was proposed; infinity if there is none."""
         cdef LaneProposal proposal
         for proposal in self._open.values():
             return proposal.began
         return float("inf")
 
     cdef bint propose(self, LaneProposal proposal) except -1:
-        """Take a command, and return True; False: it is for `Proposals`, and nothing has changed."""
+        """Queue a command and return True, or change nothing and return False if it must go through `Proposals`."""
         cdef Py_ssize_t size = PyBytes_GET_SIZE(proposal.payload)
         if self._closed or self.want_turn is None:
             return False
@@ -144,7 +144,7 @@ cdef class Lane:
         return True
 
     def submit(self, bytes command, done, foreseen, double deadline_s):
-        """As `propose`, for Python."""
+        """Like `propose`, but callable from Python."""
         cdef _Submitted proposal = _Submitted.__new__(_Submitted)
         proposal.payload = bytes(COMMAND_BYTES) + command
         proposal.deadline_s = deadline_s
@@ -153,7 +153,7 @@ cdef class Lane:
         return self.propose(proposal)
 
     def hand_out(self, uint64_t session, uint64_t done_below, double now, Py_ssize_t bytes_max):
-        """Return the payloads that wait, oldest first, up to the one that exceeds `bytes_max`."""
+        """Dequeue the payloads to propose, oldest first, until their total size reaches `bytes_max`."""
         cdef list payloads = []
         cdef Py_ssize_t size = 0
         cdef LaneProposal proposal
@@ -176,9 +176,9 @@ cdef class Lane:
         return payloads
 
     def committed(self, span, uint64_t session):
-        """As `fastlog.proposed`, without the commands of the lane: they are answered here.
+        """Reply to the fast-path commands in `span`, and return the other entries as `fastlog.proposed` does.
 
-        Behind an entry that opens or ends a session, or withdraws a command, none is: there `CommitReplies` decides.
+        Commands that follow an OPEN, CANCEL or DOWN entry are returned too, for `CommitReplies` to decide.
         """
         cdef const uint8_t[::1] view = span
         cdef const uint8_t *p
@@ -224,7 +224,7 @@ cdef class Lane:
         return found
 
     def give_back(self):
-        """Return all that is not committed, oldest first; the lane knows it no more."""
+        """Remove and return all uncommitted commands, oldest first."""
         cdef list given = list(self._open.values())
         self._open = {}
         self._outbox = []
@@ -232,5 +232,5 @@ cdef class Lane:
         return given
 
     def close(self):
-        """Take nothing more."""
+        """Refuse all further commands."""
         self._closed = True

@@ -1,4 +1,4 @@
-# The types of commit_replies.py for the compiled half; the plain one does not read this.
+# Cython types for commit_replies.py. The pure-Python implementation does not use this file.
 
 import cython
 

@@ -1,19 +1,19 @@
-"""Answers before the machine has worked: what is certain as soon as an entry is committed.
+"""Replies at commit time, before the state machine has applied the command.
 
-Whoever proposes a command may say what the machine is going to answer to it, given the index of its entry (a queue id
-is made of that index, for one). Once the entry is committed, only the log before it can still decide whether it counts
-(`sessions.py`): the end of the session that it was said in, a withdrawal, an earlier copy. So this looks at every
-committed entry, in order, as soon as the commit is known, and answers at once:
+A proposer may predict its command's result from the entry's index (a queue id, for example, is derived from it). Once
+the entry is committed, only earlier entries can still invalidate it (`sessions.py`): the end of its session, a CANCEL,
+or an earlier copy. So this module inspects every committed entry, in order, as soon as the commit is known, and replies
+at once:
 
     committed   …  COMMAND 7/41   CANCEL 7/42   COMMAND 7/42   DOWN 7   COMMAND 7/43
-                   foreseen: 250  counts no more: the machine will say  nothing of session 7 counts any more
+                   reply: 250                   cancelled: no reply     session 7 has ended: no reply
 
-An entry is committed when a majority has synced it. This node's own disk may not be part of that majority yet: a slow
-disk delays what the machine applies, which is never ahead of the log on disk, but no answer.
+An entry is committed when a majority has synced it, and this node's disk need not be in that majority. A slow local
+disk delays the state machine, which never runs ahead of the log on disk, but it does not delay these replies.
 
-The machine still applies the command, and its own answer is compared: a difference is a broken invariant, and stops the
-node. What is committed and not in memory any more is left to the machine, until it has caught up, and so are all copies
-of what is committed in the meantime. Loop thread only.
+The machine still applies the command, and its result is compared with the prediction. A difference is a broken
+invariant and stops the node. If committed entries are no longer in memory, only the machine replies until it has caught
+up with them, and also to any later copy of a command committed in the meantime. Event loop thread only.
 """
 
 from __future__ import annotations
@@ -27,23 +27,23 @@ from smtpraft.types import NodeId
 
 
 class CommitReplies:
-    """Looks at what is committed for the proposals of one node."""
+    """Scans committed entries for this node's proposals, and triggers the early replies."""
 
     def __init__(self, node: NodeId, proposals: Proposals) -> None:
         self._node = node
         self._proposals = proposals
         self._ended: dict[int, int] = {}  # session -> index of the DOWN that ended it, not applied yet
-        self._reopened_at = 0  # of the last OPEN of this node that is not the session it knows
+        self._reopened_at = 0  # index of the last OPEN for this node with a nonce other than the current one
         self._blind_until = 0
         self._seen_index = 0
         self._urgent_index = 0
 
     def begin_at(self, index: int) -> None:
-        """Expect the entries after `index`: the machine has those before."""
+        """Start scanning after `index`, up to which the machine has applied the log."""
         self._seen_index = index
 
     def look(self, log: fastlog.Log, commit_index: int) -> None:
-        """Look at what was committed since the last call."""
+        """Scan the entries committed since the last call."""
         if commit_index <= self._seen_index:
             return
         first, self._seen_index = self._seen_index + 1, commit_index
@@ -56,14 +56,14 @@ class CommitReplies:
                 self._urgent_index = commit_index
 
     def urgent(self, first: int) -> bool:
-        """Return whether somebody may wait for what the machine makes of the entries from `first` on."""
+        """True if the entries from `first` on should be applied without delay, because a caller may be waiting."""
         return self._urgent_index >= first or self._blind_until > 0
 
     def committed(self, spans: Sequence[bytes | memoryview]) -> bool:
-        """Look at committed entries, which follow on from those given last; they were verified before.
+        """Scan committed entries, which are verified and directly follow those of the previous call.
 
-        Return whether there is more than commands in them: members, sessions, a leader's first entry. For what the
-        machine makes of those, somebody else may wait.
+        Return True if any is not a command: a membership change, a session entry or a leader's empty entry. Other parts
+        of the node may be waiting for those to be applied.
         """
         proposals = self._proposals
         session = proposals.session
@@ -75,7 +75,7 @@ class CommitReplies:
                 if payload is None:
                     if counts:
                         proposals.foresee(number, index)
-                    elif self._blind_until:  # the machine may apply this copy, after a later one is committed
+                    elif self._blind_until:  # the machine may apply this copy, so never reply early to a later one
                         proposals.withdrawn(number)
                     continue
                 more = True
@@ -86,19 +86,19 @@ class CommitReplies:
 
     @property
     def blind(self) -> bool:
-        """True if the machine alone answers, until it has caught up with what was not seen here."""
+        """True while early replies are off, until the machine has applied the entries that could not be scanned."""
         return self._blind_until > 0
 
     def unseen(self, last: int) -> None:
-        """Entries up to `last` are committed, and are not in memory, or a snapshot stands for them."""
+        """Record that committed entries up to `last` cannot be scanned: they are not in memory, or in a snapshot."""
         self._blind_until = max(self._blind_until, last)
         self._seen_index = max(self._seen_index, last)
 
     def applied(self, index: int) -> None:
-        """The machine has applied the log up to `index`, and `Proposals` knows what that brought.
+        """Record that the machine has applied up to `index`. Call this after passing the results to `Proposals`.
 
         Raises:
-            Fatal: something was answered that was not applied.
+            Fatal: a command got an early reply but was not applied.
         """
         self._proposals.applied(index)
         if self._ended:
@@ -122,4 +122,4 @@ class CommitReplies:
                 if node == self._node and nonce != self._proposals.nonce:
                     self._reopened_at = index
         except ValueError:
-            pass  # no release writes it; the machine skips it
+            pass  # no release writes such an entry, and the machine skips it

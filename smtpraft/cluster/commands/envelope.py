@@ -1,18 +1,17 @@
-"""What a node writes into the log around a command, and how it is told apart again.
+"""The payload format of normal log entries: commands with their session header, and the cluster's own entries.
 
-Payload of a normal entry, big endian; the first byte says which. An empty payload is a new leader's empty entry (Raft
-§8).
+Payloads are big endian, and the first byte is the kind. An empty payload is a new leader's empty entry (Raft §8).
 
     OPEN    0 | nonce 16 bytes | node id, UTF-8                    a node starts a session; its id is the entry's index
     COMMAND 1 | session u64 | seq u64 | done_below u64 | command   applied at most once per (session, seq)
-    CANCEL  2 | session u64 | seq u64                              (session, seq) must not be applied if it was not yet
+    CANCEL  2 | session u64 | seq u64                              (session, seq) must not be applied from here on
     DOWN    3 | session u64 | node ids, UTF-8, joined by newlines  the session ends; these nodes can take over
-    FOUND   4 | members, see `members.py`                          who the first members are, all of them voters
-    RAISE   5                                                      use what all members know, see `level.py`
+    FOUND   4 | members, see `members.py`                          the founding members, all of them voters
+    RAISE   5                                                      use the level that all members know, see `level.py`
 
-`done_below` says that its sender knows how every lower seq ended, so nobody need remember those (Raft thesis §6.3).
+`done_below` says that the sender has finished with every lower seq, so nodes can forget those (Raft thesis §6.3).
 
-A new kind is written from a new level on, never before. A node that finds a kind which it does not know stops.
+A new kind may be written only from a new level on. A node stops if it finds a kind that it does not know.
 """
 
 from __future__ import annotations
@@ -29,10 +28,10 @@ CANCEL: Final = 2
 DOWN: Final = 3
 FOUND: Final = 4
 RAISE: Final = 5
-KINDS: Final = 6  # below it, a kind is known here
+KINDS: Final = 6  # this release knows the kinds below this number
 
 OF_SESSIONS: Final = frozenset((OPEN, CANCEL, DOWN))
-"""The kinds that decide whether a later command counts."""
+"""The kinds that can determine whether a later command is applied."""
 
 NONCE_BYTES: Final = 16
 
@@ -44,7 +43,7 @@ COMMAND_HEADER_BYTES: Final = _COMMAND.size
 CANCEL_BYTES: Final = _CANCEL.size
 
 unpack_command = _COMMAND.unpack_from
-"""`(kind, session, seq, done_below)` of a COMMAND; the command itself follows at `COMMAND_HEADER_BYTES`."""
+"""Unpack a COMMAND's `(kind, session, seq, done_below)`. The command itself starts at `COMMAND_HEADER_BYTES`."""
 
 
 def encode_open(nonce: bytes, node: NodeId) -> bytes:
@@ -57,7 +56,7 @@ def decode_open(payload: bytes) -> tuple[bytes, NodeId]:
     """Return `(nonce, node)`.
 
     Raises:
-        ValueError: it is no OPEN.
+        ValueError: the payload is not a valid OPEN.
     """
     return payload[1 : 1 + NONCE_BYTES], parse_node_id(payload[1 + NONCE_BYTES :].decode())
 
@@ -68,7 +67,7 @@ def encode_command(session: int, seq: int, done_below: int, command: bytes) -> b
 
 
 def encode_cancel(session: int, seq: int) -> bytes:
-    """Return the payload that withdraws a command if the log has not applied it before."""
+    """Return the payload that cancels a command, unless it was applied earlier in the log."""
     return _CANCEL.pack(CANCEL, session, seq)
 
 
@@ -76,7 +75,7 @@ def decode_cancel(payload: bytes) -> tuple[int, int]:
     """Return `(session, seq)`.
 
     Raises:
-        ValueError: it is no CANCEL.
+        ValueError: the payload is not a valid CANCEL.
     """
     if len(payload) != _CANCEL.size:
         raise ValueError(f"a CANCEL of {len(payload)} bytes")
@@ -93,7 +92,7 @@ def decode_down(payload: bytes) -> tuple[int, tuple[NodeId, ...]]:
     """Return `(session, live)`.
 
     Raises:
-        ValueError: it is no DOWN.
+        ValueError: the payload is not a valid DOWN.
     """
     if len(payload) < _DOWN.size:
         raise ValueError(f"a DOWN of {len(payload)} bytes")

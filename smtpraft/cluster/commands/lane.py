@@ -1,9 +1,11 @@
-"""The door to the lane: usual commands of this node that go to the log, and are answered at the commit, in C.
+"""The fast path for commands whose result is predictable: its pure-Python implementation, and the loader for `_lane`.
 
-`Proposals` has one, and does for it all that is not usual: it gives numbers, says `done_below`, and goes on with what
-the lane gives back, be it after a change of leader, at the end of the session or because a commit is late. Where
-`_lane` is not built or not asked for, its plain twin stands in its place. `Node.propose` and the simulator send
-commands through either twin. The front of a session needs the compiled one; a seed has one history with and without.
+Each `Proposals` owns one `Lane`. The lane only queues commands and replies to them at commit. `Proposals` assigns
+sequence numbers, computes `done_below`, and takes over the pending commands after a leader change, at the end of the
+session, or when a commit is late. `PlainLane` is used if `_lane` is not built or is disabled.
+
+`Node.propose` and the simulator work with either implementation, and a seed gives the same history with both. The SMTP
+fast path needs the compiled one.
 """
 
 from __future__ import annotations
@@ -24,41 +26,43 @@ _Foreseen = Callable[[int], object]
 
 
 class LaneOwner(Protocol):
-    """What the lane needs of `Proposals`."""
+    """The part of `Proposals` that `Lane` uses."""
 
     commit_times: Durations
 
     def number_for_lane(self, lane_bytes: int) -> int:
-        """Return the number of the lane's next command, with which it has `lane_bytes`; 0: it may take none now."""
+        """Return the next seq, or 0 to refuse the command. `lane_bytes` is the lane's size including that command."""
 
 
 @dataclass(slots=True)
 class LaneProposal:
-    """A command in the lane. Times are seconds of the node's clock."""
+    """A command on the fast path. Times are in seconds, on the node's clock."""
 
     seq: int
     command: bytes
     began: float
     deadline_s: float
-    """How long after `began` it is withdrawn."""
+    """Seconds after `began` at which the command is cancelled."""
     _done: _Done
     _foreseen: _Foreseen
     handed_out_at: float = 0.0
-    """When it was given to the leader; 0: it was not."""
+    """When the command was sent to the leader; 0 if it has not been sent."""
 
     def waiter(self) -> tuple[_Done, _Foreseen]:
-        """Return `done` and `foreseen` of `Proposals.propose`."""
+        """Return the `done` and `foreseen` callbacks for `Proposals.propose`."""
         return self._done, self._foreseen
 
 
 class PlainLane:
-    """The lane of one node, in Python."""
+    """One node's fast path for commands, in pure Python."""
 
     def __init__(
         self, proposals: LaneOwner, foreseen: dict[int, tuple[int, object]], clock: Callable[[], float] = passed_s
     ) -> None:
-        """`proposals` are those of the same node, `foreseen` what it has answered and the machine has not said yet:
-        by number, the index and the answer. `clock` is the node's.
+        """`proposals` and `clock` belong to the same node.
+
+        `foreseen` is shared with `proposals`. It maps the seq of each command that got an early reply, and is not
+        applied yet, to its index and predicted result.
         """
         self._clock = clock
         self._proposals = proposals
@@ -67,9 +71,9 @@ class PlainLane:
         self._outbox: deque[LaneProposal] = deque()
         self._closed = False
         self.pending_bytes = 0
-        """Bytes of the payloads that are not committed."""
+        """The total payload size of the uncommitted commands."""
         self.want_turn: Callable[[], object] | None = None
-        """Called when something waits to be handed out, after nothing did. Until it is set the lane takes nothing."""
+        """Callback for when the outbox becomes non-empty. The lane refuses all commands until this is set."""
 
     def __len__(self) -> int:
         return len(self._open)
@@ -79,21 +83,21 @@ class PlainLane:
 
     @property
     def has_some(self) -> bool:
-        """True if a command waits to be handed out."""
+        """True if a command is waiting to be sent to the leader."""
         return bool(self._outbox)
 
     @property
     def first_open(self) -> int:
-        """The least number of a command in the lane that is not committed; 0: there is none."""
+        """The lowest seq of an uncommitted fast-path command, or 0 if there is none."""
         return next(iter(self._open), 0)
 
     @property
     def first_began(self) -> float:
-        """When the oldest command in the lane was proposed."""
+        """The time at which the oldest uncommitted command was proposed; infinity if there is none."""
         return self._open[self.first_open].began if self._open else inf
 
     def submit(self, command: bytes, done: _Done, foreseen: _Foreseen, deadline_s: float) -> bool:
-        """Take a command, and return True; False: it is for `Proposals`, and nothing has changed."""
+        """Queue a command and return True, or change nothing and return False if it must go through `Proposals`."""
         if self._closed or self.want_turn is None:
             return False
         pending_bytes = self.pending_bytes + envelope.COMMAND_HEADER_BYTES + len(command)
@@ -107,7 +111,7 @@ class PlainLane:
         return True
 
     def hand_out(self, session: int, done_below: int, now: float, bytes_max: int) -> list[bytes]:
-        """Return the payloads that wait, oldest first, up to the one that exceeds `bytes_max`."""
+        """Dequeue the payloads to propose, oldest first, until their total size reaches `bytes_max`."""
         payloads = []
         while self._outbox and bytes_max > 0:
             proposal = self._outbox.popleft()
@@ -117,9 +121,9 @@ class PlainLane:
         return payloads
 
     def committed(self, span: bytes | memoryview, session: int) -> Sequence[tuple[int, int, bytes | None]]:
-        """As `fastlog.proposed`, without the commands of the lane: they are answered here.
+        """Reply to the fast-path commands in `span`, and return the other entries as `fastlog.proposed` does.
 
-        Behind an entry that opens or ends a session, or withdraws a command, none is: there `CommitReplies` decides.
+        Commands that follow an OPEN, CANCEL or DOWN entry are returned too, for `CommitReplies` to decide.
         """
         entries = fastlog.proposed(span, session)
         if not self._open:
@@ -143,7 +147,7 @@ class PlainLane:
         self._proposals.commit_times.add(self._clock() - proposal.began)
 
     def give_back(self) -> Sequence[LaneProposal]:
-        """Return all that is not committed, oldest first; the lane knows it no more."""
+        """Remove and return all uncommitted commands, oldest first."""
         given = list(self._open.values())
         self._open.clear()
         self._outbox.clear()
@@ -151,7 +155,7 @@ class PlainLane:
         return given
 
     def close(self) -> None:
-        """Take nothing more."""
+        """Refuse all further commands."""
         self._closed = True
 
 
@@ -167,6 +171,6 @@ else:
                 raise
 
 COMPILED: Final = Lane is not PlainLane
-"""True if the lane is the compiled one, which takes mail from the front of a session."""
+"""True if `Lane` is the compiled implementation, which the SMTP fast path needs."""
 
 __all__ = ["COMPILED", "Lane", "LaneProposal", "PlainLane"]

@@ -1,4 +1,4 @@
-# The types of proposals.py for the compiled half; the plain one does not read this.
+# Cython types for proposals.py. The pure-Python implementation does not use this file.
 
 import cython
 

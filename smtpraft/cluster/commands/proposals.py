@@ -1,20 +1,20 @@
-"""What this node wants in the log and has not seen applied yet: proposals, their repeats, deadlines and withdrawal.
+"""This node's pending proposals, with their retries, deadlines and cancellation.
 
-A slow link or a busy leader is no reason to repeat a proposal: that would make both slower. What is under way for long
-is asked after with a *mark*: a CANCEL of a number that no command has, 17 bytes. Proposals reach the log in the order
-in which they were handed out, so what was handed out before a mark and is not applied when the mark is, was dropped on
-the way: that is repeated, and nothing else.
+A slow link or a busy leader is no reason to resend a proposal: that would make both slower. Instead, a proposal that
+has been pending for long is probed with a *mark*: a 17-byte CANCEL of a seq that no command has. Proposals reach the
+log in the order in which they were sent. So a proposal that was sent before a mark, and is not applied when the mark
+is, was lost on the way. Only those are resent.
 
-    handed out   A  B  C  mark            log   A  C  mark      B is repeated
+    sent   A  B  C  mark            log   A  C  mark      B is resent
 
-After a change of leader or a reconnect the proposals are repeated at once if they are small, and asked after if not.
-Sessions make every repeat harmless.
+After a leader change or a reconnect, pending proposals are resent at once if they are small, and probed otherwise.
+Sessions make duplicates harmless.
 
-When its deadline passes, a proposal is withdrawn: at once if no copy ever left this node's hands, otherwise by a CANCEL
-through the log, and whichever of the two the log applies first decides. Only if even that cannot be learnt in time is
-the outcome unknown.
+A proposal is cancelled when its deadline passes. If it was never sent, it fails at once. Otherwise a CANCEL is
+proposed, and whichever of the two comes first in the log decides. The outcome is unknown only if neither is applied in
+time.
 
-Runs on the loop thread; nothing here awaits. Times are seconds, monotonic, given by the caller.
+Event loop thread only; nothing here awaits. Times are monotonic seconds, passed in by the caller.
 """
 
 from __future__ import annotations
@@ -35,27 +35,32 @@ from smtpraft.cluster.durations import COMMIT_BUCKETS_S, Durations
 from smtpraft.errors import Fatal, NotReplicated, OutcomeUnknown, Stopped
 from smtpraft.types import NodeId
 
-ASK_AFTER_S: Final = 1.0  # a proposal that is under way for so long is asked after, and again after as long
-REPEAT_BYTES_MAX: Final = 1024 * 1024  # more than this is asked after before it is repeated to a new leader
+ASK_AFTER_S: Final = 1.0  # a proposal pending for this long is probed with a mark, and again at this interval
+REPEAT_BYTES_MAX: Final = 1024 * 1024  # with more bytes pending, probe before resending to a new leader
 OPEN_RETRY_S: Final = 1.0
-GIVE_UP_AFTER_S: Final = 5.0  # past its deadline, a command that is withdrawn
-PATIENCE_S: Final = 0.005  # so long what is in no hurry waits for something to go with
+GIVE_UP_AFTER_S: Final = 5.0  # how long after its deadline a cancelled command ends as OutcomeUnknown
+PATIENCE_S: Final = 0.005  # how long a non-urgent proposal waits to share a batch with others
 PROPOSE_BATCH_BYTES: Final = 1024 * 1024
-"""What is proposed at once, if there is more than one proposal: a leader appends the first while the next come."""
+"""The size at which a batch of proposals is closed, so that the leader can append it while the next is in transit."""
 
 
 Done = Callable[[object, Exception | None], None]
-"""Called once, on the loop thread: with the machine's answer, or with an error (NotReplicated, OutcomeUnknown or
-Stopped). Often within a turn of the driver: it must not raise, nor propose anything before the next one.
+"""A proposal's completion callback, called once on the event loop with the result or an error.
+
+The error is NotReplicated, OutcomeUnknown or Stopped. The callback often runs inside a driver turn, so it must not
+raise, and must not propose anything before the next turn.
 """
 Committed = Callable[[], object]
-"""Called at most once, before `Done`, once the command is committed and certain to be applied; of the same kind. No
-deadline counts after that: the answer comes when the machine has got so far."""
+"""A callback for when a command is committed and certain to be applied.
+
+Called at most once, before `Done`, and under the same restrictions. The deadline no longer applies afterwards: the
+result follows whenever the machine applies the command.
+"""
 
 
 @dataclass(slots=True, eq=False)
 class Proposal:
-    """One command on its way: who waits for it, since when, and what he hears. `seq` is 0 until a session is open."""
+    """One pending command, with its callbacks and deadline. `seq` is 0 until a session is open."""
 
     command: bytes
     began: float
@@ -64,24 +69,24 @@ class Proposal:
     give_up_after_s: float
     seq: int = 0
     handed_out: bool = False
-    """Whether a copy ever left this node's hands."""
+    """True if the command was ever sent to a leader."""
     sent_at: float = 0.0
-    """When it was handed out last; 0 while it waits for that."""
+    """When the command was last sent; 0 while it waits in the outbox."""
     cancelling: bool = False
     foreseen: Callable[[int], object] | None = None
-    """What the machine will answer to it, given the index of its entry; None if only the machine can say."""
+    """Predicts the result from the entry's index. None if only the state machine can compute it."""
     committed: Committed | None = None
-    """Whoever gives it needs the machine's answer some time, and no sooner than others bring it about."""
+    """Called at commit. The result follows later; the caller does not wait for it."""
 
     @property
     def eager(self) -> bool:
-        """True if the caller waits for the machine's answer."""
+        """True if the caller waits for the state machine's result."""
         return self.foreseen is None and self.committed is None
 
 
 @dataclass(slots=True)
 class _Down:
-    """That a session ends. `term` is the one in which this node led and judged so; 0 if it ends its own."""
+    """A pending DOWN entry. `term` is the term in which this node decided it as leader; 0 for its own session."""
 
     payload: bytes
     term: int
@@ -100,11 +105,12 @@ class Proposals:
         random_bytes: Callable[[int], bytes] = secrets.token_bytes,
         clock: Callable[[], float] = passed_s,
     ) -> None:
-        """`known`: how the nonces of sessions begin, to say what this node knows (`level.mark`). `random_bytes` makes
-        the rest; only a simulation has another one than the system's, and another clock.
+        """`known` is the prefix of session nonces, which announces the levels that this node supports (`level.mark`).
+
+        `random_bytes` supplies the rest of a nonce. Only the simulator overrides `random_bytes` and `clock`.
         """
         self.commit_times = Durations(COMMIT_BUCKETS_S)
-        """From a proposal to its answer, or, if the machine's may come later, to the commit."""
+        """Time from a proposal to its result, or to its commit if the caller does not wait for the machine."""
         self._clock = clock
         self._node = node
         self._known = known
@@ -117,10 +123,10 @@ class Proposals:
         self._by_seq: dict[int, Proposal] = {}
         self._outbox: deque[Proposal] = deque()
         self.has_more = False
-        """The last `take` left something for the next, to be called soon."""
+        """True if the last `take` left proposals behind, so it should be called again soon."""
         self._taken_at = 0.0
         self._marks: dict[int, float] = {}
-        """seq -> when it was handed out; what was handed out up to then comes before it in the log, or not at all."""
+        """Pending marks: seq -> time sent. Anything sent up to then precedes the mark in the log, or was lost."""
         self._mark_wanted = False
         self._marked_at = 0.0
         self._next_seq = 1
@@ -129,34 +135,36 @@ class Proposals:
         self._wanted = False
         self._down: dict[int, _Down] = {}
         self._foreseen: dict[int, tuple[int, object]] = {}
-        """seq -> index and what was answered, until the machine has said the same; in the order of the log."""
+        """Commands with an early reply that are not applied yet, in log order: seq -> (index, predicted result)."""
         self._certain: dict[int, tuple[int, Proposal]] = {}
-        """seq -> index and who was told of the commit, until the machine answers; in the order of the log. Nothing is
-        repeated or withdrawn any more, however long that takes, and `done_below` does not wait for it."""
+        """Commands reported as committed that are not applied yet, in log order: seq -> (index, proposal).
+
+        They are never resent or cancelled, however long applying takes, and they do not hold back `done_below`.
+        """
         self.session = 0
-        """This node's open session as far as it has applied the log; 0 if none."""
+        """This node's open session according to the applied log; 0 if there is none."""
         self.lane = Lane(self, self._foreseen, clock)
-        """Has the usual commands of this node, until they are committed or not usual any more."""
-        self._ordered_in_lane = False  # a command of `propose_in_lane` is not handed out yet
+        """The fast path. It holds its commands until they commit or `_take_over` moves them here."""
+        self._ordered_in_lane = False  # True while a command from `propose_in_lane` may still be unsent
         self.failed_count = 0
-        """Proposals that were withdrawn, refused or given up."""
+        """The number of proposals that ended with an error."""
 
     def __len__(self) -> int:
         return len(self._unassigned) + len(self._by_seq) + len(self._certain) + len(self.lane)
 
     @property
     def waiting(self) -> bool:
-        """True if a caller here waits for the machine. Not for what is foreseen, nor who is content with the commit."""
+        """True if a caller waits for the machine's result (not just for the commit), or a session is being opened."""
         return self._eager > 0 or (self._wanted and not self.session)
 
     @property
     def nonce(self) -> bytes:
-        """What the session that this node has, or asks for, was opened with."""
+        """The nonce of this node's current or requested session."""
         return self._nonce
 
     @property
     def pending_bytes(self) -> int:
-        """Bytes of commands that are not resolved."""
+        """The total size of the pending commands."""
         return self._pending_bytes + self.lane.pending_bytes
 
     def submit(
@@ -167,7 +175,7 @@ class Proposals:
         give_up_after_s: float,
         foreseen: Callable[[int], object] | None = None,
     ) -> asyncio.Future[object]:
-        """As `propose`; the future gets what `done` would. Cancelling it withdraws nothing."""
+        """Like `propose`, but return a future for the result. Cancelling the future does not cancel the command."""
         future: asyncio.Future[object] = loop.create_future()
         self.propose(command, partial(settle, future), deadline, give_up_after_s, foreseen)
         return future
@@ -181,18 +189,19 @@ class Proposals:
         foreseen: Callable[[int], object] | None = None,
         committed: Committed | None = None,
     ) -> None:
-        """Queue `command`; `done` hears what became of it.
+        """Queue `command`, and call `done` later with its result or an error.
 
-        `foreseen` says what the machine will answer, given the index of the entry; see `commit_replies`. Or `committed`
-        hears of the commit, and its giver is in no hurry for the answer: not both.
+        Pass at most one of `foreseen` and `committed`. `foreseen` predicts the result from the entry's index, so that
+        `done` is called at commit; see `commit_replies`. `committed` is called at commit, and means that the result is
+        not urgent.
 
         Raises:
-            NotReplicated: too many bytes wait already; `done` hears nothing.
+            NotReplicated: too many bytes are pending already. `done` is not called.
         """
         if (pending_bytes := self.pending_bytes) and pending_bytes + len(command) > self._max_pending_bytes:
             raise NotReplicated(f"{pending_bytes} bytes of commands wait for a majority already")
         if self._ordered_in_lane:
-            self._take_over()  # or this command would overtake it: `take` hands out the lane's last
+            self._take_over()  # keep the order: `take` sends the fast path's commands last
         proposal = Proposal(
             command,
             self._clock(),
@@ -210,9 +219,9 @@ class Proposals:
             self._unassigned.append(proposal)
 
     def propose_in_lane(self, command: bytes, done: Done, deadline_s: float, foreseen: Callable[[int], object]) -> bool:
-        """As `propose`, at less cost; False if the lane does not take the command, and nothing has changed.
+        """Like `propose`, but on the fast path. Return False, having changed nothing, if the command does not qualify.
 
-        The lane looks at no deadline: `sweep` takes a command over after `ASK_AFTER_S`.
+        The fast path does not check deadlines: `sweep` takes its commands over after `ASK_AFTER_S`.
         """
         if deadline_s < ASK_AFTER_S or not self.lane.submit(command, done, foreseen, deadline_s):
             return False
@@ -220,16 +229,16 @@ class Proposals:
         return True
 
     def number_for_lane(self, lane_bytes: int) -> int:
-        """Return the number of the lane's next command, with which it has `lane_bytes`; 0: it may take none now."""
+        """Return the next seq, or 0 to refuse the command. `lane_bytes` is the lane's size including that command."""
         if not self.session or self._pending_bytes + lane_bytes > self._max_pending_bytes:
             return 0
         return self._next_number()
 
     def done_below(self) -> int:
-        """Return the least number of the session that is open, be it here or in the lane; the next one if none is.
+        """Return the lowest pending seq of the session, including the fast path, or the next seq if none is pending.
 
-        Every command carries it, whichever way it goes. All nodes forget what they knew of lower numbers, and pass over
-        any copy of them: were one still open, its command would be lost after its client was told that it is safe.
+        Every command carries this value, on either path. All nodes then forget lower seqs and skip any command that has
+        one. If such a command were still pending, it would be lost after its client was told that it is safe.
         """
         return min(next(iter(self._by_seq), self._next_seq), self.lane.first_open or self._next_seq)
 
@@ -238,14 +247,14 @@ class Proposals:
         self._wanted = True
 
     def close_wanted(self) -> None:
-        """Ask for no further session: this node is leaving."""
+        """Stop asking for a session, because this node is leaving."""
         self._wanted = False
 
     def take(self, now: float, leading_term: int = 0, in_company: bool = False) -> list[bytes]:
-        """Return payloads to propose now, oldest first and bounded in bytes; empty if there are none.
+        """Dequeue the next batch of payloads to propose, oldest first. The list is empty if nothing is due.
 
-        `leading_term` is the term that this node leads in, 0 if another node leads. `in_company`: others propose with
-        them, so that what is in no hurry costs no write and no frames of its own.
+        `leading_term` is the current term if this node is the leader, else 0. `in_company` means that other proposals
+        go out anyway, so non-urgent ones can join them without an extra write or frame.
         """
         payloads: list[bytes] = []
         size_bytes = 0
@@ -254,15 +263,15 @@ class Proposals:
             self._open_at = now + OPEN_RETRY_S
             payloads.append(envelope.encode_open(self._nonce, self._node))
         for down in self._down.values():
-            # A leader that stood still judges by what it knew before. When it wakes it may hear of its successor before
-            # it proposes: its verdict on nodes that the successor has granted leases to must not go there.
+            # A leader that was paused decides on stale information, and may learn of its successor before it proposes.
+            # It must not forward that DOWN: the successor may have granted the node a new lease.
             if now >= down.retry_at and down.term in (0, leading_term):
                 down.retry_at = now + OPEN_RETRY_S
                 payloads.append(down.payload)
         if not self.session or not (payloads or in_company or self._is_time()):
             return payloads
         self._hurried = False
-        # Each call has a later time than the one before, so that these times tell the order of handing out.
+        # Keep these times strictly increasing, so that they give the order of sending.
         self._taken_at = now = max(now, math.nextafter(self._taken_at, math.inf))
         outbox = self._outbox
         done_below = self.done_below()
@@ -287,7 +296,7 @@ class Proposals:
         return payloads
 
     def _mark(self, now: float) -> bytes:
-        """Return a mark to hand out after all that was handed out before."""
+        """Register a mark and return its payload, which must be sent after all earlier payloads."""
         self._mark_wanted = False
         self._marked_at = now
         seq = self._next_number()
@@ -296,7 +305,7 @@ class Proposals:
 
     @property
     def has_some(self) -> bool:
-        """Whether `take` might return anything, now or later."""
+        """True if `take` may return something, now or later."""
         return (
             bool(self._outbox or self._down)
             or self.lane.has_some
@@ -305,7 +314,7 @@ class Proposals:
         )
 
     def hurry(self, then: Callable[[], object]) -> None:
-        """What is in no hurry has waited for `PATIENCE_S`: if it still does, the next `take` takes it, and `then`."""
+        """Make any queued proposals due, and if there are some, call `then`. Call this after `PATIENCE_S`."""
         if self._outbox:
             self._hurried = True
             then()
@@ -319,16 +328,16 @@ class Proposals:
         return any(proposal.committed is None or proposal.handed_out for proposal in self._outbox)
 
     def has_work(self, now: float) -> bool:
-        """Whether `take` would return anything."""
+        """True if `take` has something to return now."""
         if self.session:
             return bool(self._down) or self._is_time()
         return (self._wanted and now >= self._open_at) or bool(self._down)
 
     def retry_all(self) -> None:
-        """There is another leader, or another connection to it: what was handed out may be lost.
+        """Recover proposals that may have been lost in a leader change or a reconnect.
 
-        All of it is handed out again, in order; if that is much, only what a mark shows to be lost. A leader that has
-        to take in again what is in its log already might be too busy to stay one.
+        All pending proposals are resent, in order. If they are large, only those that a mark proves lost are resent: a
+        leader that receives entries that it already has might become too busy to remain leader.
         """
         self._open_at = 0.0
         for down in self._down.values():
@@ -343,33 +352,33 @@ class Proposals:
             proposal.sent_at = 0.0
 
     def _repeat_lost(self, marked_at: float) -> None:
-        """The log has passed a mark: what was handed out up to then, and is not resolved, did not reach the log."""
+        """Resend the pending proposals sent up to `marked_at`: their mark was applied, so they were lost."""
         for proposal in self._by_seq.values():
             if 0.0 < proposal.sent_at <= marked_at:
                 proposal.sent_at = 0.0
                 self._outbox.append(proposal)
 
     def propose_down(self, session: int, payload: bytes, leading_term: int = 0) -> None:
-        """Keep proposing that `session` ends until it has.
+        """Propose the end of `session` repeatedly, until it has ended.
 
-        Another node's session only as its leader, and only while that leadership in `leading_term` lasts.
+        Only the leader may end another node's session, and only while it still leads in `leading_term`.
         """
         assert leading_term or session == self.session, f"session {session} is not this node's to end"
         self._down.setdefault(session, _Down(payload, leading_term))
 
     def forget_downs(self) -> None:
-        """This node leads no longer: who is down is for another to judge."""
+        """Drop the pending DOWN entries, because this node is no longer the leader."""
         self._down.clear()
 
     def sessions_changed(self, open_sessions: dict[NodeId, int]) -> None:
-        """The log opened or closed sessions; `open_sessions` are those open now."""
+        """Handle applied entries that opened or closed sessions. `open_sessions` maps each node to its session."""
         alive = set(open_sessions.values())
         self._down = {session: down for session, down in self._down.items() if session in alive}
         if self.session and open_sessions.get(self._node) != self.session:
             self._session_closed()
 
     def session_opened(self, session: int, nonce: bytes) -> None:
-        """The log opened a session for this node; not ours if a former process of this node had asked for it."""
+        """Start using a newly opened session, unless `nonce` shows that an earlier process requested it."""
         if nonce != self._nonce:
             return
         self.session = session
@@ -377,7 +386,7 @@ class Proposals:
             self._assign(self._unassigned.popleft())
 
     def foresee(self, seq: int, index: int) -> None:
-        """Our command `seq` is committed at `index` in the open session, and nothing before it takes it away."""
+        """Reply early, if possible, to our command `seq`, which is committed at `index` and certain to be applied."""
         proposal = self._of_number(seq)
         if proposal is None:
             return
@@ -398,16 +407,16 @@ class Proposals:
         self._finish(proposal, answer)
 
     def withdrawn(self, seq: int) -> None:
-        """A cancel of our command `seq` is committed, or a copy that may count: only the machine answers it."""
+        """Disable the early reply to our command `seq`, because a CANCEL or a possibly valid copy is committed."""
         if (proposal := self._of_number(seq)) is not None:
             self._eager += not proposal.eager
             proposal.foreseen = proposal.committed = None
 
     def resolved(self, session: int, seq: int, result: object) -> None:
-        """The log applied our command `seq`.
+        """Deliver the result of our applied command `seq`, or check it against the early reply.
 
         Raises:
-            Fatal: the machine's answer is not the one that was foreseen, and given.
+            Fatal: the machine's result differs from the early reply.
         """
         if session != self.session:
             return
@@ -425,10 +434,10 @@ class Proposals:
                 )
 
     def applied(self, index: int) -> None:
-        """All that the log up to `index` brought was told here.
+        """Check the early replies, after all results up to `index` were passed to `resolved`.
 
         Raises:
-            Fatal: what was foreseen, and given, did not come.
+            Fatal: a command that got an early reply, or was reported as committed, was not applied.
         """
         if self._foreseen:
             seq, (at, answer) = next(iter(self._foreseen.items()))
@@ -440,11 +449,13 @@ class Proposals:
                 raise Fatal(f"command {seq} of session {self.session} was called committed, but not applied at {at}")
 
     def overtaken(self, session: int, done_below: int, done: Collection[int]) -> None:
-        """A snapshot stands for entries that this node has not seen; in it our session is `session` (0: none is open),
-        and of that all below `done_below` and those in `done` were applied or cancelled: which, nobody can say.
+        """Fail the proposals whose outcome is hidden by an installed snapshot.
+
+        `session` is our open session in the snapshot, or 0. Its seqs below `done_below` and those in `done` were either
+        applied or cancelled, and the snapshot does not say which.
         """
         self._take_over()
-        self._foreseen.clear()  # the machine will not answer these any more
+        self._foreseen.clear()  # the machine will never report these results
         for seq, proposal in list(self._by_seq.items()):
             if proposal.handed_out and (session != self.session or seq < done_below or seq in done):
                 del self._by_seq[seq]
@@ -454,7 +465,7 @@ class Proposals:
             self._fail(proposal, OutcomeUnknown("it is applied, but a snapshot does not tell with what answer"))
 
     def cancelled(self, session: int, seq: int) -> None:
-        """The log passed our cancel of `seq`; had the command been applied before, it were resolved by now."""
+        """Handle our applied CANCEL of `seq`: fail the command if it is still pending, or process the mark."""
         if session != self.session:
             return
         if (proposal := self._by_seq.pop(seq, None)) is not None:
@@ -463,7 +474,7 @@ class Proposals:
             self._repeat_lost(marked_at)
 
     def sweep(self, now: float) -> None:
-        """Withdraw what is overdue, give up what could not be withdrawn, ask after what is under way for long."""
+        """Cancel overdue proposals, give up on overdue cancellations, and probe proposals that are pending for long."""
         long_ago = now - ASK_AFTER_S
         if self.lane.first_began <= long_ago:
             self._take_over()
@@ -479,7 +490,7 @@ class Proposals:
             self._mark_wanted = True
 
     def close(self) -> None:
-        """Resolve everything: this process will learn nothing more."""
+        """Fail all pending proposals, because the node is stopping."""
         self.lane.close()
         self._take_over()
         certain = [proposal for _, proposal in self._certain.values()]
@@ -503,13 +514,13 @@ class Proposals:
         return self._next_seq - 1
 
     def _of_number(self, seq: int) -> Proposal | None:
-        """Return our command `seq` if it is open; if the lane has it, nothing in there is usual any more."""
+        """Return our pending command `seq`, or None. If it is on the fast path, take over all commands from there."""
         if seq in self.lane:
             self._take_over()
         return self._by_seq.get(seq)
 
     def _take_over(self) -> None:
-        """Go on with what is in the lane as if it had been proposed here."""
+        """Move all commands from the fast path here, as if they had been passed to `propose`."""
         self._ordered_in_lane = False
         given = self.lane.give_back()
         if not given:
@@ -525,13 +536,13 @@ class Proposals:
             self._by_seq[each.seq] = proposal
             if not proposal.handed_out:
                 self._outbox.append(proposal)
-        self._by_seq = dict(sorted(self._by_seq.items()))  # `done_below` is said of the first
+        self._by_seq = dict(sorted(self._by_seq.items()))  # `done_below` relies on this order
 
     def _new_nonce(self) -> bytes:
         return (self._known + self._random_bytes(envelope.NONCE_BYTES))[: envelope.NONCE_BYTES]
 
     def _session_closed(self) -> None:
-        """No copy that was handed out under the old session can be applied any more: start them afresh."""
+        """Requeue the pending commands for a new session. Copies sent in the old one can no longer be applied."""
         self._take_over()
         self.session = 0
         self._nonce = self._new_nonce()
@@ -553,7 +564,7 @@ class Proposals:
             del self._by_seq[proposal.seq]
             self._fail(proposal, NotReplicated("no majority in time"))
         elif proposal.cancelling:
-            # Later commands will say `done_below` past this one, so a copy that is still under way comes too late.
+            # Later commands carry a `done_below` above this seq, so a copy that arrives after them is skipped.
             del self._by_seq[proposal.seq]
             self._fail(proposal, OutcomeUnknown("neither the command nor its withdrawal reached a majority in time"))
         else:
@@ -576,11 +587,11 @@ class Proposals:
 
 
 def settle(future: asyncio.Future[object], result: object, error: Exception | None) -> None:
-    """Give a future what a `Done` is given, unless it was cancelled."""
+    """Resolve `future` with the arguments of a `Done` callback, unless it was cancelled."""
     if future.done():
         return
     if error is None:
         future.set_result(result)
     else:
         future.set_exception(error)
-        future.exception()  # a caller that was cancelled left nobody to look at it
+        future.exception()  # mark it as retrieved, in case the caller was cancelled

@@ -1,4 +1,4 @@
-# The types of proposing.py for the compiled half; the plain one does not read this.
+# Cython types for proposing.py. The pure-Python implementation does not use this file.
 
 import cython
 

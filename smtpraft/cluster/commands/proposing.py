@@ -1,14 +1,15 @@
-"""The way of proposals to the leader: what gathered in one turn, of this node and of those that forward, is a batch.
+"""Batches proposals for the leader: local and forwarded proposals from one driver turn become one batch.
 
-Where a majority is at one site, a leader has one batch under way at a time. What comes meanwhile would wait for the
-disks anyway. It gathers here instead, and costs all nodes one write and one frame, which also tells of the commit:
+If a majority is at one site, the leader keeps only one batch in flight. Proposals that arrive meanwhile would wait for
+the disks anyway. They collect here instead, and then cost each node one write and one frame, which also carries the
+previous commit:
 
     proposals   A   B  C  D        E
     log         |append A, commit|append BCD, commit|append E, commit|
 
-A leader that cannot take proposals now (it hands over, or too much is uncommitted) keeps what it was given, within
-bounds, and takes nothing more of its own. What a follower forwards to a node that leads no longer, or beyond these
-bounds, is dropped; its sender notices and repeats it (`proposals.py`). Loop thread only.
+A leader that cannot accept proposals now (during a leadership transfer, or with too much uncommitted) holds those that
+it has, up to a limit, and takes no more of its own. Forwarded proposals are dropped if they exceed the limit or the
+node is no longer the leader. Their sender detects that and resends them (`proposals.py`). Event loop thread only.
 """
 
 from __future__ import annotations
@@ -30,14 +31,17 @@ log = logging.getLogger("smtpraft.cluster.proposing")
 
 LEADER, PROP = Role.LEADER, MessageType.PROP
 
-GATHER_S: Final = 0.01  # a commit that takes longer is not waited for; give or take a tick
-GATHER_BYTES_MAX: Final = 1024 * 1024  # of what others forward: so much is a batch of its own
-HELD_BYTES_MAX: Final = 16 * 1024 * 1024  # of what others forward while this leader cannot take it; more is dropped
+GATHER_S: Final = 0.01  # longest wait for the previous batch to commit, give or take a tick
+GATHER_BYTES_MAX: Final = 1024 * 1024  # this many forwarded bytes are proposed without waiting
+HELD_BYTES_MAX: Final = 16 * 1024 * 1024  # limit on the forwarded bytes held; further proposals are dropped
 
 
 class Proposing:
-    """Hands proposals on. `contact_window_s` is how old a majority's last word to this leader may be, `clock` has the
-    same time as whoever wants turns (seconds)."""
+    """Passes proposals to the local core if this node leads, and otherwise forwards them to the leader.
+
+    A leader holds back its own proposals if its last contact with a majority is older than `contact_window_s`. `clock`
+    returns seconds, and must be the driver's clock.
+    """
 
     def __init__(
         self,
@@ -59,11 +63,11 @@ class Proposing:
         self._contact_window_s = contact_window_s
         self._forwarded: list[bytes] = []
         self._held_bytes = 0
-        self._gather_until = 0.0  # 0: nothing is kept back
+        self._gather_until = 0.0  # 0: not collecting
         self.has_more = False
-        """The last turn left proposals of this node for the next: each takes one batch, and heartbeats come between."""
-        self._refused = False  # the core did not take what is in `_forwarded`, some of it perhaps this node's own
-        self._senders: dict[NodeId, None] = {}  # in the order in which they sent, for one seed to be one history
+        """True if the last turn left local proposals behind. One batch per turn leaves time for heartbeats."""
+        self._refused = False  # the core rejected `_forwarded`, which may now include local proposals
+        self._senders: dict[NodeId, None] = {}  # an ordered set, so that simulations are deterministic
 
     @property
     def has_forwarded(self) -> bool:
@@ -72,25 +76,25 @@ class Proposing:
 
     @property
     def has_some(self) -> bool:
-        """True if a turn may have proposals, of this node or of others."""
+        """True if local or forwarded proposals may be waiting for a turn."""
         return bool(self._forwarded) or self._proposals.has_some
 
     def gathers(self) -> bool:
-        """True if this leader keeps proposals back now, until its last batch is committed."""
+        """True if this leader is holding proposals back until its previous batch commits."""
         core = self._core
         if not self._gather_until or core.role is not LEADER or core.commit_index == core.log.last_index:
             return False
         return self._held_bytes < GATHER_BYTES_MAX and self._clock() < self._gather_until
 
     def has_gathered(self) -> bool:
-        """True, once for each batch, if proposals were kept back and need not wait any more."""
+        """True, once per batch, if proposals were held back and may be proposed now."""
         if not self._gather_until or self.gathers():
             return False
         self._gather_until = 0.0
         return self.has_some
 
     def forwarded(self, sender: NodeId, payloads: Sequence[tuple[int, bytes]]) -> None:
-        """A follower wants these proposed, in this order."""
+        """Queue the proposals that a follower forwarded, keeping their order."""
         if self._held_bytes > HELD_BYTES_MAX:
             log.debug("dropped proposals=%d sender=%s reason='too many wait'", len(payloads), sender)
             return
@@ -100,24 +104,24 @@ class Proposing:
         self._senders[sender] = None
 
     def turn(self, leader_since: float) -> None:
-        """Hand what gathered to the leader, be it this node, leading since `leader_since` (seconds, monotonic)."""
+        """Propose or forward the waiting proposals. `leader_since` is when this node became leader, if it leads."""
         self.has_more = False
         if not self._forwarded and not self._proposals.has_some:
             return
         if self._core.role is not LEADER:
             self._follow()
         elif self._core.hands_over or self.gathers() or not self._lead(leader_since):
-            return  # keep them for a later turn; in a hand-over the core would drop them
+            return  # keep them for a later turn; during a leadership transfer the core would drop them
         self._refused = False
         self._forwarded = []
         self._held_bytes = 0
         self._senders.clear()
 
     def _lead(self, leader_since: float) -> bool:
-        """Propose what waits; return False if the core does not take it now."""
+        """Propose the waiting payloads as leader; return False if the core rejects them for now."""
         core = self._core
         now = self._clock()
-        # Out of touch with a majority, hold what is ours back: what was never appended can be refused for certain.
+        # Without recent quorum contact, hold our own proposals back: if never appended, they can fail definitely.
         fresh = now - max(self._heartbeats.quorum_contact_at(now), leader_since) <= self._contact_window_s
         if fresh and not self._refused:
             self._forwarded += self._proposals.take(now, core.term, bool(self._forwarded))

@@ -1,1 +1,1 @@
-"""What a node does for its log and disk beside its work: cut, verify, heal, make room."""
+"""Background maintenance of a node's log and disk: compaction, scrubbing, repair and freeing space."""

@@ -1,9 +1,9 @@
-"""A node whose disk lost something that was synced: how it begins, and when it is whole again.
+"""Recovery of a node whose disk lost synced data: how it starts, and when it may vote again.
 
-It follows its leader and gets entries or a snapshot like any member that is behind. It neither votes nor campaigns
-until its log ends in a later term than the one in which it lost something (`Raft.abstains` says why that is enough),
-and it does not forget that in a restart. Nobody has to do anything; if a majority is in this state nobody can, and
-every node of it says so.
+The node follows the leader and receives entries or a snapshot, like any member that is behind. It *abstains*: it
+neither votes nor campaigns until its log ends in a later term than the one in which it lost data (`Raft.abstains`
+explains why that is enough). Abstention survives a restart. Recovery needs no operator. If a majority abstains, no
+leader can be elected, and each abstaining node logs an error.
 """
 
 from __future__ import annotations
@@ -29,9 +29,9 @@ SAY_EVERY_S: Final = 10.0
 
 
 def note_loss(error: BaseException, wal: Wal, term: int) -> None:
-    """Write down what `error` says that this node has lost, before it ends: its next start heals it, whoever leads.
+    """Durably record the data loss that `error` reports, so that the next start repairs it under any leader.
 
-    `term` is the present one. A disk that takes no note is spoken of; the others may notice the loss once more.
+    `term` is the current term. A failure to record it is only logged: the loss may be detected again later.
     """
     try:
         match error:
@@ -49,10 +49,10 @@ def note_loss(error: BaseException, wal: Wal, term: int) -> None:
 
 
 def open_machine(applier: Applier, entries: Log, *, alone: bool) -> dict[NodeId, int]:
-    """Open the state machine, if need be with nothing in place of what is damaged; return the open sessions.
+    """Open the state machine, starting with an empty one if it is damaged; return the open sessions.
 
     Raises:
-        StateDamaged: nobody has what it would be built anew from.
+        StateDamaged: the state cannot be rebuilt, because the log is compacted and there are no peers.
     """
     try:
         _, sessions = applier.open()
@@ -70,7 +70,7 @@ def open_machine(applier: Applier, entries: Log, *, alone: bool) -> dict[NodeId,
 
 
 def put_log_aside(entries: Log, wal: Wal) -> StoredHardState:
-    """Begin without a log, abstaining: all of it comes from the others. Return the new hard state."""
+    """Set the whole log aside and abstain, to get everything from the peers. Return the new hard state."""
     state = StoredHardState(wal.abstain().term)
     wal.restart(0, 0, state, keep=True)
     entries.restore(0, 0)
@@ -78,18 +78,20 @@ def put_log_aside(entries: Log, wal: Wal) -> StoredHardState:
 
 
 def where_to_begin(entries: Log, wal: Wal, stored: StoredHardState, applier: Applier, *, alone: bool) -> HardState:
-    """Return the hard state that the core begins with, and tell the applier from where on it will be given entries.
+    """Return the core's initial hard state, and tell the applier at which index entries will start.
 
-    A log that lost its end may be behind the state machine, and show entries that were replaced later. So then only
-    what the log itself calls committed is; the machine is given the rest again, and takes what is new to it.
+    A log that lost its end may be behind the state machine, and may hold entries that were later replaced. In that case
+    only the log's own commit index is trusted. The later entries go to the applier again, which skips those that the
+    machine already has.
 
     Raises:
-        Fatal: the state machine and the log are not of one run, and nobody can help.
+        Fatal: the state machine and the log do not belong together, and there are no peers to recover from.
     """
     applied, copied = applier.applied_index, applier.copied_index
     lost = applied > entries.last_index and not wal.abstain_term
     behind = applied < entries.prev_index
-    # A disk that lost the last transactions of the machine: it may be as far as before, but for what those had copied.
+    # If the disk lost the machine's last transactions, the applied index may look fine, but the copies that those
+    # transactions made of compacted entries are gone.
     bare = copied is not None and copied < entries.prev_index and not behind
     if bare and alone:
         raise Fatal(
@@ -110,8 +112,8 @@ def where_to_begin(entries: Log, wal: Wal, stored: StoredHardState, applier: App
         )
         stored = wal.abstain()
     if behind or bare:
-        # The state machine was lost, and what it would need of the log is compacted: all of it comes from the leader,
-        # as a snapshot, which no log that is whole would take. So the log goes too, and with it the vote for a time.
+        # The machine lost state that the compacted log cannot restore, so it needs a snapshot from the leader. A node
+        # with an intact log would not accept one. So set the log aside too, which means abstaining for a while.
         begins, has = entries.prev_index, f"copies up to {copied} only" if bare else f"applied {applied}"
         log.error("the log begins after %d, the state machine has %s: it is damaged, or lost", begins, has)
         stored = put_log_aside(entries, wal)
@@ -122,7 +124,7 @@ def where_to_begin(entries: Log, wal: Wal, stored: StoredHardState, applier: App
 
 
 class Abstention:
-    """Watches over the abstention of one node, if it abstains. Loop thread."""
+    """Ends a node's abstention once its log has recovered. Event loop thread only."""
 
     def __init__(
         self,
@@ -144,10 +146,10 @@ class Abstention:
         self._say_at = clock() + SAY_EVERY_S
 
     def watch(self, durable_index: int) -> None:
-        """Look whether what was lost is here again, committed and on the disk; now and then say if it is not."""
+        """End the abstention if the lost entries are committed and on disk again; otherwise log a periodic warning."""
         if not self._through or durable_index < self._entries.prev_index:
-            # A snapshot takes the place of the log at once in memory, and later on the disk: until then the log there
-            # is the one that lost something, and after a crash this node would vote with it.
+            # A snapshot replaces the log in memory at once, but on disk only later. Until then the disk holds the
+            # incomplete log, and the node must not vote with it after a crash.
             return
         settled = min(self._core.commit_index, durable_index)
         if not self._core.abstains and self._entries.term(max(settled, self._entries.prev_index)) > self._through:

@@ -1,13 +1,15 @@
-"""When and how far the log is cut: behind what the state machine has made durable, and not past what a member that is
-there can still use, within bounds. Whoever comes later gets a snapshot.
+"""Log compaction: when the oldest entries are dropped, and how many.
 
-After `snapshot_threshold` entries (or `snapshot_threshold_bytes`) beyond the `max_log_entries` that are kept for slow
-followers, the machine copies what it still needs of the oldest entries and syncs itself; only then does the log forget
-them. It goes in steps, so that no step holds the apply thread up for long. While a snapshot is being made nothing is
-forgotten: what it needs may be nowhere else.
+The log is never compacted beyond the state machine's durable index. Within limits, it also keeps the entries that a
+reachable member still needs. A member that needs older entries gets a snapshot.
 
-On a disk that is nearly full nothing is kept but what a member that is there still lacks, and not that either once mail
-is refused for want of room: a segment goes as soon as all in it is applied.
+The last `max_log_entries` entries are kept for slow followers. Compaction starts when `snapshot_threshold` more have
+accumulated, or by size (`snapshot_threshold_bytes`). The machine first copies what it still needs from the oldest
+entries and syncs, and only then does the log drop them. The work is done in steps, so that the apply thread is never
+held up for long. Compaction pauses while a snapshot is being written, which may need those entries.
+
+On a nearly full disk, the log keeps only the entries that a reachable member lacks. Once mail is being refused for lack
+of space, it drops those too: each segment goes as soon as all its entries are applied.
 """
 
 from __future__ import annotations
@@ -31,15 +33,14 @@ log = logging.getLogger("smtpraft.cluster.compaction")
 
 STEP_ENTRIES: Final = 5_000
 HELD_FACTOR: Final = 4
-"""A member that is there but slow is waited for until so many times the usual size of the log, or that of the snapshot
-on its way, are kept for it."""
+"""Limits the log kept for a slow member, as a multiple of `snapshot_threshold_bytes` or of the snapshot in transit."""
 HELD_INTERVAL_S: Final = 60.0
-PATIENCE_S: Final = 10.0  # on a full disk, with members that are behind
-AGAIN_S: Final = 5.0  # after a step that brought nothing: there was no room for what had to be copied
+PATIENCE_S: Final = 10.0  # how long a full disk still keeps entries for members that are behind
+AGAIN_S: Final = 5.0  # retry delay after a step that failed for lack of space for the machine's copies
 
 
 class Compaction:
-    """The compaction of one node's log. Loop thread, but for what the machine does on the apply thread."""
+    """Compacts one node's log. Runs on the event loop, except for the machine's part on the apply thread."""
 
     def __init__(
         self,
@@ -55,7 +56,7 @@ class Compaction:
         forget: Callable[[int], None],
         clock: Callable[[], float] = passed_s,
     ) -> None:
-        """`forget` takes the entries up to an index out of the log in memory, with what the core has queued of them."""
+        """`forget(index)` drops entries up to `index` from the in-memory log and from the core's queued messages."""
         self._log = entries
         self._forget = forget
         self._clock = clock
@@ -71,9 +72,7 @@ class Compaction:
         self.compacted_entries = 0
 
     def consider(self, retain_index: int, on_failure: Callable[[BaseException], None]) -> None:
-        """Start a step if one is due. `retain_index` is the last index that no node needs from this log, of those that
-        are there.
-        """
+        """Start a compaction step if one is due. No reachable member needs the entries up to `retain_index`."""
         now = self._clock()
         if not self._disk.short_of_room:
             self._room_at = now
@@ -96,7 +95,7 @@ class Compaction:
         done.add_done_callback(finish)
 
     def _target(self, retain_index: int) -> int:
-        """Return the index up to which the log may be cut now; at or below `prev_index` if no step is due."""
+        """Return the index up to which the log may be compacted now; at most `prev_index` if no step is due."""
         entries = self._log
         applied = self._applier.applied_index
         spare = applied - entries.prev_index - self._options.max_log_entries
@@ -114,26 +113,26 @@ class Compaction:
         if retain_index < wanted and self._held_too_much(wanted, max(retain_index, entries.prev_index)):
             retain_index = wanted
         to_index = min(wanted, retain_index, entries.prev_index + STEP_ENTRIES)
-        # Behind a follower that catches up the floor rises with every answer: many small steps would cost a sync each.
+        # While a follower catches up, `retain_index` rises with every response. Avoid small steps: each costs a sync.
         least = min(self._options.snapshot_threshold // 5, STEP_ENTRIES)
         if to_index < wanted and to_index - entries.prev_index < least:
             return 0
         return to_index
 
     def _target_without_room(self, retain_index: int, now: float) -> int:
-        """As `_target`, on a disk that is nearly full."""
+        """Like `_target`, but for a nearly full disk."""
         applied = self._applier.applied_index
         to_index = min(applied, retain_index) if now - self._room_at < PATIENCE_S else applied
         if not self._wal.compactable(to_index):
-            return 0  # The disk has nothing of it.
+            return 0  # It would not free a segment.
         return min(to_index, self._log.prev_index + STEP_ENTRIES)
 
     def _held_too_much(self, wanted: int, retain_index: int) -> bool:
-        """True if the log keeps too much for members that are behind. Then they will need a snapshot."""
+        """True if the log holds too much for members that are behind. They will then need a snapshot."""
         if retain_index >= wanted:
             return False
         size_bytes = self._log.size_bytes(retain_index + 1, wanted)
-        # A large snapshot takes long, and if the log did not reach back to it in the end, all would begin anew.
+        # A large snapshot takes long to send. If the log were compacted past it meanwhile, it would be sent again.
         usual = max(self._options.snapshot_threshold_bytes, self._snapshots.copy_bytes)
         too_much = size_bytes > HELD_FACTOR * usual
         now = self._clock()
@@ -148,7 +147,7 @@ class Compaction:
         return too_much
 
     def _prepare(self, to_index: int) -> int:
-        """On the apply thread: save what is still needed, sync it, say how far that is safe."""
+        """Have the machine copy what it needs and sync; return its durable index. Runs on the apply thread."""
         self._machine.before_compaction(to_index)
         return self._machine.checkpoint()
 

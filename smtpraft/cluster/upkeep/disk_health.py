@@ -1,13 +1,14 @@
-"""Whether this node's disk is fit to lead, and to take on mail: it has room, and its writes finish.
+"""Disk health: whether this node's disk has enough space, and is fast enough, to lead and to accept mail.
 
-    nearly full mail is taken, and the node gives back what it can do without (`relief`, `compaction`)
-    full        too little room is left, or none: no new mail; votes, reads and deliveries go on while they can
-    read-only   as full, and it cannot vote either
-    slow        a write hangs, or the last ones all took long; probed until several in a row have been quick
+    nearly full mail is accepted, and the node frees the space that it can do without (`relief`, `compaction`)
+    full        too little space is left: no new mail; votes, reads and deliveries continue while they can
+    read-only   like full, and the node cannot vote either
+    slow        a write hangs, or the last few were all slow; probed until several in a row are fast
 
-Followers may sync what this node cannot, so heartbeats alone would keep alive a leader that holds everybody up. So a
-leader whose disk is not fit hands over to a follower whose disk is, within two election timeouts, and does not campaign
-while it is not. If nobody else comes to lead, it does, unless its disk hangs: a slow leader is better than none.
+A leader with a bad disk still sends heartbeats, so Raft alone would keep it in office while it holds up the cluster.
+Such a leader therefore transfers leadership to a follower with a healthy disk, within two election timeouts, and does
+not campaign until its disk recovers. If no other node becomes leader it campaigns anyway, unless its disk hangs: a slow
+leader is better than none.
 """
 
 from __future__ import annotations
@@ -30,17 +31,17 @@ from smtpraft.types import NodeId
 log = logging.getLogger("smtpraft.cluster.disk_health")
 
 LOOK_EVERY_S: Final = 0.5
-HANG_TIMEOUTS: Final = 1.5  # which leaves half an election timeout to hand over, of the two there are
-SLOW_WRITES: Final = 3  # in a row, each longer than half an election timeout: one may be an accident
+HANG_TIMEOUTS: Final = 1.5  # election timeouts until a write counts as hanging; leaves 0.5 of 2 for the transfer
+SLOW_WRITES: Final = 3  # consecutive writes that each take over half an election timeout; one alone may be chance
 QUICK_WRITES: Final = 6
-SPARES_ROOM: Final = 4  # segments: what a log takes at most for spares when there is room again
+SPARES_ROOM: Final = 4  # the most segments that the log allocates as spares once there is space again
 QUICK_FOR_S: Final = 1.5
-REPORTED_S: Final = 2.0  # what was done longer ago says nothing of how a disk is now
-PATIENCE_TIMEOUTS: Final = 15  # election timeouts without a leader, until a slow or full disk has to do
+REPORTED_S: Final = 2.0  # older writes are left out of the lag reported to the leader
+PATIENCE_TIMEOUTS: Final = 15  # election timeouts without a leader before a slow or full node campaigns anyway
 
 
 class DiskState(Enum):
-    """What is the matter with a disk."""
+    """The health of a disk."""
 
     OK = "ok"
     SLOW = "slow"
@@ -49,7 +50,7 @@ class DiskState(Enum):
 
 
 class DiskHealth:
-    """The disk of one node. Loop thread; `files` looks at the file system, which may hang."""
+    """Monitors one node's disk. Event loop thread only; checks of free space, which may hang, run on `files`."""
 
     def __init__(
         self,
@@ -76,17 +77,17 @@ class DiskHealth:
         self._look_at = 0.0
         self._short = ""
         self.nearly_full = False
-        """True if the log should drop all that nobody needs, for want of room. Long before mail is refused."""
+        """True if space is low enough to drop all unneeded log entries. Set long before mail is refused."""
         self._slow_since = 0.0
         self._led_at = runtime.now()
         self._hand_over_at = 0.0
         self._probing = False
 
-    # ---- facts ------------------------------------------------------------------------------------------------------
+    # ---- properties -------------------------------------------------------------------------------------------------
 
     @property
     def state(self) -> DiskState:
-        """What is the matter, the worst first."""
+        """The disk's state. If it has several problems, the worst one."""
         if self._short:
             read_only = self._writer.read_only or (self._room is not None and self._room.read_only)
             return DiskState.READ_ONLY if read_only else DiskState.FULL
@@ -98,19 +99,22 @@ class DiskHealth:
         return bool(self._short)
 
     def report(self) -> int:
-        """Return what a follower tells its leader: milliseconds that writes take, and whether it is short of room.
+        """Return the disk field of a heartbeat response: write latency in ms, with `NO_ROOM_BIT` if space is short.
 
-        The worst of the last ones, or nodes that share a disk, or a load, would hand over to one another in turn.
+        The latency is the worst recent one. Otherwise nodes that share a disk or a load would pass leadership around.
         """
         lag_s = max(self._writer.write_age_s(), self._writer.pace.worst_s(REPORTED_S))
         if self._slow_since:
-            lag_s = max(lag_s, HANG_TIMEOUTS * self._timeout_s)  # it would not take over
+            lag_s = max(lag_s, HANG_TIMEOUTS * self._timeout_s)  # so that the leader does not transfer to this node
         return round(lag_s * 1000) | (NO_ROOM_BIT if self._short else 0)
 
-    # ---- judging ----------------------------------------------------------------------------------------------------
+    # ---- checks -----------------------------------------------------------------------------------------------------
 
     def judge(self, now: float, *, stand_aside: bool = False) -> None:
-        """Look at everything; to be called several times an election timeout. `stand_aside`: let others lead anyway."""
+        """Check the disk, and bar campaigns or transfer leadership if needed. Call several times per election timeout.
+
+        `stand_aside` bars this node from campaigning even with a healthy disk.
+        """
         self._judge_room(now)
         hangs = self._judge_pace(now)
         core = self._core
@@ -132,10 +136,10 @@ class DiskHealth:
             self._look = self._files.submit(self._look_at_room, self._options.disk_reserve_bytes)
         reserve_bytes = self._options.disk_reserve_bytes
         if self._short:
-            reserve_bytes += reserve_bytes // 4  # or a node at the edge would change its mind with every message
+            reserve_bytes += reserve_bytes // 4  # hysteresis, or a node at the limit would flap with every message
         short = self._room.short_of(reserve_bytes) if self._room is not None else ""
         if self._writer.read_only:
-            short = READ_ONLY  # not every file system says so when it is asked
+            short = READ_ONLY  # statvfs does not report this on every file system
         elif self._writer.waiting_for_room:
             short = short or "the log has no room for another segment"
         elif self._applier.waiting_for_room:
@@ -156,9 +160,9 @@ class DiskHealth:
         return self._options.data_dir
 
     def _judge_pace(self, now: float) -> bool:
-        """Return whether a write hangs."""
+        """Update the disk's slow state from recent writes; return True if a write hangs."""
         pace, limit_s = self._writer.pace, self._timeout_s / 2
-        # What waits for room is no slow write.
+        # A write that waits for disk space does not count as slow.
         age_s = 0.0 if self._writer.waiting_for_room else self._writer.write_age_s()
         hangs = age_s > HANG_TIMEOUTS * self._timeout_s
         if hangs or pace.last_at_least(SLOW_WRITES, limit_s):
@@ -180,7 +184,7 @@ class DiskHealth:
         return age_s < limit_s and self._writer.pace.last_below(QUICK_WRITES, limit_s)
 
     def _probe(self) -> None:
-        """Have an empty write synced: a disk that nobody asks looks quick."""
+        """Submit an empty synced write, to measure a disk that would otherwise be idle and look fast."""
         if self._probing or self._writer.write_age_s():
             return
         self._probing = True
@@ -190,10 +194,10 @@ class DiskHealth:
         self._probing = False
 
     def _hand_over(self) -> None:
-        """Ask the most caught-up of the voters whose disks are well to lead.
+        """Transfer leadership to the most up-to-date voter with a healthy disk.
 
-        From a slow disk only to one that is clearly better, its worst beside our best: while a leader hands over it
-        takes nothing on, and a new one would have the same load.
+        If our disk is only slow, the target must be clearly faster: its worst latency under half of our best. A leader
+        accepts no proposals during a transfer, and the new one would face the same load.
         """
         if self.state is DiskState.SLOW and self._is_quick(self._writer.write_age_s()):
             return  # The disk has recovered. An idle follower reports 0 ms, and would look better than any disk.

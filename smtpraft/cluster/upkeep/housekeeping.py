@@ -1,4 +1,4 @@
-"""What a node does for its log beside its work: it cuts, verifies and heals it, and gives back room on a full disk."""
+"""Runs a node's log maintenance: compaction, scrubbing, the end of an abstention, and freeing space on a full disk."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from smtpraft.storage import Wal
 
 
 class Housekeeping:
-    """The parts that do this, of one node. Loop thread; `files` are threads that block on the disk."""
+    """Owns one node's maintenance tasks. Event loop thread only; blocking disk work runs on the `files` pool."""
 
     def __init__(
         self,
@@ -40,7 +40,7 @@ class Housekeeping:
         on_failure: Callable[[BaseException], None],
         clock: Callable[[], float],
     ) -> None:
-        """`damaged` hears of a log that is not what was written, `on_failure` of all else. From any thread."""
+        """`damaged` is called for a corrupt log, and `on_failure` for any other error. Both must be thread-safe."""
         self._core = core
         self._entries = entries
         self._snapshots = snapshots
@@ -54,7 +54,7 @@ class Housekeeping:
         )
 
     def retain_index(self, heartbeats: Heartbeats, durable_index: int, leader_since: float) -> int:
-        """Return the index up to which no node that is there needs the log; a follower knows it from its leader."""
+        """Return the index up to which no reachable member needs the log. A follower gets it from the leader."""
         if self._core.role is not Role.LEADER:
             return min(heartbeats.retain_index, durable_index)
         now = self._clock()
@@ -63,11 +63,11 @@ class Housekeeping:
         return retention.retain_index(self._core, last_words, now, self._entries.prev_index, hold_index)
 
     def compact(self, retain_index: int) -> None:
-        """Cut the log if that is due. `retain_index`: no node that is there needs what comes up to it."""
+        """Compact the log if that is due. No reachable member needs the entries up to `retain_index`."""
         self._compaction.consider(retain_index, self._on_failure)
 
     def sweep(self, now: float, durable_index: int) -> None:
-        """Do all else that is due; to be called several times a second."""
+        """Run the other maintenance tasks that are due. Call this several times a second."""
         self._relief.sweep()
         self._abstention.watch(durable_index)
         self._scrubbing.sweep(now, min(durable_index, self._core.commit_index))

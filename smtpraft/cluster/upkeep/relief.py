@@ -1,7 +1,7 @@
-"""What a node gives back when its disk is nearly full, in the order in which it is missed: nobody else has to do it.
+"""Frees disk space automatically when the disk fills up, starting with the least valuable data.
 
-nearly full     spare segments but one; and the log is cut to what is applied and synced (`compaction`)
-no mail taken   copies of damaged files that are kept for people to look at, and free pages of the machine's files
+nearly full     all spare segments but one; `compaction` also drops the entries that are applied and synced
+mail refused    damaged files that are kept for inspection, and free pages in the state machine's files
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ from smtpraft.storage import Wal
 
 log = logging.getLogger(__name__)
 
-SPARES_MIN: Final = 1  # so that votes go on, and what is in the queue leaves it, if others take the last room
+SPARES_MIN: Final = 1  # keeps votes and deliveries going if another process takes the last free space
 EVERY_S: Final = 5.0
-SHRINK_EVERY_S: Final = 60.0  # a database is written anew for it
+SHRINK_EVERY_S: Final = 60.0  # shrinking rewrites a database
 
 
 class Relief:
-    """For one node. Loop thread; `files` removes, the apply thread has the machine."""
+    """Frees one node's disk space. Called on the event loop; the work runs on `files` and on the apply thread."""
 
     def __init__(
         self,
@@ -48,7 +48,7 @@ class Relief:
         self._work: Future[None] | None = None
 
     def sweep(self) -> None:
-        """Give back what is due; to be called now and then."""
+        """Free space if the disk is nearly full, or restore the spares once it is not. Call this periodically."""
         now = self._clock()
         if now < self._at or (self._work is not None and not self._work.done()):
             return

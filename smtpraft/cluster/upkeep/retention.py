@@ -1,7 +1,7 @@
-"""Which part of the log a leader keeps for its members: what those that are there can still use.
+"""The part of the log that a leader keeps for members that are behind but reachable.
 
-A member that is away is not waited for; when it is back, a snapshot brings it up. How much may be kept at most is for
-the compaction to say: a member that is there but never gets any further must not cost without bound either.
+The leader does not wait for an unreachable member, which catches up from a snapshot when it returns. `compaction` sets
+the upper limit, so that a reachable member that makes no progress cannot make the log grow for ever.
 """
 
 from __future__ import annotations
@@ -12,15 +12,15 @@ from typing import Final
 from smtpraft.consensus import RawNode
 from smtpraft.types import NodeId
 
-PRESENT_S: Final = 10.0  # since its last word: a restart should not cost a snapshot
+PRESENT_S: Final = 10.0  # a member counts as reachable this long after its last response, enough for a restart
 
 
 def retain_index(
     core: RawNode, last_word_at: Callable[[NodeId], float], now: float, prev_index: int, hold_index: int | None
 ) -> int:
-    """Return the index up to which no member needs the leader's log, which begins after `prev_index`.
+    """Return the index up to which no reachable member needs the leader's log, which starts after `prev_index`.
 
-    `hold_index` is that of a snapshot on its way, None if there is none. Times are seconds, monotonic.
+    `hold_index` is the index of a snapshot in transit, or None. Times are monotonic seconds.
     """
     needed = []
     for member in core.members():

@@ -1,9 +1,9 @@
-"""The background scrub: what lies in the log for long is read back now and then, before somebody needs it.
+"""The background scrub, which rereads the log periodically to find damage before the entries are needed.
 
-The committed entries are read from the disk in pieces and verified, oldest first, at a bounded rate; then it rests and
-begins again. Damage ends the node as it would if a delivery had found it; the next start heals it from the others. A
-node without others goes on and says so: stopping would help nobody. The headers of batches are looked at by a start,
-and by `smtpraft wal verify`.
+Committed entries are read from disk in pieces and verified, oldest first, at a limited rate. After a pause the next
+pass starts. Damage stops the node, as it would if a delivery had found it, and the next start repairs the log from the
+peers. A node without peers logs the damage and continues, because stopping would not help. Batch headers are checked
+only at startup and by `smtpraft wal verify`.
 """
 
 from __future__ import annotations
@@ -21,16 +21,16 @@ log = logging.getLogger("smtpraft.cluster.scrubbing")
 
 PIECE_BYTES: Final = 256 * 1024
 REST_S: Final = 600.0
-FIRST_AFTER_S: Final = 5.0  # a start has just read everything
+FIRST_AFTER_S: Final = 5.0  # startup has just read the whole log
 
 
 class Scrubbing:
-    """The scrub of one log. Loop thread; `files` reads."""
+    """Scrubs one log. Called on the event loop; the reads run on the `files` pool."""
 
     def __init__(
         self, wal: Wal, entries: Log, files: Executor, bytes_per_s: int, damaged: Callable[[WalCorrupt], None]
     ) -> None:
-        """`damaged` is called, on the thread that reads, with what was found."""
+        """`damaged` is called with each `WalCorrupt` error, on the reading thread."""
         self._wal = wal
         self._entries = entries
         self._files = files
@@ -43,7 +43,7 @@ class Scrubbing:
         self.read_bytes = 0
 
     def sweep(self, now: float, settled_index: int) -> None:
-        """Read the next piece if it is time. Up to `settled_index` all is committed and on the disk."""
+        """Read the next piece if it is due. Entries up to `settled_index` are committed and on disk."""
         if not self._bytes_per_s or (self._reading is not None and not self._reading.done()):
             return
         self._reading = None
