@@ -1,5 +1,5 @@
-# Checked integers, checksum, entries, frames, heartbeats and the quorum tally, compiled: the twin of `_purecodec`.
-# Included by `_fastlog.pyx`, so that all of it is one C file and the log's calls cost nothing.
+# The compiled implementation of `_purecodec`: checksums, entries, frames, heartbeats and the quorum index. Included by
+# `_fastlog.pyx`, so that everything is one C file and the log's calls can be inlined.
 
 cdef extern from "_fastlog.h" nogil:
     uint16_t load_u16(const uint8_t *p) noexcept
@@ -52,7 +52,7 @@ _CRC_IN_HARDWARE = bool(crc32c_init())
 
 
 cdef inline uint64_t _u64(object value) except? 0xFFFFFFFFFFFFFFFF:
-    """Python's own rule for an index, not C's, which takes 1.5 for 1."""
+    """Convert `value` to a u64 by Python's rule for indexes. A C cast would accept 1.5 as 1."""
     if PyLong_CheckExact(value):
         return PyLong_AsUnsignedLongLong(value)
     return PyLong_AsUnsignedLongLong(as_int(value))
@@ -80,13 +80,13 @@ cdef inline const uint8_t *_start(bytes data) noexcept:
 
 
 def crc32c(data, value=0):
-    """Return the CRC-32C of `data`, or of what had the checksum `value` with `data` after it."""
+    """Return the CRC-32C of `data`, continuing from the checksum `value` of any preceding bytes."""
     cdef bytes contents = _as_bytes(data)
     return crc32c_best(<uint32_t>_limited(value, 0xFFFFFFFF), _start(contents), PyBytes_GET_SIZE(contents))
 
 
 def _crc32c_portable(data, value=0):
-    """The same without the processor's help; for the tests."""
+    """Like `crc32c`, but without hardware acceleration. For tests."""
     cdef bytes contents = _as_bytes(data)
     return crc32c_portable(<uint32_t>_limited(value, 0xFFFFFFFF), _start(contents), PyBytes_GET_SIZE(contents))
 
@@ -113,7 +113,7 @@ cdef struct Range:
 
 
 cdef Flaw _verify(const uint8_t *block, Py_ssize_t size, Range *found) noexcept nogil:
-    """Check all records of a block and say what it spans."""
+    """Verify all records of a block, store its index and term range in `found`, and return the first flaw."""
     cdef Py_ssize_t at = 0
     cdef uint64_t record, index, term
     cdef uint64_t last_index = 0
@@ -235,7 +235,7 @@ cdef inline tuple _decode(const uint8_t *p):
 
 
 cdef inline list _as_list(object payloads):
-    """Return `payloads` itself when it is a list, else one of them; no Python runs between looking and writing."""
+    """Return `payloads` as a list, copying only if needed, so that encoding it runs no Python code."""
     if type(payloads) is list:
         return payloads
     return list(payloads)
@@ -244,7 +244,7 @@ cdef inline list _as_list(object payloads):
 cdef bytes _encode(
     uint64_t term, uint64_t first_index, uint64_t stamp, uint8_t kind, list payloads, uint64_t *ends, uint64_t end
 ):
-    """Return one block, written once at its final size. `ends`, unless NULL, gets where each entry ends, from `end` on."""
+    """Encode one block in a single allocation. `ends`, unless NULL, gets each entry's end offset plus `end`."""
     cdef Py_ssize_t count = len(payloads)
     cdef Py_ssize_t total = 0
     cdef Py_ssize_t number
@@ -279,7 +279,7 @@ cdef bytes _encode(
 
 
 def encode_entries(term, first_index, stamp, kind, payloads):
-    """Return one block: an entry for each of `payloads`, from `first_index` on, all of one term, stamp and kind."""
+    """Encode `payloads` as one block of entries, numbered from `first_index`, with the same term, stamp and kind."""
     cdef uint64_t checked_term = _u64(term)
     cdef uint64_t checked_first = _u64(first_index)
     cdef uint64_t checked_stamp = _u64(stamp)
@@ -288,7 +288,7 @@ def encode_entries(term, first_index, stamp, kind, payloads):
 
 
 def _encode_entry_portable(term, index, stamp, kind, payload):
-    """One entry, without the processor's help; for the tests."""
+    """Encode one entry without hardware acceleration. For tests."""
     cdef bytes checked = _as_bytes(payload)
     cdef bytes block = PyBytes_FromStringAndSize(NULL, HEADER + PyBytes_GET_SIZE(checked))
     write_record_portable(
@@ -370,9 +370,9 @@ cdef enum Stage:
 
 @cython.final
 cdef class FrameDecoder:
-    """Cuts a byte stream into frames of at most `max_bytes` (head and tail) and one version.
+    """Splits a byte stream into frames of one version, each with at most `max_bytes` of head and tail.
 
-    Head and tail are copied once, from what arrived to the object that is handed out.
+    Head and tail are copied once, from the input to the objects that are returned.
     """
 
     cdef uint64_t _max_bytes
@@ -395,7 +395,7 @@ cdef class FrameDecoder:
         self._have = 0
 
     def feed(self, data):
-        """Take what arrived, in pieces of any size, and return (type, head, tail) of each frame that is complete."""
+        """Consume the next chunk of the stream; return (type, head, tail) of each frame that it completes."""
         cdef bytes arrived = _as_bytes(data)
         cdef const uint8_t *p = _start(arrived)
         cdef Py_ssize_t left = PyBytes_GET_SIZE(arrived)
@@ -425,7 +425,7 @@ cdef class FrameDecoder:
             self._expect(IN_HEADER)
 
     cdef inline bint _take(self, uint8_t *to, Py_ssize_t size, const uint8_t **p, Py_ssize_t *left) noexcept:
-        """Move bytes to where they belong; return whether all `size` are there."""
+        """Copy input into the buffer `to`; return True once it holds all `size` bytes."""
         cdef Py_ssize_t count = min(size - self._have, left[0])
         memcpy(to + self._have, p[0], count)
         self._have += count
@@ -486,7 +486,7 @@ def encode_heartbeat(
 
 
 def decode_heartbeat(head):
-    """Return what `encode_heartbeat` was given, from the head of its frame."""
+    """Return the nine fields of `encode_heartbeat`, from the head of a heartbeat frame."""
     cdef bytes checked = _as_bytes(head)
     cdef const uint8_t *p = _start(checked)
     if PyBytes_GET_SIZE(checked) != 8 * HEARTBEAT_FIELDS:
@@ -515,7 +515,7 @@ def encode_heartbeat_response(
 
 
 def decode_heartbeat_response(head):
-    """Return what `encode_heartbeat_response` was given, from the head of its frame."""
+    """Return the eight fields of `encode_heartbeat_response`, from the head of a response frame."""
     cdef bytes checked = _as_bytes(head)
     cdef const uint8_t *p = _start(checked)
     if PyBytes_GET_SIZE(checked) != 8 * HEARTBEAT_RESPONSE_FIELDS:
@@ -530,7 +530,7 @@ def decode_heartbeat_response(head):
 
 
 cdef enum:
-    FEW = 16  # More voters than anyone has; beyond, sorting in place of inserting pays.
+    FEW = 16  # Insertion sort is faster up to this many voters, more than any real cluster has.
 
 
 cdef int _compare(const void *left, const void *right) noexcept nogil:

@@ -1,8 +1,8 @@
-# What is asked of entries once they are committed, compiled: the twin of `commands` and `proposed` in `_purecodec`.
-# Included by `_fastlog.pyx`, after `_fastcodec.pxi`.
+# The compiled implementation of `commands` and `proposed` in `_purecodec`, which scan committed entries. Included by
+# `_fastlog.pyx`, after `_fastcodec.pxi`.
 
 cdef inline const uint8_t *_record_at(const uint8_t *p, const uint8_t *end) except NULL:
-    """Return where the record at `p` ends. It was verified before; that it lies within its bytes is looked at again."""
+    """Return the end of the record at `p`. The record was verified earlier, so only its bounds are checked."""
     if end - p < HEADER or load_u32(p + 4) < HEADER or <uint64_t>load_u32(p + 4) > <uint64_t>(end - p):
         raise CorruptEntry("no whole entry")
     return p + load_u32(p + 4)
@@ -15,7 +15,7 @@ cdef inline bint _is_command(const uint8_t *p, const uint8_t *end) noexcept:
 
 
 cdef object _in_one_piece(object block):
-    """Return `block` itself when it is `bytes`, a view of its bytes when they lie in one piece, else a copy."""
+    """Return `block` as a contiguous buffer, copying it only if it is not contiguous."""
     if PyBytes_Check(block):
         return block
     view = memoryview(block)

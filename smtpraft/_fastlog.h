@@ -1,8 +1,8 @@
-/* The C beneath _fastlog.pyx: CRC-32C (RFC 3720 B.4), big-endian fields, and an entry as it is written (_logformat.py).
+/* C helpers for _fastlog.pyx: CRC-32C (RFC 3720 B.4), big-endian fields, and encoding of one entry (_logformat.py).
  *
- * On x86-64 with SSE4.2 and PCLMULQDQ, found out at run time: three interleaved streams, because one crc32 instruction
- * takes three cycles but one can start in every cycle. Elsewhere slicing-by-8, from tables made at start. No state but
- * the tables and the choice, both written once by crc32c_init().
+ * On x86-64 with SSE4.2 and PCLMULQDQ, detected at run time, the CRC uses three interleaved streams: a crc32
+ * instruction takes three cycles, but one can start in every cycle. Other processors use slicing-by-8. The only state
+ * is the tables and the chosen implementation, both written once by crc32c_init().
  */
 #ifndef SMTPRAFT_FASTLOG_H
 #define SMTPRAFT_FASTLOG_H
@@ -11,13 +11,13 @@
 #include <stdint.h>
 #include <string.h>
 
-#ifdef Py_LIMITED_API /* there, what is a look into the object elsewhere is a call */
+#ifdef Py_LIMITED_API /* the limited API has these only as functions, not as macros */
 #define PyBytes_GET_SIZE PyBytes_Size
 #define PyBytes_AS_STRING PyBytes_AsString
 #define PyList_GET_SIZE PyList_Size
 #endif
 
-/* The compiler makes one load and one byte swap of each of these. */
+/* The compiler turns each of these into one load or store and one byte swap. */
 
 static inline uint16_t load_u16(const uint8_t *p) { return (uint16_t)((uint16_t)p[0] << 8 | p[1]); }
 
@@ -105,7 +105,7 @@ static inline uint64_t load_u64_native(const uint8_t *p) {
     return value;
 }
 
-/* Run three streams of `stride` bytes each and join them. To pass over n more bytes is to multiply by x^8n modulo the
+/* Run three streams of `stride` bytes each and combine them. Skipping n bytes means multiplying by x^8n modulo the
  * polynomial P. A carry-less product of two bit-reversed 32-bit values carries one extra factor x, and crc32_u64 of it
  * x^32, so the constants are x^(8n - 33) mod P, bit-reversed: for n = 2 * stride and for n = stride. */
 #define CRC32C_STREAMS(stride, over_two, over_one)                                                                     \
@@ -135,13 +135,13 @@ static uint32_t crc32c_hardware(uint32_t value, const uint8_t *p, size_t size) {
     return ~(uint32_t)crc;
 }
 
-/* The header is summed up in registers and the payload where it comes from: to read back what was just written, in
- * pieces of another size, would wait for the writes. */
+/* Compute the checksum from the header in registers and from the source payload. Reading back the bytes just written,
+ * with loads of a different size, would stall on the stores. */
 __attribute__((target("sse4.2,pclmul")))
 static void write_record_hardware(uint8_t *p, uint64_t term, uint64_t index, uint64_t stamp, uint8_t kind,
                                   const uint8_t *payload, size_t payload_bytes) {
     size_t size = RECORD_HEADER_BYTES + payload_bytes;
-    /* Four, and no array of four: that would be written and read back. */
+    /* Four variables, not an array, which would be stored to memory and read back. */
     uint64_t first = __builtin_bswap64((uint64_t)size << 32 | term >> 32);
     uint64_t second = __builtin_bswap64(term << 32 | index >> 32);
     uint64_t third = __builtin_bswap64(index << 32 | stamp >> 32);
@@ -175,13 +175,13 @@ static void write_record_hardware(uint8_t *p, uint64_t term, uint64_t index, uin
 #define CRC32C_HARDWARE 0
 #endif
 
-/* ---------------------------------------------------------------------------------------------- CRC-32C, the choice */
+/* ------------------------------------------------------------------------------------------------ CRC-32C, dispatch */
 
 static uint32_t (*crc32c_best)(uint32_t value, const uint8_t *p, size_t size) = crc32c_portable;
 static void (*write_record)(uint8_t *p, uint64_t term, uint64_t index, uint64_t stamp, uint8_t kind,
                             const uint8_t *payload, size_t payload_bytes) = write_record_portable;
 
-/* Choose; returns 1 if the instructions are used. Call it before anything else here. */
+/* Select the implementation; return 1 if it uses hardware instructions. Call this before any checksum function. */
 static int crc32c_init(void) {
     crc32c_make_slices();
 #if CRC32C_HARDWARE

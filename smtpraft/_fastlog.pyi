@@ -1,4 +1,4 @@
-# The types of the compiled half; `_purelog` is the specification.
+# Type stubs for the compiled implementation; `_purelog` is the specification.
 
 from collections.abc import Sequence
 from typing import TypeAlias, final

@@ -1,11 +1,11 @@
 # cython: language_level=3, boundscheck=False, wraparound=False, cdivision=True, initializedcheck=False
 # cython: autotestdict=False, auto_pickle=False
-"""The hot paths, compiled: the same names, results and errors as `_purelog`, which specifies them.
+"""The compiled hot paths, with the same names, results and errors as their specification, `_purelog`.
 
-Here the in-memory log; the codecs are in `_fastcodec.pxi` and `_fastcommands.pxi`, checksum and byte order in
-`_fastlog.h`. There is no Python object per entry: `Log` keeps terms and sizes in C arrays and the bytes in the blocks
-they came in. What parses or verifies bytes is C that cannot raise; its caller raises what it found. The GIL is kept
-throughout: the longest call is the checksum of one block, which is shorter than waiting for the GIL back.
+This file has the in-memory log. The codecs are in `_fastcodec.pxi` and `_fastcommands.pxi`, and checksums and byte
+order in `_fastlog.h`. There is no Python object per entry: `Log` keeps terms and sizes in C arrays, and the bytes in
+the blocks in which they arrived. Verification is C code that returns an error code, which its caller raises. The GIL is
+never released: the longest call, one block's checksum, takes less time than reacquiring it.
 """
 
 from __future__ import annotations
@@ -93,7 +93,7 @@ cdef Py_ssize_t _above(const uint64_t *values, Py_ssize_t lo, Py_ssize_t hi, uin
 
 @cython.final
 cdef class _Numbers:
-    """A queue of u64 in one piece of memory: grows at the end, shrinks at both. `at` is its first live number."""
+    """A contiguous queue of u64 that grows at the end and shrinks at both ends. `at` points to the first value."""
 
     cdef uint64_t *memory
     cdef uint64_t *at
@@ -104,12 +104,12 @@ cdef class _Numbers:
         PyMem_Free(self.memory)
 
     cdef int reserve(self, Py_ssize_t more) except -1:
-        """Make room for `more` numbers; nothing after this can fail."""
+        """Make room for `more` values, so that pushing them cannot fail."""
         cdef Py_ssize_t wanted = self.count + more
         cdef uint64_t *memory
         if (self.at - self.memory) + wanted <= self.capacity:
             return 0
-        # Moving down is free on average only if at least as much dead space is gained as live numbers are moved.
+        # Moving values down is amortised O(1) only if it frees at least as many slots as it moves.
         if self.memory == NULL or 2 * wanted > self.capacity or 8 * wanted < self.capacity:
             self.capacity = 2 * wanted + 32
             memory = <uint64_t *>PyMem_Malloc(self.capacity * sizeof(uint64_t))
@@ -136,7 +136,7 @@ cdef class _Numbers:
 
 @cython.final
 cdef class Log:
-    """The in-memory log: terms and sizes of all entries, the bytes of the recent ones, in the blocks they came in."""
+    """The in-memory log: the terms and sizes of all entries, and the bytes of recent ones. See `_purelog.Log`."""
 
     cdef uint64_t _prev_index
     cdef uint64_t _prev_term
@@ -144,9 +144,9 @@ cdef class Log:
     cdef _Numbers _terms
     cdef _Numbers _ends  # cumulative bytes up to the end of each entry
     cdef _Numbers _firsts  # first index of each block
-    cdef list _blocks  # those before _head are None: forgotten
+    cdef list _blocks  # slots before _head were dropped and are None
     cdef Py_ssize_t _head
-    cdef bytes _verified  # by `match` just now; the same bytes need no second checksum
+    cdef bytes _verified  # the block that `match` last verified, which needs no second checksum
 
     def __init__(self, prev_index=0, prev_term=0):
         self._prev_index = 0
@@ -160,11 +160,11 @@ cdef class Log:
         self._verified = None
         self.restore(prev_index, prev_term)
 
-    # Facts.
+    # Properties.
 
     @property
     def prev_index(self):
-        """The index before the first; 0 when the log goes back to the beginning."""
+        """The index before the first entry; 0 if nothing was compacted."""
         return self._prev_index
 
     @property
@@ -174,12 +174,12 @@ cdef class Log:
 
     @property
     def first_index(self):
-        """`prev_index + 1`: the first entry here, if there is any."""
+        """The index of the first entry, if there is one: always `prev_index + 1`."""
         return self._prev_index + 1
 
     @property
     def last_index(self):
-        """The last entry here; `prev_index` when there is none."""
+        """The index of the last entry; `prev_index` if the log is empty."""
         return self._last()
 
     @property
@@ -194,7 +194,7 @@ cdef class Log:
 
     @property
     def cached_bytes(self):
-        """Bytes of the entries in memory."""
+        """The total size of the entries whose bytes are in memory."""
         return self._cached_bytes()
 
     cdef inline uint64_t _last(self) noexcept:
@@ -228,10 +228,10 @@ cdef class Log:
     cdef object _unavailable(self, uint64_t index):
         return Unavailable(f"index {index}, the log ends at {self._last()}")
 
-    # Growing.
+    # Appending.
 
     def append(self, term, stamp, kind, payloads):
-        """Encode `payloads` as entries after `last_index`, keep them, and return the block: the final bytes."""
+        """Append `payloads` as new entries, and return their encoded block, as it is stored and sent."""
         cdef uint64_t checked_term = _u64(term)
         cdef uint64_t checked_stamp = _u64(stamp)
         cdef uint8_t checked_kind = <uint8_t>_limited(kind, 0xFF)
@@ -242,7 +242,7 @@ cdef class Log:
         cdef bytes block
         if checked_term < self._term(last):
             raise ValueError(f"term {checked_term} after {self._term(last)}")
-        checked = _as_list(payloads)  # may run Python, if it is no list
+        checked = _as_list(payloads)  # may run Python code if it is not a list
         assert self._last() == last
         count = len(checked)
         self._terms.reserve(count)
@@ -262,7 +262,7 @@ cdef class Log:
         return block
 
     def match(self, block):
-        """Compare a block with what is here: (first index that is missing or of another term, last of the block)."""
+        """Return (first index in `block` that is missing here or has another term, or 0; last index in `block`)."""
         cdef bytes checked = _as_bytes(block)
         cdef Range found
         cdef const uint8_t *p
@@ -280,7 +280,7 @@ cdef class Log:
         return 0, found.last_index
 
     def append_block(self, block, from_index=0):
-        """Replace all from the block's first entry, or from `from_index` if that is higher, by the block's entries."""
+        """Store the block's entries from `from_index` on (by default all), first truncating the log at that point."""
         cdef bytes checked = _as_bytes(block)
         cdef uint64_t first = _u64(from_index)
         cdef Range found
@@ -316,7 +316,7 @@ cdef class Log:
         self._keep(checked, first)
 
     cdef int _keep(self, bytes block, uint64_t first) except -1:
-        """Take over a block that has been verified, follows `last_index` and does not decrease the term."""
+        """Append a block. The caller has checked that it is valid, follows `last_index` and keeps terms in order."""
         cdef const uint8_t *p = _start(block)
         cdef const uint8_t *end = p + PyBytes_GET_SIZE(block)
         cdef uint64_t sum_bytes = self._end(self._last())
@@ -341,7 +341,7 @@ cdef class Log:
         self._check()
         return 0
 
-    # Asking.
+    # Queries.
 
     def term(self, index):
         """Return the term of an entry in `prev_index..last_index`."""
@@ -353,14 +353,14 @@ cdef class Log:
         return self._term(checked)
 
     def size_bytes(self, lo, hi):
-        """Return the bytes of the records `lo..hi`, in memory or not."""
+        """Return the total size of the records `lo..hi`, whether or not their bytes are in memory."""
         cdef uint64_t first = _u64(lo)
         cdef uint64_t last = _u64(hi)
         self._check_range(first, last)
         return self._end(last) - self._end(first - 1)
 
     def offset(self, index):
-        """Return the bytes before the record at `index`, in `first_index..last_index + 1`, from a fixed origin."""
+        """Return the byte offset of the record at `index`, in `first_index..last_index + 1`, from a fixed origin."""
         cdef uint64_t checked = _u64(index)
         if checked <= self._prev_index:
             raise self._compacted(checked)
@@ -369,7 +369,7 @@ cdef class Log:
         return self._end(checked - 1)
 
     def upto_bytes(self, lo, hi, max_bytes):
-        """Return the highest index of `lo..hi` such that the records up to it fit in `max_bytes`; `lo` at least."""
+        """Return the last index of the longest prefix of `lo..hi` that fits in `max_bytes`, but at least `lo`."""
         cdef uint64_t first = _u64(lo)
         cdef uint64_t last = _u64(hi)
         cdef uint64_t limit = _u64(max_bytes)
@@ -384,7 +384,7 @@ cdef class Log:
         ))
 
     def spans(self, lo, hi):
-        """Return the encoded bytes of `lo..hi`, in order, without a copy. They outlive any change of the log."""
+        """Return views of the encoded entries `lo..hi`, in order. They stay valid when the log changes."""
         cdef uint64_t first = _u64(lo)
         cdef uint64_t last = _u64(hi)
         cdef list spans = []
@@ -441,7 +441,7 @@ cdef class Log:
         return block
 
     def find_conflict_by_term(self, index, term):
-        """Return (index', its term): the highest index' <= `index` whose term is <= `term` (Raft §5.3)."""
+        """Return (index, term) of the last entry at or before `index` whose term is at most `term` (Raft §5.3)."""
         cdef uint64_t checked = _u64(index)
         cdef uint64_t limit = _u64(term)
         cdef Py_ssize_t position
@@ -475,7 +475,7 @@ cdef class Log:
             block = self._blocks[len(self._blocks) - 1]
             keep = <Py_ssize_t>(self._end(first - 1) - self._end(self._firsts.at[self._firsts.count - 1] - 1))
             if keep < PyBytes_GET_SIZE(block):
-                # A copy, so that the entries dropped do not stay in memory.
+                # Copy, so that the dropped entries' memory is freed.
                 self._blocks[len(self._blocks) - 1] = PyBytes_FromStringAndSize(PyBytes_AS_STRING(block), keep)
         self._terms.count = <Py_ssize_t>(first - self._prev_index - 1)
         self._ends.count = self._terms.count
@@ -483,7 +483,7 @@ cdef class Log:
         return 0
 
     def compact(self, to_index):
-        """Drop the entries up to and with `to_index`, which becomes `prev_index`."""
+        """Drop the entries up to and including `to_index`, which becomes `prev_index`."""
         cdef uint64_t to = _u64(to_index)
         cdef uint64_t term
         cdef Py_ssize_t count
@@ -498,7 +498,7 @@ cdef class Log:
         if self._firsts.count and to == self._last():
             self._drop_oldest_block()
         elif self._firsts.count and self._firsts.at[0] <= to:
-            # A copy, so that the entries dropped do not stay in memory.
+            # Copy, so that the dropped entries' memory is freed.
             block = self._blocks[self._head]
             dead = <Py_ssize_t>(self._end(to) - self._end(self._firsts.at[0] - 1))
             self._blocks[self._head] = PyBytes_FromStringAndSize(
@@ -536,7 +536,7 @@ cdef class Log:
         return 0
 
     def restore(self, index, term):
-        """Empty the log; it goes on after the entry `index` of `term`, which a snapshot holds."""
+        """Empty the log, so that it continues after the snapshot at `index` and `term`."""
         cdef uint64_t checked = _limited(index, LAST_INDEX)
         cdef uint64_t checked_term = _u64(term)
         if checked == 0 and checked_term != 0:

@@ -1,7 +1,7 @@
-"""Checksum, entries, frames, heartbeats and the quorum tally in plain Python; see `_purelog`.
+"""The pure-Python implementation of checksums, entries, frames, heartbeats and the quorum index; see `_purelog`.
 
-CRC-32C comes from `google_crc32c` or `crc32c` when one is installed; else from long
-integers: slower, and fast enough to take mail.
+CRC-32C comes from `google_crc32c` or `crc32c` if one is installed. Otherwise it is computed with Python's long
+integers, which is slower but fast enough to accept mail.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ def u64(value: int) -> int:
 
 
 def as_bytes(data: Buffer) -> bytes:
-    """Return `data` itself when it is `bytes`, else a copy; `bytes(5)` must not pass for five zeros."""
+    """Return `data` as `bytes`, copying only if needed. Unlike `bytes(data)`, this rejects an integer."""
     return data if isinstance(data, bytes) else bytes(memoryview(data))
 
 
@@ -76,15 +76,15 @@ def _crc32c_table() -> list[int]:
 
 
 _POWERS: Final = (6777, 484, 100)
-"""x^6777 + x^484 + x^100 + 1 is a multiple of the polynomial of CRC-32C, and so is it with all powers times 2^n."""
-_PIECE_BYTES: Final = 128 * 1024  # at once: what a processor keeps near
+"""x^6777 + x^484 + x^100 + 1 is a multiple of the CRC-32C polynomial, also with all exponents multiplied by 2^n."""
+_PIECE_BYTES: Final = 128 * 1024  # bytes folded at a time, to stay within the CPU cache
 
 
 def _folded(value: int, data: bytes) -> bytes:
-    """Return fewer bytes that have the same remainder, the register `value` in them.
+    """Return a shorter byte string with the same CRC remainder as `data` with the initial register `value`.
 
-    The first bits of `data` are the lowest of a long integer and stand for the highest powers. Each round takes off
-    nearly half of them: by the multiple above, x^6777 is x^484 + x^100 + 1.
+    `data` becomes one long integer, whose lowest bits are the first bits and stand for the highest powers. Each round
+    removes nearly half of the bits by substituting x^484 + x^100 + 1 for x^6777 (see `_POWERS`).
     """
     high, middle, low = _POWERS
     size = len(data) * 8
@@ -116,7 +116,7 @@ def _plain_extend() -> Callable[[int, bytes], int]:
 
 
 def _find_extend() -> Callable[[int, bytes], int]:
-    """Return the fastest `extend(crc, data)` at hand."""
+    """Return the fastest available implementation of `extend(crc, data)`."""
     try:
         import google_crc32c
     except ImportError:
@@ -136,7 +136,7 @@ _extend: Final = _find_extend()
 
 
 def crc32c(data: Buffer, value: int = 0) -> int:
-    """Return the CRC-32C (RFC 3720 §B.4) of `data`, or of what had the checksum `value` with `data` after it."""
+    """Return the CRC-32C (RFC 3720 §B.4) of `data`, continuing from the checksum `value` of any preceding bytes."""
     contents = as_bytes(data)
     return _extend(unsigned(value, U32_MAX), contents)
 
@@ -145,7 +145,7 @@ def crc32c(data: Buffer, value: int = 0) -> int:
 
 
 def encode_entries(term: int, first_index: int, stamp: int, kind: int, payloads: Sequence[bytes]) -> bytes:
-    """Return one block: an entry for each of `payloads`, from `first_index` on, all of one term, stamp and kind.
+    """Encode `payloads` as one block of entries, numbered from `first_index`, with the same term, stamp and kind.
 
     Raises:
         ValueError: no payloads, `first_index` is 0, or an entry would be larger than ENTRY_BYTES_MAX.
@@ -159,7 +159,7 @@ def encode_entries(term: int, first_index: int, stamp: int, kind: int, payloads:
 def encode_sized(
     term: int, first_index: int, stamp: int, kind: int, payloads: Sequence[bytes]
 ) -> tuple[bytes, list[int]]:
-    """Return the block and the size of each record."""
+    """Like `encode_entries`, but return the size of each record as well as the block."""
     payloads = list(payloads)
     if first_index == 0:
         raise ValueError("entries are counted from 1")
@@ -212,7 +212,7 @@ def decode_entries(block: Buffer) -> list[tuple[int, int, int, int, bytes]]:
     """Return (index, term, stamp, kind, payload) of each entry of `block`.
 
     Raises:
-        CorruptEntry: any part of it is.
+        CorruptEntry: any part of the block is invalid.
     """
     block = as_bytes(block)
     return [
@@ -222,14 +222,14 @@ def decode_entries(block: Buffer) -> list[tuple[int, int, int, int, bytes]]:
 
 
 def survey(spans: Sequence[Buffer]) -> tuple[int, int, int, int, int, int, bytes] | None:
-    """Walk along encoded entries, given in pieces of whole records; None if they are not that.
+    """Summarise encoded entries, given as buffers of whole records. Return None if they are malformed.
 
-    Returns first and last index, first and last term, bytes, the CRC-32C of the records' `crc` fields in their order,
-    and where each record ends, from the first one on, as u32 in the machine's order. Looks at sizes and at the first
-    and last numbers, not at the records' checksums.
+    The result is: first index, last index, first term, last term, total size, the CRC-32C of the records' `crc` fields
+    in order, and the end offset of each record from the start of the first, as native-endian u32. Only the sizes and
+    the first and last index are checked, not the records' checksums.
 
     Raises:
-        OverflowError: an end is beyond 4 GiB.
+        OverflowError: an offset exceeds 4 GiB.
     """
     checksums: list[bytes] = []
     ends = array("I")
@@ -259,7 +259,7 @@ def block_range(block: Buffer) -> tuple[int, int, int, int]:
     """Verify all of `block` and return (first index, its term, last index, its term).
 
     Raises:
-        CorruptEntry: any part of it is.
+        CorruptEntry: any part of the block is invalid.
     """
     records = list(parse_records(as_bytes(block)))
     (first_index, first_term, *_), (last_index, last_term, *_) = records[0], records[-1]
@@ -267,7 +267,7 @@ def block_range(block: Buffer) -> tuple[int, int, int, int]:
 
 
 def _walk(block: Buffer, start: int = 0) -> Iterator[tuple[int, int, int, int, int, memoryview, bool]]:
-    """Yield (index, term, stamp, crc, kind, payload, is it a command) of each record, by its sizes alone."""
+    """Yield (index, term, stamp, crc, kind, payload, is_command) of each record, checking only its size."""
     view = memoryview(as_bytes(block))
     while start < len(view):
         left = len(view) - start
@@ -278,21 +278,21 @@ def _walk(block: Buffer, start: int = 0) -> Iterator[tuple[int, int, int, int, i
             raise CorruptEntry("no whole entry")
         payload = view[start + ENTRY_HEADER_BYTES : start + size]
         is_command = kind == ENTRY_NORMAL and len(payload) >= COMMAND_HEADER_BYTES and payload[0] == COMMAND_TAG
-        is_command = is_command and _COMMAND.unpack_from(payload)[1] != 0  # which no session is
+        is_command = is_command and _COMMAND.unpack_from(payload)[1] != 0  # 0 is not a valid session
         yield index, term, stamp, crc, kind, payload, is_command
         start += size
 
 
 def commands(block: Buffer, start: int = 0) -> tuple[list[tuple[int, int, int, int, int, int, int, int, bytes]], int]:
-    """Return (index, term, stamp, crc, kind, session, seq, done_below, data) of each of the entries from `start` on, at
-    most `COMMANDS_MAX` of them, and where the next one begins: the length of `block` when that were all.
+    """Decode up to `COMMANDS_MAX` entries from byte offset `start`; return them and the offset after them.
 
-    `data` is a command's; of what is no command, or of session 0, which there is not, it is the whole payload, and the
-    three numbers before it are 0. For bytes that were verified when they entered the log: neither checksums nor order
-    are looked at again.
+    Each entry is (index, term, stamp, crc, kind, session, seq, done_below, data). For a command, `data` is the part
+    after its header. For any other entry, including a command with the invalid session 0, `data` is the whole payload,
+    and session, seq and done_below are 0. Checksums and order are not checked: `block` must have been verified when it
+    entered the log.
 
     Raises:
-        CorruptEntry: these are no whole entries.
+        CorruptEntry: `block` does not consist of whole entries.
     """
     start = u64(start)
     found = []
@@ -307,12 +307,13 @@ def commands(block: Buffer, start: int = 0) -> tuple[list[tuple[int, int, int, i
 
 
 def proposed(block: Buffer, session: int) -> list[tuple[int, int, bytes | None]]:
-    """Return (index, seq, None) of each command of `session` in `block`, and (index, kind, payload) of what is none.
+    """Return (index, seq, None) for each command of `session`, and (index, kind, payload) for each non-command.
 
-    In their order, for bytes as `commands` takes them. Commands of other sessions are passed over.
+    The result is in log order, and omits the commands of other sessions. As for `commands`, `block` must already be
+    verified.
 
     Raises:
-        CorruptEntry: it does not consist of whole entries.
+        CorruptEntry: `block` does not consist of whole entries.
     """
     session = u64(session)
     found: list[tuple[int, int, bytes | None]] = []
@@ -332,7 +333,7 @@ def encode_frame(type: int, head: bytes, tail_bytes: int = 0) -> bytes:
 
     Raises:
         ValueError: the head is longer than 65535 bytes.
-        OverflowError: head and tail together are longer than a u32 counts.
+        OverflowError: head and tail together are too long for a u32.
     """
     type, tail_bytes = unsigned(type, U8_MAX), unsigned(tail_bytes, U32_MAX)
     if not isinstance(head, bytes):
@@ -346,24 +347,24 @@ def encode_frame(type: int, head: bytes, tail_bytes: int = 0) -> bytes:
 
 @final
 class FrameDecoder:
-    """Cuts a byte stream into frames of at most `max_bytes` (head and tail) and one version.
+    """Splits a byte stream into frames of one version, each with at most `max_bytes` of head and tail.
 
-    A bad header is refused before anything is allocated for the frame, a bad head before its tail is waited for. After
-    a CorruptFrame the decoder is of no more use: the stream has lost its step.
+    A bad header is rejected before memory is allocated for the frame, and a bad head without waiting for the tail.
+    After a CorruptFrame the decoder is unusable, because the frame boundaries are lost.
     """
 
     def __init__(self, max_bytes: int, version: int = FRAME_VERSION) -> None:
         self._max_bytes = u64(max_bytes)
         self._version = unsigned(version, U8_MAX)
         self._buffer = bytearray()
-        self._checked = False  # the frame at the start of the buffer: header and head are good
+        self._checked = False  # True if the first buffered frame's header and head are verified
         self._broken = False
 
     def feed(self, data: Buffer) -> list[tuple[int, bytes, bytes]]:
-        """Take what arrived, in pieces of any size, and return (type, head, tail) of each frame that is complete.
+        """Consume the next chunk of the stream; return (type, head, tail) of each frame that it completes.
 
         Raises:
-            CorruptFrame: the stream holds something else; frames that were complete before it are dropped with it.
+            CorruptFrame: the stream is invalid. Valid frames earlier in the same call are dropped too.
         """
         arrived = as_bytes(data)
         if self._broken:
@@ -427,10 +428,10 @@ def encode_heartbeat(
 
 
 def decode_heartbeat(head: Buffer) -> tuple[int, int, int, int, int, int, int, int, int]:
-    """Return what `encode_heartbeat` was given, from the head of its frame.
+    """Return the nine fields of `encode_heartbeat`, from the head of a heartbeat frame.
 
     Raises:
-        CorruptFrame: the head has another length.
+        CorruptFrame: the head has the wrong length.
     """
     head = as_bytes(head)
     if len(head) != _HEARTBEAT.size:
@@ -455,10 +456,10 @@ def encode_heartbeat_response(
 
 
 def decode_heartbeat_response(head: Buffer) -> tuple[int, int, int, int, int, int, int, int]:
-    """Return what `encode_heartbeat_response` was given, from the head of its frame.
+    """Return the eight fields of `encode_heartbeat_response`, from the head of a response frame.
 
     Raises:
-        CorruptFrame: the head has another length.
+        CorruptFrame: the head has the wrong length.
     """
     head = as_bytes(head)
     if len(head) != _HEARTBEAT_RESPONSE.size:
@@ -477,7 +478,7 @@ def quorum_index(matched: Sequence[int]) -> int:
     an earlier term's entry is never committed by counting (Raft §5.4.2).
 
     Raises:
-        ValueError: `matched` is empty; a quorum of nobody decides nothing.
+        ValueError: `matched` is empty.
     """
     indexes = sorted(map(u64, matched))
     if not indexes:

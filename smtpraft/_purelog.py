@@ -1,7 +1,7 @@
-"""The hot paths in plain Python: the specification of `_fastlog`, and what runs where that is not compiled.
+"""The pure-Python implementation of the hot paths: the specification of `_fastlog`, and its fallback.
 
-Here the in-memory log; the codecs are in `_purecodec`. `_logformat` says what the bytes are. Integers out of the range
-of their field raise OverflowError, values of a wrong type TypeError, in both halves alike.
+This file has the in-memory log. The codecs are in `_purecodec`, and the byte formats in `_logformat`. In both
+implementations, an integer that does not fit its field raises OverflowError, and a wrong type raises TypeError.
 """
 
 from __future__ import annotations
@@ -89,14 +89,14 @@ __all__ = [
 
 @final
 class Log:
-    """The in-memory log: terms and sizes of all entries, and the bytes of the recent ones, in the blocks they came in.
+    """The in-memory log: the terms and sizes of all entries, and the bytes of recent ones, kept as whole blocks.
 
           prev     first                cached_first            last
            |---------|----------------------|---------------------|
            snapshot   terms and sizes only   blocks: bytes as well
 
-    `prev_index` and `prev_term` name the entry before the first: 0 and 0, or where the log was compacted to.
-    Ranges `lo..hi` are inclusive; `hi == lo - 1` is the empty one. For one thread.
+    `prev_index` and `prev_term` identify the entry before the first: the last compacted entry, or 0 and 0. Ranges
+    `lo..hi` are inclusive, and empty if `hi == lo - 1`. Not thread-safe.
 
     Invariant: terms never decrease from `prev_term` to `last_term`.
     Invariant: the blocks hold exactly the entries `cached_first..last_index`, in order.
@@ -112,11 +112,11 @@ class Log:
         self._blocks: list[bytes] = []
         self.restore(prev_index, prev_term)
 
-    # Facts.
+    # Properties.
 
     @property
     def prev_index(self) -> int:
-        """The index before the first; 0 when the log goes back to the beginning."""
+        """The index before the first entry; 0 if nothing was compacted."""
         return self._prev_index
 
     @property
@@ -126,12 +126,12 @@ class Log:
 
     @property
     def first_index(self) -> int:
-        """`prev_index + 1`: the first entry here, if there is any."""
+        """The index of the first entry, if there is one: always `prev_index + 1`."""
         return self._prev_index + 1
 
     @property
     def last_index(self) -> int:
-        """The last entry here; `prev_index` when there is none."""
+        """The index of the last entry; `prev_index` if the log is empty."""
         return self._prev_index + len(self._terms)
 
     @property
@@ -146,7 +146,7 @@ class Log:
 
     @property
     def cached_bytes(self) -> int:
-        """Bytes of the entries in memory."""
+        """The total size of the entries whose bytes are in memory."""
         return self._end(self.last_index) - self._end(self.cached_first - 1)
 
     def _end(self, index: int) -> int:
@@ -166,10 +166,10 @@ class Log:
         if hi > self.last_index:
             raise Unavailable(f"index {hi}, the log ends at {self.last_index}")
 
-    # Growing.
+    # Appending.
 
     def append(self, term: int, stamp: int, kind: int, payloads: Sequence[bytes]) -> bytes:
-        """Encode `payloads` as entries after `last_index`, keep them, and return the block: the final bytes.
+        """Append `payloads` as new entries, and return their encoded block, as it is stored and sent.
 
         Raises:
             ValueError: no payloads, one of them is too large, or `term` is lower than `last_term`.
@@ -190,13 +190,13 @@ class Log:
         return block
 
     def match(self, block: Buffer) -> tuple[int, int]:
-        """Compare a block with what is here: (first index that is missing or of another term, last of the block).
+        """Return (first index in `block` that is missing here or has another term; last index in `block`).
 
-        The first is 0 when all of it is here already. What lies at or below `prev_index` was committed and counts as
-        here. Changes nothing.
+        The first value is 0 if the log already has the whole block. Entries at or below `prev_index` are committed, and
+        count as present. The log is not changed.
 
         Raises:
-            CorruptEntry: the block is.
+            CorruptEntry: the block is invalid.
         """
         differs = 0
         index = 0
@@ -206,12 +206,12 @@ class Log:
         return differs, index
 
     def append_block(self, block: Buffer, from_index: int = 0) -> None:
-        """Replace all from the block's first entry, or from `from_index` if that is higher, by the block's entries.
+        """Store the block's entries from `from_index` on (by default all), first truncating the log at that point.
 
         Raises:
-            CorruptEntry: the block is. Nothing has changed.
-            ValueError: a gap before the entries, they are at or below `prev_index`, the term before them is higher, or
-                `from_index` lies after the block. Nothing has changed.
+            CorruptEntry: the block is invalid. Nothing has changed.
+            ValueError: the entries would leave a gap, start at or below `prev_index`, or follow a higher term; or
+                `from_index` is beyond the block. Nothing has changed.
         """
         block = as_bytes(block)
         from_index = u64(from_index)
@@ -237,14 +237,14 @@ class Log:
         self._blocks.append(block[start:])
         self._check()
 
-    # Asking.
+    # Queries.
 
     def term(self, index: int) -> int:
         """Return the term of an entry in `prev_index..last_index`.
 
         Raises:
-            Compacted: it lies before them.
-            Unavailable: it lies after them.
+            Compacted: `index` is below `prev_index`.
+            Unavailable: `index` is above `last_index`.
         """
         index = u64(index)
         if index < self._prev_index:
@@ -254,20 +254,20 @@ class Log:
         return self._term(index)
 
     def size_bytes(self, lo: int, hi: int) -> int:
-        """Return the bytes of the records `lo..hi`, in memory or not.
+        """Return the total size of the records `lo..hi`, whether or not their bytes are in memory.
 
         Raises:
-            ValueError, Compacted, Unavailable: there is no such range here.
+            ValueError, Compacted, Unavailable: the range is invalid or outside the log.
         """
         lo, hi = u64(lo), u64(hi)
         self._check_range(lo, hi)
         return self._end(hi) - self._end(lo - 1)
 
     def offset(self, index: int) -> int:
-        """Return the bytes before the record at `index`, in `first_index..last_index + 1`, from a fixed origin.
+        """Return the byte offset of the record at `index`, in `first_index..last_index + 1`, from a fixed origin.
 
         Raises:
-            Compacted, Unavailable: it lies outside.
+            Compacted, Unavailable: `index` is outside that range.
         """
         index = u64(index)
         if index <= self._prev_index:
@@ -277,10 +277,10 @@ class Log:
         return self._end(index - 1)
 
     def upto_bytes(self, lo: int, hi: int, max_bytes: int) -> int:
-        """Return the highest index of `lo..hi` such that the records up to it fit in `max_bytes`; `lo` at least.
+        """Return the last index of the longest prefix of `lo..hi` that fits in `max_bytes`, but at least `lo`.
 
         Raises:
-            ValueError, Compacted, Unavailable: there is no such range here, or it is empty.
+            ValueError, Compacted, Unavailable: the range is invalid, empty or outside the log.
         """
         lo, hi, max_bytes = u64(lo), u64(hi), u64(max_bytes)
         self._check_range(lo, hi)
@@ -291,11 +291,11 @@ class Log:
         return max(lo, self._prev_index + fits)
 
     def spans(self, lo: int, hi: int) -> list[memoryview]:
-        """Return the encoded bytes of `lo..hi`, in order, without a copy. They outlive any change of the log.
+        """Return views of the encoded entries `lo..hi`, in order. They stay valid when the log changes.
 
         Raises:
-            NotCached: some are no longer in memory.
-            ValueError, Compacted, Unavailable: there is no such range here.
+            NotCached: some of the entries are no longer in memory.
+            ValueError, Compacted, Unavailable: the range is invalid or outside the log.
         """
         lo, hi = u64(lo), u64(hi)
         return [memoryview(block)[start:end] for block, start, end in self._cached(lo, hi)]
@@ -304,8 +304,8 @@ class Log:
         """Return (index, term, stamp, kind, payload) of `lo..hi`.
 
         Raises:
-            NotCached: some are no longer in memory.
-            ValueError, Compacted, Unavailable: there is no such range here.
+            NotCached: some of the entries are no longer in memory.
+            ValueError, Compacted, Unavailable: the range is invalid or outside the log.
         """
         lo, hi = u64(lo), u64(hi)
         entries = []
@@ -334,11 +334,11 @@ class Log:
         return pieces
 
     def find_conflict_by_term(self, index: int, term: int) -> tuple[int, int]:
-        """Return (index', its term): the highest index' <= `index` whose term is <= `term` (Raft §5.3, fast back-off).
+        """Return (index, term) of the last entry at or before `index` whose term is at most `term`.
 
-        A pair that no entry of a leader of `term` can contradict: what lies between index' and `index` cannot match.
-        The term is 0 when index' lies outside the log, where nothing is known: then index' is `index` if that is
-        outside, else the one before `prev_index`.
+        This is the fast back-off of Raft §5.3: if the other log has `term` at `index`, no entry after the result, up to
+        `index`, can match. If the result is outside the log, its term is unknown and returned as 0. Its index is then
+        `index` if that is outside the log, and otherwise `prev_index - 1`.
         """
         index, term = u64(index), u64(term)
         if not self._prev_index <= index <= self.last_index:
@@ -367,18 +367,18 @@ class Log:
             self._firsts.pop()
             self._blocks.pop()
         if self._firsts:
-            # A copy, so that the entries dropped do not stay in memory.
+            # Copy, so that the dropped entries' memory is freed.
             self._blocks[-1] = self._blocks[-1][: self._end(from_index - 1) - self._end(self._firsts[-1] - 1)]
         del self._terms[from_index - self.first_index :]
         del self._ends[from_index - self.first_index :]
         self._check()
 
     def compact(self, to_index: int) -> None:
-        """Drop the entries up to and with `to_index`, which becomes `prev_index`.
+        """Drop the entries up to and including `to_index`, which becomes `prev_index`.
 
         Raises:
             Compacted: `to_index` lies before `prev_index`.
-            Unavailable: it lies after `last_index`.
+            Unavailable: `to_index` lies after `last_index`.
         """
         to_index = u64(to_index)
         term = self.term(to_index)
@@ -387,7 +387,7 @@ class Log:
         if self._firsts and to_index == self.last_index:
             self._drop_oldest_block()
         elif self._firsts and self._firsts[0] <= to_index:
-            # A copy, so that the entries dropped do not stay in memory.
+            # Copy, so that the dropped entries' memory is freed.
             self._blocks[0] = self._blocks[0][self._end(to_index) - self._end(self._firsts[0] - 1) :]
             self._firsts[0] = to_index + 1
         count = to_index - self._prev_index
@@ -400,7 +400,7 @@ class Log:
     def evict(self, max_bytes: int, keep_from: int = 0) -> None:
         """Forget the bytes of the oldest entries, a block at a time, until `cached_bytes` is at most `max_bytes`.
 
-        Terms and sizes stay. A block that reaches to `keep_from` or beyond stays, unless `keep_from` is 0.
+        Terms and sizes are kept. So is any block with an entry at or after `keep_from`, unless `keep_from` is 0.
         """
         max_bytes, keep_from = u64(max_bytes), u64(keep_from)
         while self.cached_bytes > max_bytes:
@@ -415,15 +415,15 @@ class Log:
         del self._blocks[0]
 
     def restore(self, index: int, term: int) -> None:
-        """Empty the log; it goes on after the entry `index` of `term`, which a snapshot holds.
+        """Empty the log, so that it continues after the snapshot at `index` and `term`.
 
         Raises:
-            ValueError: there is a term but no index.
+            ValueError: `index` is 0 but `term` is not.
         """
         index, term = unsigned(index, INDEX_MAX), u64(term)
         if index == 0 and term != 0:
             raise ValueError(f"nothing before the first entry has a term, least of all {term}")
-        self._origin = self._end(self.last_index)  # Offsets never repeat, not even for entries that replace others.
+        self._origin = self._end(self.last_index)  # Offsets continue after those of the dropped entries.
         self._prev_index, self._prev_term = index, term
         del self._terms[:], self._ends[:], self._firsts[:], self._blocks[:]
 

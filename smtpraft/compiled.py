@@ -1,9 +1,9 @@
-"""Which half of the plain modules runs: the compiled modules where they are built, or their sources.
+"""Chooses between the compiled and the pure-Python implementation of modules that are compiled from `.py` files.
 
-`raft.cpython-….so` lies beside `raft.py` and is made of it, with the types of `raft.pxd`. Of two modules of a name
-Python takes the compiled one; `SMTPRAFT_PURE=1` in the environment asks for the plain ones. The compiled ones call each
-other without Python between them, so there is no mixture: one that is there but does not load is an error, and so is
-one that is missing beside others.
+For example, `raft.cpython-….so` is built from `raft.py` with the types in `raft.pxd`, and sits beside it. Python
+prefers the compiled module; `SMTPRAFT_PURE=1` in the environment selects the sources instead. Compiled modules call
+each other directly in C, so the two kinds cannot be mixed. It is an error if a compiled module fails to load, or is
+missing while others are present.
 """
 
 from __future__ import annotations
@@ -15,14 +15,14 @@ from types import ModuleType
 
 
 def choose() -> None:
-    """Choose for all folders of the package. The package calls this before any of them is imported."""
+    """Make imports prefer source files if `SMTPRAFT_PURE` is set. Must run before any subpackage is imported."""
     if os.environ.get("SMTPRAFT_PURE", "0") not in ("", "0"):
         sys.path_hooks.insert(0, _sources_first)
 
 
 def _sources_first(folder: str) -> FileFinder:
     if not folder.startswith(os.path.dirname(__file__) + os.sep) or not os.path.isdir(folder):
-        raise ImportError("no folder of smtpraft", path=folder)  # Python asks the next hook
+        raise ImportError("no folder of smtpraft", path=folder)  # Python then tries the next path hook
     return FileFinder(folder, (SourceFileLoader, SOURCE_SUFFIXES), (ExtensionFileLoader, EXTENSION_SUFFIXES))
 
 

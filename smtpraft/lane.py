@@ -1,7 +1,8 @@
-"""True in `ENABLED` if usual mail takes the compiled lane; each part of it has a plain twin that does everything.
+"""The switch for the compiled fast path: `ENABLED` is True if ordinary mail may take it.
 
-`SMTPRAFT_LANE=0` in the environment runs a compiled node without the lane: to compare the two, and to switch off a
-defect. `SMTPRAFT_PURE=1` runs the plain twins of all compiled modules, the lane's included.
+Each part of the fast path has a pure-Python implementation that handles every case. `SMTPRAFT_LANE=0` in the
+environment runs a compiled node without the fast path, to compare the two or to work around a defect. `SMTPRAFT_PURE=1`
+selects the pure-Python implementation of every compiled module, including the fast path.
 """
 
 from __future__ import annotations
