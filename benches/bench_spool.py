@@ -19,9 +19,9 @@ import pytest
 from pytest_benchmark.fixture import BenchmarkFixture
 
 from smtpraft import fastlog, lane
-from smtpraft.cluster.applier import Applier, Batch
-from smtpraft.cluster.commands import envelope
-from smtpraft.cluster.machine import Command, Item, NodeDown
+from smtpraft.cluster.base import envelope
+from smtpraft.cluster.base.machine import Command, Item, NodeDown
+from smtpraft.cluster.state.applier import Applier, Batch
 from smtpraft.spool import commands, ledger
 from smtpraft.spool.machine import SpoolMachine
 from smtpraft.spool.types import (

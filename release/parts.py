@@ -31,26 +31,26 @@ EXTENSIONS: Final = (
     # It makes bytes longer in place.
     Extension("smtpraft.smtp.scan._fastscan", ("smtpraft/smtp/scan/_fastscan.h",), "-O3", False),
     Extension("smtpraft.storage._fastwal", ("smtpraft/storage/_fastwal.h", "smtpraft/_fastlog.h"), "-O2", True),
-    Extension("smtpraft.cluster._round", ("smtpraft/_fastlog.h",), "-O2", False),
+    Extension("smtpraft.cluster.replication._fastready", ("smtpraft/_fastlog.h",), "-O2", False),
     Extension("smtpraft.node._lines", (), "-O2", False),
-    Extension("smtpraft.delivery._laststep", ("smtpraft/cluster/_clock.h",), "-O2", True),
+    Extension("smtpraft.delivery._laststep", ("smtpraft/cluster/base/_clock.h",), "-O2", True),
     Extension("smtpraft.bench._fastload", (), "-O2", True),
     # It makes texts in place.
-    Extension("smtpraft.spool._ledger", ("smtpraft/spool/_ledger.h", "smtpraft/_fastlog.h"), "-O2", False),
+    Extension("smtpraft.spool._fastapply", ("smtpraft/spool/_fastapply.h", "smtpraft/_fastlog.h"), "-O2", False),
     Extension(
         "smtpraft.cluster.commands._lane",
-        ("smtpraft/cluster/commands/_lane.pxd", "smtpraft/cluster/_clock.h", "smtpraft/_fastlog.h"),
+        ("smtpraft/cluster/commands/_lane.pxd", "smtpraft/cluster/base/_clock.h", "smtpraft/_fastlog.h"),
         "-O2",
         False,
     ),
     Extension(
-        "smtpraft.smtp.front._front",
+        "smtpraft.smtp.fastpath._front",
         (
             "smtpraft/smtp/scan/_fastscan.h",
             "smtpraft/_fastlog.h",
             "smtpraft/cluster/commands/_lane.pxd",
-            "smtpraft/smtp/front/_content.pxi",
-            "smtpraft/smtp/front/_letters.pxi",
+            "smtpraft/smtp/fastpath/_content.pxi",
+            "smtpraft/smtp/fastpath/_payload.pxi",
         ),
         "-O2",
         False,
@@ -60,9 +60,11 @@ PLAIN: Final = {
     "smtpraft.consensus": (
         *("follower", "leader", "messages", "progress", "raft", "raftlog", "rawnode", "step", "tracker"),
     ),
-    "smtpraft.cluster": ("appends", "applier", "clock", "contact", "driver", "heartbeats", "inbound", "reads"),
-    "smtpraft.cluster.commands": ("commit_replies", "proposals", "proposing"),
-    "smtpraft.cluster.network": ("acknowledging", "connection", "outbound", "sockets", "wire"),
+    "smtpraft.cluster.base": ("clock",),
+    "smtpraft.cluster.state": ("applier",),
+    "smtpraft.cluster.replication": ("appends", "driver", "inbound", "quorum_contact", "reads"),
+    "smtpraft.cluster.commands": ("commit_replies", "forwarding", "proposals"),
+    "smtpraft.cluster.network": ("acknowledging", "connection", "heartbeats", "outbound", "sockets", "wire"),
     "smtpraft.smtp": ("fast", "memory", "protocol"),
 }
 """The consensus core, its driver and the SMTP session: plain Python, compiled with the types of the .pxd beside each.

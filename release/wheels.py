@@ -49,7 +49,7 @@ MINIMUMS_TESTS: Final = (
     "tests/unit/dkim",
     "tests/unit/logins",
     "tests/unit/spool",
-    "tests/unit/test_mailbox.py",
+    "tests/unit/mail/test_mailbox.py",
     "tests/integration/test_admin_http.py",
     "tests/integration/test_metrics_reference.py",
     "tests/integration/test_delivery_tls.py",

@@ -101,8 +101,8 @@ class SmtpSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     relay_networks: list[str] = msgspec.field(default_factory=lambda: ["127.0.0.0/8", "::1/128"])
     proxy_protocol: list[str] = []  # networks of load balancers: their connections begin with a PROXY header
     local_domains: list[str] = []  # domains for which anybody may submit (they are delivered by `delivery.routes`)
-    recipients: str = "auto"  # who exists in `local_domains`: "known", "any"; see `recipients/book.py`
-    postmaster: str = ""  # where mail to a bare `postmaster` goes; empty: see `recipients/book.py`
+    recipients: str = "auto"  # who exists in `local_domains`: "known", "any"; see `recipients/lookup.py`
+    postmaster: str = ""  # where mail to a bare `postmaster` goes; empty: see `recipients/lookup.py`
     foreign_from: str = "unsigned"  # or "refuse": a user's mail with a `From:` that the user may not send as
     command_timeout_s: float = 300.0  # RFC 5321 §4.5.3.2.7
     data_timeout_s: float = 180.0  # per block, RFC 5321 §4.5.3.2.5

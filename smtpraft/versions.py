@@ -2,8 +2,8 @@
 
 What is at a higher version was written by a newer release: it is refused with "upgrade this node", and left as it is.
 Raise a version when an older reader would misunderstand what is written, not when it passes a new field over. What the
-nodes of a cluster share is written so only from a new level on: see `cluster/level.py`. `docs/reliability.md` names a
-commit that writes each version.
+nodes of a cluster share is written so only from a new level on: see `cluster/base/level.py`.
+`docs/reliability.md` names a commit that writes each version.
 """
 
 from __future__ import annotations

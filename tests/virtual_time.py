@@ -12,7 +12,7 @@ The clock waits for:
 
 It does not wait for other threads or processes. To wait for one: `await asyncio.to_thread(until_blocking, ...)`.
 
-Only `loop.time()` is virtual. `time.monotonic` and `smtpraft.cluster.clock.passed_s` stay real, so leases, for one, do
+Only `loop.time()` is virtual. `time.monotonic` and `cluster.base.clock.passed_s` stay real, so leases, for one, do
 not pass. Give such code `loop.time` where it takes a clock, or monkeypatch the name in its module. Compiled code that
 reads the clock in C cannot be reached so: test it on a real loop, with its timeouts out of reach.
 """

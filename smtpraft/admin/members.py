@@ -21,7 +21,7 @@ from aiohttp import web
 
 from smtpraft.admin.answers import content, linearizable, problem
 from smtpraft.admin.views import JsonObject
-from smtpraft.cluster.status import NodeStatus
+from smtpraft.cluster.base.status import NodeStatus
 from smtpraft.types import NodeId
 
 log = logging.getLogger(__name__)

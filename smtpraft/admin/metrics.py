@@ -12,7 +12,7 @@ from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4
 from prometheus_client.registry import Collector
 
 from smtpraft._version import __version__
-from smtpraft.cluster.status import NodeStatus
+from smtpraft.cluster.base.status import NodeStatus
 
 CONTENT_TYPE = CONTENT_TYPE_PLAIN_0_0_4
 

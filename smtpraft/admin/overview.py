@@ -17,8 +17,8 @@ from smtpraft.admin.events.history import SLOT_S, SLOTS, History, Past, Slot, qu
 from smtpraft.admin.events.moment import Moment, epoch_of
 from smtpraft.admin.events.watch import Watch
 from smtpraft.admin.views import QUEUE_STATES, JsonObject
+from smtpraft.cluster.base.status import NodeStatus
 from smtpraft.cluster.network.rpc import Arguments
-from smtpraft.cluster.status import NodeStatus
 from smtpraft.types import NodeId, node_order
 
 OPERATION: Final = "facts"

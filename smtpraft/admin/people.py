@@ -36,7 +36,7 @@ from smtpraft.admin.views import JsonObject
 from smtpraft.config import Config, ListenerRole, parse_listener
 from smtpraft.logins.bans import Ban, BanError, Bans, UnknownBan
 from smtpraft.logins.users import UnknownUser, UserError, UserExists, Users
-from smtpraft.mailbox import canonical_address, repaired
+from smtpraft.mail.mailbox import canonical_address, repaired
 from smtpraft.recipients.aliases import Alias, AliasError, Aliases, UnknownAlias
 from smtpraft.recipients.grants import GrantError, Grants, UnknownGrant
 from smtpraft.spool.keyvalues import KeyConflict

@@ -13,8 +13,8 @@ from typing import Final, Protocol
 
 from smtpraft.admin.received import find_received, is_received_id
 from smtpraft.admin.views import JsonObject
+from smtpraft.cluster.base.status import NodeStatus
 from smtpraft.cluster.network.rpc import Arguments
-from smtpraft.cluster.status import NodeStatus
 from smtpraft.errors import NotReplicated
 from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.types import (

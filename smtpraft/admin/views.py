@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from smtpraft._version import __version__
-from smtpraft.cluster.status import NodeStatus, PeerStatus
+from smtpraft.cluster.base.status import NodeStatus, PeerStatus
 
 QUEUE_STATES = ("queued", "deferred", "held")
 

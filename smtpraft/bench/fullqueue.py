@@ -24,10 +24,10 @@ from smtpraft.bench.mail import SIZES
 from smtpraft.bench.plan import BenchPlan
 from smtpraft.bench.processes import cpu_seconds, memory_mib
 from smtpraft.bench.target import BenchFailed
-from smtpraft.cluster.applier import Applier, ApplyResult, Batch
-from smtpraft.cluster.commands import envelope
+from smtpraft.cluster.base import envelope
+from smtpraft.cluster.base.settings import derive_cluster_id
 from smtpraft.cluster.network.ports import free_ports
-from smtpraft.cluster.settings import derive_cluster_id
+from smtpraft.cluster.state.applier import Applier, ApplyResult, Batch
 from smtpraft.fastlog import ENTRY_NORMAL, Log
 from smtpraft.spool import commands
 from smtpraft.spool.machine import SpoolMachine

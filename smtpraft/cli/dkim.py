@@ -13,7 +13,7 @@ from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.output import print_json
 from smtpraft.config import DkimKeySettings
 from smtpraft.dkim.keys import RSA_BITS, record_of
-from smtpraft.mailbox import canonical_domain
+from smtpraft.mail.mailbox import canonical_domain
 from smtpraft.node.settings import key_name_problems
 
 FOLDER: Final = Path("/etc/smtpraft")

@@ -14,7 +14,7 @@ from typing import Final
 from smtpraft.cli.snapshot import facts, options_of, restore_into
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.output import print_json, print_rows
-from smtpraft.cluster.snapshot.salvage import CannotRecover, Salvage
+from smtpraft.cluster.snapshot.recover import CannotRecover, Salvage
 from smtpraft.errors import SmtpRaftError
 from smtpraft.spool.commands import ACCEPT, NewerCommand, Refusal, decode
 from smtpraft.spool.machine import SpoolMachine

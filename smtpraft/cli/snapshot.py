@@ -17,7 +17,7 @@ from smtpraft.cluster.snapshot.backup import BadSnapshotFile, check_file
 from smtpraft.cluster.snapshot.format import SnapshotInfo
 
 if TYPE_CHECKING:
-    from smtpraft.cluster.settings import NodeOptions
+    from smtpraft.cluster.base.settings import NodeOptions
 
 MAKE_S: Final = 600.0  # the node copies its state before it sends the first byte
 

@@ -17,7 +17,7 @@ from typing import Any, BinaryIO, Final
 from urllib.parse import urlencode
 
 from smtpraft.client.exits import CommandError, Exit
-from smtpraft.client.own import dialled, own_places
+from smtpraft.client.local_node import dialled, own_places
 
 PAGE_MESSAGES: Final = 500
 _HAS_MAJORITY: Final = "/readyz?exclude=room&exclude=not-draining"

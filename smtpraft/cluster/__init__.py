@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from smtpraft.cluster.machine import (
+from smtpraft.cluster.base.addresses import Peer
+from smtpraft.cluster.base.machine import (
     Applied,
     Command,
     Item,
@@ -14,12 +15,11 @@ from smtpraft.cluster.machine import (
     StateDamaged,
     StateMachine,
 )
+from smtpraft.cluster.base.settings import NodeOptions, derive_cluster_id
+from smtpraft.cluster.base.status import NodeStatus, PeerStatus
 from smtpraft.cluster.memory import MemoryMachine
-from smtpraft.cluster.network.addresses import Peer
 from smtpraft.cluster.network.ports import free_port
 from smtpraft.cluster.node import Node
-from smtpraft.cluster.settings import NodeOptions, derive_cluster_id
-from smtpraft.cluster.status import NodeStatus, PeerStatus
 from smtpraft.errors import CommandFailed, NewerFormat, NotReplicated, OutcomeUnknown, Stopped
 from smtpraft.fastlog import Compacted, Unavailable
 from smtpraft.types import NodeId

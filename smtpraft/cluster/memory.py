@@ -23,7 +23,7 @@ from collections.abc import Iterable, Sequence
 from hashlib import sha256
 from typing import Final
 
-from smtpraft.cluster.machine import Applied, Command, Item, NodeDown, NodeUp, NoRoom
+from smtpraft.cluster.base.machine import Applied, Command, Item, NodeDown, NodeUp, NoRoom
 from smtpraft.errors import CommandFailed, Fatal
 from smtpraft.types import NodeId
 

@@ -14,30 +14,29 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from smtpraft import fastlog
-from smtpraft.cluster import timekeeping
-from smtpraft.cluster.clock import passed_s
-from smtpraft.cluster.commands import envelope
+from smtpraft.cluster.base import envelope, timekeeping
+from smtpraft.cluster.base.clock import passed_s
+from smtpraft.cluster.base.durations import COMMIT_BUCKETS_S, Durations
+from smtpraft.cluster.base.machine import StateDamaged, StateMachine
+from smtpraft.cluster.base.settings import NodeOptions
+from smtpraft.cluster.base.status import NodeStatus
 from smtpraft.cluster.commands.lane import Lane
 from smtpraft.cluster.commands.proposals import GIVE_UP_AFTER_S, PATIENCE_S, Committed, Done, settle
-from smtpraft.cluster.driver import Driver
-from smtpraft.cluster.durations import COMMIT_BUCKETS_S, Durations
-from smtpraft.cluster.heartbeats import Heartbeats
-from smtpraft.cluster.machine import StateDamaged, StateMachine
-from smtpraft.cluster.membership.changes import MembershipChanges, role_of
-from smtpraft.cluster.membership.discovery import with_cluster
-from smtpraft.cluster.membership.handover import hand_over, wait_until
-from smtpraft.cluster.membership.identity_check import check_identity
 from smtpraft.cluster.memory import MemoryMachine
-from smtpraft.cluster.network.identify import describe, encode_answer
+from smtpraft.cluster.network.heartbeats import Heartbeats
 from smtpraft.cluster.network.link import PeerStats
 from smtpraft.cluster.network.member_facts import MemberFacts
 from smtpraft.cluster.network.rpc import Arguments
-from smtpraft.cluster.reporting import node_status
-from smtpraft.cluster.settings import NodeOptions
+from smtpraft.cluster.operations.changes import MembershipChanges, role_of
+from smtpraft.cluster.operations.discovery import with_cluster
+from smtpraft.cluster.operations.handover import hand_over, wait_until
+from smtpraft.cluster.operations.identify import describe, encode_answer
+from smtpraft.cluster.operations.identity_check import check_identity
+from smtpraft.cluster.operations.reporting import node_status
+from smtpraft.cluster.replication.driver import Driver
 from smtpraft.cluster.snapshot import snapshots
 from smtpraft.cluster.snapshot.files import SnapshotFiles
 from smtpraft.cluster.snapshot.sender import Copy
-from smtpraft.cluster.status import NodeStatus
 from smtpraft.consensus import Role
 from smtpraft.consensus.config import ELECTION_RAFT
 from smtpraft.errors import CommandFailed, NotReplicated, SmtpRaftError, Stopped

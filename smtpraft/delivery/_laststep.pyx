@@ -7,7 +7,7 @@ from libc.errno cimport errno
 from libc.stdio cimport rename
 from posix.unistd cimport write
 
-cdef extern from "../cluster/_clock.h" nogil:
+cdef extern from "../cluster/base/_clock.h" nogil:
     double passed_s()
 
 

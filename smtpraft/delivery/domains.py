@@ -11,7 +11,7 @@ from typing import Final
 
 from smtpraft.config import DeliverySettings
 from smtpraft.delivery.internet.sites import FIRST, MOST, Sites
-from smtpraft.delivery.remembered import Remembered
+from smtpraft.delivery.records import Remembered
 from smtpraft.delivery.smtp.servers import ServerSet
 
 MESSAGES_PER_CONNECTION: Final = 100  # where it is not set: large providers end a session after so many

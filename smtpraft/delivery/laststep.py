@@ -19,7 +19,7 @@ import os
 from typing import TYPE_CHECKING, Final
 
 from smtpraft import fastlog
-from smtpraft.cluster.clock import passed_s
+from smtpraft.cluster.base.clock import passed_s
 
 VALID_S: Final = 0.02  # several switch intervals of the GIL: a node that is only busy seldom has to check again
 

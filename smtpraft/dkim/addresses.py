@@ -18,7 +18,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from smtpraft.dkim.author import FIELD_BYTES_MAX, HEADER_BYTES_MAX, HEADER_LINES_MAX
-from smtpraft.mailbox import ATOM, LABEL_CHARACTER
+from smtpraft.mail.mailbox import ATOM, LABEL_CHARACTER
 
 AUTHORS_MAX: Final = 10
 TOKENS_MAX: Final = 500  # blanks included; half a millisecond of the loop

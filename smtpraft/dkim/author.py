@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from itertools import islice
 from typing import Final
 
-from smtpraft.mailbox import canonical_domain
+from smtpraft.mail.mailbox import canonical_domain
 
 HEADER_BYTES_MAX: Final = 1024 * 1024  # delivery takes a longer header for text
 HEADER_LINES_MAX: Final = 10_000  # likewise

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 import msgspec
 
 from smtpraft.config import ConfigError, DkimKeySettings
-from smtpraft.mailbox import canonical_domain
+from smtpraft.mail.mailbox import canonical_domain
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey

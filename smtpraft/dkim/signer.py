@@ -18,7 +18,7 @@ from smtpraft.dkim.addresses import UnclearAuthor, authors_of
 from smtpraft.dkim.author import author_domain, header_of
 from smtpraft.dkim.canonical import relaxed_field, relaxed_text
 from smtpraft.dkim.keys import DkimKey, load, sign
-from smtpraft.mailbox import DOMAIN_CHARS_MAX, canonical_domain, split
+from smtpraft.mail.mailbox import DOMAIN_CHARS_MAX, canonical_domain, split
 
 if TYPE_CHECKING:
     from smtpraft.dkim.keys import PrivateKey

@@ -19,14 +19,14 @@ from typing import Any, Final
 
 from smtpraft.logins.bans import network_of
 from smtpraft.logins.conversation import Conversation, LoginResult, Step
-from smtpraft.logins.guesses import Guesses
+from smtpraft.logins.failed_logins import Guesses
 from smtpraft.logins.hashing import Hashing
 from smtpraft.logins.passwords import NOBODY, SALT_BYTES, SCRAM_ROUNDS, AppHash, Hash, ScramKeys, app_digest, matches
+from smtpraft.logins.sasl import BANNED, Ask, Talk, refused
 from smtpraft.logins.saslprep import prepared
 from smtpraft.logins.scram import Exchange, Malformed
-from smtpraft.logins.talk import BANNED, Ask, Talk, refused
 from smtpraft.logins.users import DECOY, NAME_BYTES_MAX, PASSWORD_BYTES_MAX, Account, decode_account
-from smtpraft.mailbox import canonical_address
+from smtpraft.mail.mailbox import canonical_address
 from smtpraft.spool.recordclient import Records
 from smtpraft.spool.records import Space
 

@@ -13,10 +13,10 @@ from typing import Any, Final
 from smtpraft.config import Address
 from smtpraft.logins.conversation import Conversation, LoginResult, Step
 from smtpraft.logins.dovecot_link import CONT, FAIL, DovecotAway, DovecotConnection, escaped, open_link
-from smtpraft.logins.guesses import Guesses
-from smtpraft.logins.talk import BANNED, Ask, Talk, refused
+from smtpraft.logins.failed_logins import Guesses
+from smtpraft.logins.sasl import BANNED, Ask, Talk, refused
 from smtpraft.logins.users import NAME_BYTES_MAX
-from smtpraft.mailbox import canonical_address, complete
+from smtpraft.mail.mailbox import canonical_address, complete
 
 log = logging.getLogger(__name__)
 

@@ -6,18 +6,18 @@ import ipaddress
 import logging
 from collections.abc import Callable
 
-from smtpraft.cluster.clock import passed_s
+from smtpraft.cluster.base.clock import passed_s
 from smtpraft.config import Config
 from smtpraft.logins.bans import Bans
 from smtpraft.logins.cluster import ClusterLogins
 from smtpraft.logins.conversation import Logins
 from smtpraft.logins.dovecot import DovecotLogins
-from smtpraft.logins.guesses import Guesses
+from smtpraft.logins.failed_logins import Guesses
 from smtpraft.logins.hashing import Hashing
 from smtpraft.logins.passwords import NoArgon2, check_argon2
 from smtpraft.logins.source import parse_users
 from smtpraft.logins.users import Users
-from smtpraft.mailbox import canonical_domain
+from smtpraft.mail.mailbox import canonical_domain
 from smtpraft.spool.recordclient import Records
 
 log = logging.getLogger(__name__)

@@ -28,7 +28,7 @@ from smtpraft.logins.passwords import (
     new_app_password,
     scram_keys,
 )
-from smtpraft.mailbox import canonical_address, repaired, split
+from smtpraft.mail.mailbox import canonical_address, repaired, split
 from smtpraft.spool.keyvalues import KeyConflict
 from smtpraft.spool.recordclient import Records
 from smtpraft.spool.records import Space

@@ -13,9 +13,9 @@ from smtpraft.admin.people import PeopleHandlers, submission_of
 from smtpraft.config import Config
 from smtpraft.delivery.smtp.mailboxes import Mailboxes
 from smtpraft.logins.node import NodeLogins
-from smtpraft.recipients.book import AddressBook
 from smtpraft.recipients.confirmed import ConfirmedBook
-from smtpraft.smtp.workers.questions import People
+from smtpraft.recipients.lookup import AddressBook
+from smtpraft.smtp.workers.rpc import People
 from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.recordclient import Records
 

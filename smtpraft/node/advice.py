@@ -13,11 +13,11 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
-from smtpraft.cluster.network.addresses import is_loopback, parse_advertise, parse_listen, parse_peers
+from smtpraft.cluster.base.addresses import is_loopback, parse_advertise, parse_listen, parse_peers
 from smtpraft.config import Address, Config, ConfigError, parse_listener
 from smtpraft.delivery.routes import MX, Destination, RouteKind, Routes
 from smtpraft.delivery.smtp.login import read_password
-from smtpraft.mailbox import canonical_domain
+from smtpraft.mail.mailbox import canonical_domain
 from smtpraft.types import NodeId
 
 VARIABLES: Final = frozenset(
@@ -195,7 +195,7 @@ def _stranger(config: Config, routes: Routes) -> Iterator[str]:
 
 
 def _has_postmaster(config: Config, routes: Routes) -> bool:
-    """Return True if mail for this server's postmaster has a route: see `recipients.book` for whose it is."""
+    """Return True if mail for this server's postmaster has a route: see `recipients.lookup` for whose it is."""
     smtp = config.smtp
     are_known = smtp.recipients == "known" or (smtp.recipients == "auto" and config.tls.cert_file)
     homes = [smtp.hostname, *(smtp.local_domains if are_known else ())]

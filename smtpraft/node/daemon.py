@@ -38,10 +38,10 @@ from smtpraft.admin.metrics import build_info, queue_metrics, raft_metrics
 from smtpraft.admin.server import Admin
 from smtpraft.admin.views import QUEUE_STATES
 from smtpraft.client.exits import CommandError, Exit
-from smtpraft.cluster.driver import JUDGE_S
-from smtpraft.cluster.network.addresses import parse_advertise, parse_listen, parse_peers
+from smtpraft.cluster.base.addresses import parse_advertise, parse_listen, parse_peers
+from smtpraft.cluster.base.settings import NodeOptions, derive_cluster_id
 from smtpraft.cluster.node import Node
-from smtpraft.cluster.settings import NodeOptions, derive_cluster_id
+from smtpraft.cluster.replication.driver import JUDGE_S
 from smtpraft.config import Config, ConfigError
 from smtpraft.delivery.delivery import Delivery
 from smtpraft.dkim.keys import DkimKey, read_keys
@@ -50,7 +50,6 @@ from smtpraft.node import compiled_parts, garbage, logs, preflight, worker
 from smtpraft.node.accounts import Accounts
 from smtpraft.node.certificates import ShownCertificates
 from smtpraft.node.configuration import read_secrets
-from smtpraft.node.explained import explained
 from smtpraft.node.metrics import (
     certificate_metrics,
     delivery_metrics,
@@ -60,9 +59,10 @@ from smtpraft.node.metrics import (
     worker_metrics,
 )
 from smtpraft.node.monitoring import Monitoring
-from smtpraft.node.ourselves import Ourselves
+from smtpraft.node.own_addresses import Ourselves
 from smtpraft.node.reload import Change, Reloads, compare, off_the_loop
 from smtpraft.node.signing import public_records, signer_of
+from smtpraft.node.start_errors import explained
 from smtpraft.node.systemd import START_STEP_S, ServiceManager
 from smtpraft.sandbox import ForkServer, ProcessSandbox
 from smtpraft.smtp import SmtpServer, SmtpWorkers

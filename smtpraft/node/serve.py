@@ -15,7 +15,7 @@ from msgspec import structs
 
 from smtpraft._version import __version__
 from smtpraft.client.exits import CommandError, Exit
-from smtpraft.cluster.threads import started_pool
+from smtpraft.cluster.base.threads import started_pool
 from smtpraft.config import Config, ConfigError
 from smtpraft.dkim.keys import read_keys
 from smtpraft.node import compiled_parts, logs, preflight

@@ -18,8 +18,8 @@ from typing import Final, get_type_hints
 import msgspec
 
 from smtpraft.client.document import read_document
-from smtpraft.client.own import unit_variables
-from smtpraft.cluster.network.addresses import Peer, parse_advertise, parse_listen, parse_peer, parse_peers
+from smtpraft.client.local_node import unit_variables
+from smtpraft.cluster.base.addresses import Peer, parse_advertise, parse_listen, parse_peer, parse_peers
 from smtpraft.cluster.network.secret import check_secret_policy
 from smtpraft.config import (
     Address,
@@ -32,7 +32,7 @@ from smtpraft.config import (
 )
 from smtpraft.delivery.routes import Routes
 from smtpraft.logins.source import parse_users
-from smtpraft.mailbox import canonical_domain
+from smtpraft.mail.mailbox import canonical_domain
 from smtpraft.node import advice
 from smtpraft.node.values import Mistakes, shown, value_of
 from smtpraft.smtp.command import AddressError, parse_path

@@ -15,7 +15,7 @@ from typing import Final
 
 import msgspec
 
-from smtpraft.mailbox import canonical_address, repaired, split
+from smtpraft.mail.mailbox import canonical_address, repaired, split
 from smtpraft.spool.recordclient import Records
 from smtpraft.spool.records import KEPT_RECORDS_MAX, VALUE_BYTES_MAX, Space, SpaceFull
 

@@ -16,8 +16,8 @@ from collections.abc import Callable
 from typing import Final
 
 from smtpraft.errors import SmtpRaftError
-from smtpraft.recipients.book import AddressBook
-from smtpraft.recipients.found import RecipientAnswer
+from smtpraft.recipients.lookup import AddressBook
+from smtpraft.recipients.result import RecipientAnswer
 from smtpraft.spool.recordclient import Records
 
 log = logging.getLogger(__name__)

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from smtpraft.mailbox import canonical_address, canonical_domain, split
+from smtpraft.mail.mailbox import canonical_address, canonical_domain, split
 
 DEPTH_MAX: Final = 10
 REACHED_MAX: Final = 1000

@@ -16,7 +16,7 @@ from typing import Final
 
 import msgspec
 
-from smtpraft.mailbox import LABEL_CHARACTER, canonical_address, canonical_domain, repaired, split
+from smtpraft.mail.mailbox import LABEL_CHARACTER, canonical_address, canonical_domain, repaired, split
 from smtpraft.recipients.aliases import ADDRESS_BYTES_MAX
 from smtpraft.spool.keyvalues import KeyConflict
 from smtpraft.spool.recordclient import Records

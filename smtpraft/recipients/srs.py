@@ -16,7 +16,7 @@ import hmac
 import re
 from typing import Final
 
-from smtpraft.mailbox import canonical_domain, or_beyond_ascii, split
+from smtpraft.mail.mailbox import canonical_domain, or_beyond_ascii, split
 
 KEY_BYTES: Final = 32
 VALID_DAYS: Final = 21

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from random import Random
 from typing import Final
 
-from smtpraft.cluster.commands import envelope
+from smtpraft.cluster.base import envelope
 from smtpraft.consensus import ConfState
 from smtpraft.fastlog import ENTRY_NORMAL
 from smtpraft.simulator.host import Host

@@ -12,11 +12,11 @@ from types import SimpleNamespace
 from typing import Final, cast
 
 from smtpraft import fastlog
-from smtpraft.cluster.driver import Driver
 from smtpraft.cluster.network import wire
 from smtpraft.cluster.network.connection import Connection
 from smtpraft.cluster.network.handshake import Channel
-from smtpraft.cluster.rounds import Round
+from smtpraft.cluster.replication.driver import Driver
+from smtpraft.cluster.replication.rounds import Round
 from smtpraft.consensus.messages import EntryRange
 from smtpraft.simulator.judges.specification_node import SpecifiedNode
 from smtpraft.simulator.parts import Host

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from smtpraft.cluster.membership.members import encode_context
+from smtpraft.cluster.state.members import encode_context
 from smtpraft.consensus import LEAVE_JOINT, ChangeSingle, ChangeType, ConfChangeV2, Role, Transition
 from smtpraft.simulator.cluster import Cluster
 from smtpraft.simulator.host import Host

@@ -10,10 +10,10 @@ from asyncio import _set_running_loop as set_running_loop
 from collections.abc import Callable, Iterator, Mapping
 from typing import Final, cast
 
-from smtpraft.cluster.machine import StateMachine
-from smtpraft.cluster.membership.members import Member
-from smtpraft.cluster.network.identify import NoAnswer, NodeAnswer
+from smtpraft.cluster.base.machine import StateMachine
+from smtpraft.cluster.operations.identify import NoAnswer, NodeAnswer
 from smtpraft.cluster.snapshot.format import SnapshotInfo
+from smtpraft.cluster.state.members import Member
 from smtpraft.consensus import ConfState, LogLost
 from smtpraft.consensus.config import ELECTION_RAFT
 from smtpraft.errors import Fatal, Removed
@@ -32,10 +32,10 @@ from smtpraft.simulator.violation import Crash, Violation
 from smtpraft.spool.machine import SpoolMachine
 from smtpraft.storage import Facts, HardState, Identity, Recovery, Standing, WalFailed, WalFull
 from smtpraft.storage.batch import BATCH_ALIGN_BYTES
+from smtpraft.storage.disk_space import INODES_MIN, Room
 from smtpraft.storage.group import write_group
+from smtpraft.storage.hard_state_copy import PROMISES_FILE, SLOT_BYTES
 from smtpraft.storage.identity import claim_directory
-from smtpraft.storage.promises import PROMISES_FILE, SLOT_BYTES
-from smtpraft.storage.room import INODES_MIN, Room
 from smtpraft.storage.segments.segment import parse_segment_name
 from smtpraft.storage.simdisk import DiskOperation, PowerCut, PowerLoss, SimulatedDisk
 from smtpraft.types import NodeId
@@ -544,7 +544,7 @@ class Host:
             )
 
     async def ask(self, _: object, host: str, port: int, timeout_s: float) -> NodeAnswer:
-        """Ask whoever listens at an address who it is, as `cluster.network.identify`."""
+        """Ask whoever listens at an address who it is, as `cluster.operations.identify`."""
         await asyncio.sleep(2 * self.world.network.delay_us / 1e6)
         other = next(each for each in self.world.hosts.values() if each.member.port == port)
         if other.process is not None and self.world.network.connected(self.id, other.id):

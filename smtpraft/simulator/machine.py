@@ -12,10 +12,10 @@ from typing import Any, Final, TypeVar
 
 import apsw
 
-from smtpraft.cluster.applier import APPLY_BATCH_BYTES, BUSY_PERIODS, LAZY_BYTES_MAX, Applier, Batch
-from smtpraft.cluster.machine import Item
+from smtpraft.cluster.base.machine import Item
 from smtpraft.cluster.snapshot.files import READY, SnapshotFiles
 from smtpraft.cluster.snapshot.format import SnapshotInfo
+from smtpraft.cluster.state.applier import APPLY_BATCH_BYTES, BUSY_PERIODS, LAZY_BYTES_MAX, Applier, Batch
 from smtpraft.simulator import records
 from smtpraft.simulator.judges import facts
 from smtpraft.simulator.loop import ENDS, VirtualLoop

@@ -11,9 +11,9 @@ from contextlib import AbstractContextManager
 from random import Random
 from typing import Any, Protocol
 
-from smtpraft.cluster.membership.members import Member
-from smtpraft.cluster.network.identify import NodeAnswer
+from smtpraft.cluster.operations.identify import NodeAnswer
 from smtpraft.cluster.snapshot.format import SnapshotInfo
+from smtpraft.cluster.state.members import Member
 from smtpraft.consensus import ConfState
 from smtpraft.fastlog import Log
 from smtpraft.simulator.internet import VirtualInternet
@@ -32,7 +32,7 @@ from smtpraft.simulator.timeline import Timeline
 from smtpraft.smtp import SmtpStatistics
 from smtpraft.spool.machine import SpoolMachine
 from smtpraft.storage import HardState, Identity, Recovery, Wal
-from smtpraft.storage.room import Room
+from smtpraft.storage.disk_space import Room
 from smtpraft.storage.simdisk import SimulatedDisk
 from smtpraft.types import NodeId
 

@@ -14,21 +14,21 @@ from random import Random
 from typing import Final, cast
 
 from smtpraft import fastlog
-from smtpraft.cluster.appends import Appends
-from smtpraft.cluster.applier import ApplyResult
-from smtpraft.cluster.commands import envelope
-from smtpraft.cluster.driver import Driver
-from smtpraft.cluster.membership.changes import MembershipChanges
-from smtpraft.cluster.membership.identity_check import check_identity
-from smtpraft.cluster.membership.members import Changed
+from smtpraft.cluster.base import envelope
+from smtpraft.cluster.base.settings import NodeOptions
 from smtpraft.cluster.membership.roster import Roster
-from smtpraft.cluster.network.identify import NodeAnswer, describe
 from smtpraft.cluster.network.rpc import Arguments
 from smtpraft.cluster.network.transport import Transport
 from smtpraft.cluster.node import Node
-from smtpraft.cluster.runtime import Runtime
-from smtpraft.cluster.settings import NodeOptions
+from smtpraft.cluster.operations.changes import MembershipChanges
+from smtpraft.cluster.operations.identify import NodeAnswer, describe
+from smtpraft.cluster.operations.identity_check import check_identity
+from smtpraft.cluster.replication.appends import Appends
+from smtpraft.cluster.replication.driver import Driver
 from smtpraft.cluster.snapshot.snapshots import begin_at, complete
+from smtpraft.cluster.state.applier import ApplyResult
+from smtpraft.cluster.state.members import Changed
+from smtpraft.cluster.state.runtime import Runtime
 from smtpraft.consensus import (
     ConfChangeV2,
     Config,
@@ -52,7 +52,7 @@ from smtpraft.simulator.network import Frame
 from smtpraft.simulator.parts import Host
 from smtpraft.simulator.transport import VirtualTransport
 from smtpraft.simulator.violation import Violation
-from smtpraft.storage.room import Room
+from smtpraft.storage.disk_space import Room
 from smtpraft.types import NodeId
 
 LEASE_MS: Final = 2000

@@ -12,11 +12,11 @@ from dataclasses import replace
 from typing import Final
 
 from smtpraft import fastlog
-from smtpraft.cluster.driver import Driver
-from smtpraft.cluster.level import LEVEL
-from smtpraft.cluster.network.addresses import Peer
+from smtpraft.cluster.base.addresses import Peer
+from smtpraft.cluster.base.level import LEVEL
 from smtpraft.cluster.network.handshake import Channel, Established
 from smtpraft.cluster.network.link import Link, PeerStats
+from smtpraft.cluster.replication.driver import Driver
 from smtpraft.simulator.network import Frame
 from smtpraft.simulator.parts import Host, Wires
 from smtpraft.simulator.timeline import S

@@ -14,9 +14,10 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-from smtpraft.cluster.commands import envelope, lane
+from smtpraft.cluster.base import envelope
+from smtpraft.cluster.base.machine import Command
+from smtpraft.cluster.commands import lane
 from smtpraft.cluster.commands.proposals import PATIENCE_S
-from smtpraft.cluster.machine import Command
 from smtpraft.errors import NotReplicated, OutcomeUnknown, Stopped
 from smtpraft.fastlog import decode_entries
 from smtpraft.simulator.cluster import Cluster

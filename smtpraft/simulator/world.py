@@ -5,9 +5,9 @@ from __future__ import annotations
 from asyncio import _set_running_loop as set_running_loop
 from typing import Final
 
-from smtpraft.cluster.commands import envelope
-from smtpraft.cluster.machine import Command
-from smtpraft.cluster.sessions import Sessions
+from smtpraft.cluster.base import envelope
+from smtpraft.cluster.base.machine import Command
+from smtpraft.cluster.state.sessions import Sessions
 from smtpraft.consensus import Role
 from smtpraft.fastlog import ENTRY_NORMAL
 from smtpraft.simulator.cluster import Cluster

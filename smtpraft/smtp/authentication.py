@@ -16,8 +16,8 @@ from typing import Any, Final
 from smtpraft.logins.conversation import Conversation, LoginResult, Step
 from smtpraft.smtp.command import CommandRefused
 from smtpraft.smtp.host import SessionHost
-from smtpraft.smtp.parties import Client
 from smtpraft.smtp.scan import CommandLines
+from smtpraft.smtp.state import Client
 from smtpraft.smtp.statistics import SmtpStatistics
 
 log = logging.getLogger(__name__)

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from smtpraft.dkim.addresses import UnclearAuthor, authors_of
 from smtpraft.dkim.author import header_of
-from smtpraft.recipients.found import Recipients
+from smtpraft.recipients.result import Recipients
 
 log = logging.getLogger(__name__)
 

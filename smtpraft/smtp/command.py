@@ -17,7 +17,7 @@ import re
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
-from smtpraft.mailbox import ATOM, LABEL_CHARACTER, QUOTED_STRING, complete, or_beyond_ascii, repaired
+from smtpraft.mail.mailbox import ATOM, LABEL_CHARACTER, QUOTED_STRING, complete, or_beyond_ascii, repaired
 from smtpraft.smtp.policy import STRANGER, Rights
 from smtpraft.smtp.scan import plain_path
 

@@ -24,7 +24,8 @@ from aiosmtpd.smtp import SMTP
 from smtpraft.logins.conversation import Conversation
 from smtpraft.smtp.chunks import Chunks
 from smtpraft.smtp.host import SessionHost
-from smtpraft.smtp.parties import (
+from smtpraft.smtp.scan import ContentReader
+from smtpraft.smtp.state import (
     CLOSE_S,
     DATA_BYTES_PER_S_MIN,
     DATA_GRACE_S,
@@ -35,7 +36,6 @@ from smtpraft.smtp.parties import (
     SessionOver,
     Transaction,
 )
-from smtpraft.smtp.scan import ContentReader
 
 log = logging.getLogger(__name__)
 

@@ -16,14 +16,14 @@ from functools import partial
 from time import monotonic
 from typing import Any, TypeVar
 
-from smtpraft.mailbox import canonical_domain
+from smtpraft.mail.mailbox import canonical_domain
 from smtpraft.smtp.chunks import Chunks
 from smtpraft.smtp.command import COMMAND_BYTES_MAX, NO_DSN, CommandRefused, parse_rcpt
-from smtpraft.smtp.parties import COMMIT_BYTES_PER_S, SessionOver, Transaction
 from smtpraft.smtp.protocol import FastConnection
 from smtpraft.smtp.rules import BARE_OCTET, OVERDUE_COMMIT_S, RESERVE_BYTES, SessionRules, methods_of
 from smtpraft.smtp.scan import ContentReader
 from smtpraft.smtp.scan.faults import BareOctet, LineFault
+from smtpraft.smtp.state import COMMIT_BYTES_PER_S, SessionOver, Transaction
 
 log = logging.getLogger(__name__)
 

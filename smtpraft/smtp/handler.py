@@ -19,12 +19,12 @@ from typing import Final, Protocol, TypeVar
 
 from smtpraft.config import SmtpSettings
 from smtpraft.errors import NotReplicated, OutcomeUnknown, Stopped
-from smtpraft.recipients.found import RecipientAnswer, Recipients, forwarded
+from smtpraft.recipients.result import RecipientAnswer, Recipients, forwarded
 from smtpraft.smtp.authors import Authorship, AuthorWarnings, check_authors
 from smtpraft.smtp.command import NO_DSN, no_dsn, original_recipient
-from smtpraft.smtp.parties import COMMIT_BYTES_PER_S, Client, SessionOver, Transaction
 from smtpraft.smtp.policy import RelayPolicy
 from smtpraft.smtp.signing import Signing
+from smtpraft.smtp.state import COMMIT_BYTES_PER_S, Client, SessionOver, Transaction
 from smtpraft.smtp.statistics import SmtpStatistics
 from smtpraft.smtp.trace import DateLine, count_received, missing_fields, protocol_of, received_line
 from smtpraft.spool.client import Submission

@@ -9,10 +9,10 @@ from typing import Any, Protocol
 from smtpraft.cluster.network.turns import LoopBudget
 from smtpraft.config import ListenerRole, SmtpSettings
 from smtpraft.logins.conversation import Logins
-from smtpraft.recipients.found import Recipients
+from smtpraft.recipients.result import Recipients
 from smtpraft.smtp.handler import MailHandler
 from smtpraft.smtp.memory import MemoryBudget
-from smtpraft.smtp.parties import Client
+from smtpraft.smtp.state import Client
 from smtpraft.smtp.statistics import SmtpStatistics
 from smtpraft.tls.server import ServerLayer
 

@@ -15,8 +15,8 @@ from collections.abc import Iterable
 from functools import lru_cache
 from typing import Final, NamedTuple
 
-from smtpraft.hostdomain import host_domain
-from smtpraft.mailbox import canonical_domain, unquoted
+from smtpraft.mail.hostdomain import host_domain
+from smtpraft.mail.mailbox import canonical_domain, unquoted
 
 IpAddress = ipaddress.IPv4Address | ipaddress.IPv6Address
 

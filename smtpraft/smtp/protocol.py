@@ -27,7 +27,8 @@ from smtpraft.logins.conversation import Conversation
 from smtpraft.smtp.chunks import Chunks
 from smtpraft.smtp.host import SessionHost
 from smtpraft.smtp.memory import Request
-from smtpraft.smtp.parties import (
+from smtpraft.smtp.scan import CommandLines, ContentReader
+from smtpraft.smtp.state import (
     CLOSE_S,
     CONTENT_WAIT_S,
     DATA_BYTES_PER_S_MIN,
@@ -40,7 +41,6 @@ from smtpraft.smtp.parties import (
     SessionOver,
     Transaction,
 )
-from smtpraft.smtp.scan import CommandLines, ContentReader
 
 log = logging.getLogger(__name__)
 

@@ -18,9 +18,9 @@ from smtpraft.smtp.authentication import Authentication
 from smtpraft.smtp.chunks import Chunks
 from smtpraft.smtp.command import COMMAND_BYTES_MAX, NO_DSN, CommandRefused, MailArguments, parse_bdat, parse_mail
 from smtpraft.smtp.host import AnySession, SessionHost
-from smtpraft.smtp.parties import Client, SessionOver, Transaction
 from smtpraft.smtp.scan import ContentReader
 from smtpraft.smtp.scan.faults import LineFault
+from smtpraft.smtp.state import Client, SessionOver, Transaction
 from smtpraft.smtp.statistics import SmtpStatistics
 from smtpraft.tls.server import ServerLayer
 

@@ -29,18 +29,18 @@ from smtpraft.cluster.network.turns import LoopBudget
 from smtpraft.config import ENGINE_AIOSMTPD, Address, ListenerRole, SmtpSettings, parse_listener
 from smtpraft.dkim.keys import DkimKey
 from smtpraft.logins.conversation import Logins
-from smtpraft.recipients.found import Recipients
+from smtpraft.recipients.result import Recipients
 from smtpraft.smtp.fast import FastSession
-from smtpraft.smtp.front import Front, FrontSession
+from smtpraft.smtp.fastpath import Front, FrontSession
 from smtpraft.smtp.handler import MailHandler, SubmitMail
 from smtpraft.smtp.host import AnySession
 from smtpraft.smtp.memory import MemoryBudget
-from smtpraft.smtp.parties import Client
 from smtpraft.smtp.policy import STRANGER, RelayPolicy, client_address, client_key
 from smtpraft.smtp.protocol import shared_buffer
 from smtpraft.smtp.proxy import Peer, ProxyGate
 from smtpraft.smtp.session import SmtpSession
 from smtpraft.smtp.signing import SignerOf, Signing, without_keys
+from smtpraft.smtp.state import Client
 from smtpraft.smtp.statistics import SmtpStatistics
 from smtpraft.spool.client import SpoolClient
 from smtpraft.tls.certificates import Certificates

@@ -16,15 +16,15 @@ from typing import Any
 
 from aiosmtpd.smtp import MISSING
 
-from smtpraft.mailbox import canonical_domain
+from smtpraft.mail.mailbox import canonical_domain
 from smtpraft.smtp.chunks import Chunks
 from smtpraft.smtp.command import NO_DSN, CommandRefused, parse_rcpt
 from smtpraft.smtp.connection import AiosmtpdConnection
 from smtpraft.smtp.host import SessionHost
-from smtpraft.smtp.parties import COMMIT_BYTES_PER_S, CONTENT_WAIT_S, MEMORY_WAIT_S, STRESS_TIMEOUT_S, SessionOver
 from smtpraft.smtp.rules import BARE_OCTET, OVERDUE_COMMIT_S, RESERVE_BYTES, SessionRules, methods_of
 from smtpraft.smtp.scan import CommandLines, ContentReader
 from smtpraft.smtp.scan.faults import BareOctet, LineFault
+from smtpraft.smtp.state import COMMIT_BYTES_PER_S, CONTENT_WAIT_S, MEMORY_WAIT_S, STRESS_TIMEOUT_S, SessionOver
 
 log = logging.getLogger(__name__)
 

@@ -11,7 +11,7 @@ import os
 from collections.abc import Callable, Sequence
 from typing import Final, Protocol
 
-from smtpraft.cluster.threads import started_pool
+from smtpraft.cluster.base.threads import started_pool
 from smtpraft.dkim.keys import DkimKey
 from smtpraft.smtp.statistics import SmtpStatistics
 

@@ -25,7 +25,7 @@ more: a command that no release writes is refused, alike on every node; one of a
 here, or one of a higher version) stops the node, which needs upgrading. KEY_PUT and KEY_DELETE have version 2, RECORD
 has 3, HOLD_POISON 4, all others 1; ACCEPT has 3 too, for a message whose sender asked for notifications, or that an
 alias forwards. A new command gets the version of the next release, at which older releases stop. It is proposed only
-from that release's level of the cluster on (`cluster/level.py`): version 3 from level 2, version 4 from level 3.
+from that release's level of the cluster on (`cluster/base/level.py`): version 3 from level 2, version 4 from level 3.
 """
 
 from __future__ import annotations

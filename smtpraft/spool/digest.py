@@ -12,7 +12,7 @@ import struct
 from collections.abc import Sequence
 from typing import Final
 
-from smtpraft.cluster.machine import Item
+from smtpraft.cluster.base.machine import Item
 
 POINT_INTERVAL: Final = 64  # every node passes these indexes, whatever its batches
 POINTS_MAX: Final = 1024

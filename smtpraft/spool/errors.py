@@ -6,7 +6,7 @@ import contextlib
 import os
 from typing import Final
 
-from smtpraft.cluster.machine import NoRoom, StateDamaged
+from smtpraft.cluster.base.machine import NoRoom, StateDamaged
 from smtpraft.errors import Fatal, NewerFormat
 from smtpraft.spool.database.files import MARK_SUFFIX, remove_mark, remove_sides, sync_directory
 

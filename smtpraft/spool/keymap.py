@@ -5,7 +5,7 @@ from __future__ import annotations
 import struct
 from typing import Final
 
-from smtpraft.cluster.machine import Command
+from smtpraft.cluster.base.machine import Command
 from smtpraft.spool.commands import KEY_PUT, KeyHeader, Refusal
 from smtpraft.spool.counters import Counters
 from smtpraft.spool.database.store import Store

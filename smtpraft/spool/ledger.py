@@ -1,4 +1,4 @@
-"""The door to the compiled ledger, which applies usual mail in runs: see `_ledger.pyx`.
+"""The door to the compiled ledger, which applies usual mail in runs: see `_fastapply.pyx`.
 
 Its plain twin is `queue.py`: without a ledger all commands are applied there, with the same digest and the same tables.
 So one cluster may have nodes with and without it.
@@ -10,9 +10,9 @@ from smtpraft import lane
 from smtpraft.types import NodeId
 
 try:
-    from smtpraft.spool._ledger import Ledger, Run
+    from smtpraft.spool._fastapply import Ledger, Run
 except ModuleNotFoundError as error:
-    if error.name != "smtpraft.spool._ledger":
+    if error.name != "smtpraft.spool._fastapply":
         raise
     COMPILED = False
 else:

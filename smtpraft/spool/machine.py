@@ -16,8 +16,8 @@ from typing import Final, cast
 
 import apsw
 
-from smtpraft.cluster.level import LEVEL
-from smtpraft.cluster.machine import Applied, Command, Item, NodeDown, NodeUp, Raised, Skipped
+from smtpraft.cluster.base.level import LEVEL
+from smtpraft.cluster.base.machine import Applied, Command, Item, NodeDown, NodeUp, Raised, Skipped
 from smtpraft.spool import ledger
 from smtpraft.spool.commands import OF_NAMED_MESSAGES, NewerCommand
 from smtpraft.spool.counters import decode_counters

@@ -16,8 +16,9 @@ from typing import Final
 
 import msgspec
 
-from smtpraft.cluster.machine import Command, NodeDown, NodeUp
+from smtpraft.cluster.base.machine import Command, NodeDown, NodeUp
 from smtpraft.spool import commands
+from smtpraft.spool.changes import CHANGES_MAX, Touched
 from smtpraft.spool.commands import (
     DELETE,
     FLAG_8BITMIME,
@@ -47,7 +48,6 @@ from smtpraft.spool.database.store import HISTORY_MESSAGES, HistoryRow, Store, r
 from smtpraft.spool.keymap import change_key
 from smtpraft.spool.message import HELD_AS_POISON, QueuedMessage
 from smtpraft.spool.records import change_record
-from smtpraft.spool.touched import CHANGES_MAX, Touched
 from smtpraft.spool.types import (
     ORDINAL_BITS,
     Changes,

@@ -22,7 +22,7 @@ from typing import Final, cast
 
 import apsw
 
-from smtpraft.cluster.machine import Command
+from smtpraft.cluster.base.machine import Command
 from smtpraft.errors import SmtpRaftError
 from smtpraft.spool.commands import RecordHeader, Refusal
 from smtpraft.spool.database.store import RotError

@@ -23,7 +23,7 @@ from typing import Final
 from smtpraft.storage.batch import HardState
 from smtpraft.storage.disk import Disk, File
 from smtpraft.storage.errors import WalCorrupt
-from smtpraft.storage.promises import Promise, Promises
+from smtpraft.storage.hard_state_copy import Promise, Promises
 from smtpraft.storage.recovery import TORN_DIRECTORY, Replayed
 from smtpraft.storage.segments.segment import parse_segment_name
 from smtpraft.storage.segments.spares import LOST_SUFFIX, SparePool

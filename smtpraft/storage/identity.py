@@ -29,7 +29,7 @@ from typing import Final
 from smtpraft.fastlog import crc32c
 from smtpraft.storage.disk import Disk, RealDisk
 from smtpraft.storage.errors import DirectoryInUse, IdentityMismatch
-from smtpraft.storage.promises import PROMISES_FILE
+from smtpraft.storage.hard_state_copy import PROMISES_FILE
 from smtpraft.storage.segments.segment import parse_segment_name
 from smtpraft.versions import IDENTITY, check_version
 

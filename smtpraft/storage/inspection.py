@@ -13,9 +13,9 @@ from smtpraft.fastlog import Log, decode_entries
 from smtpraft.storage.batch import BATCH_ALIGN_BYTES, BATCH_HEADER_BYTES, BatchHeader, HardState, decode_header
 from smtpraft.storage.disk import RealDisk, RealFile
 from smtpraft.storage.errors import DirectoryInUse, IdentityMismatch, WalCorrupt
+from smtpraft.storage.hard_state_copy import PROMISES_FILE, Promise, Promises
 from smtpraft.storage.healing import reconcile
 from smtpraft.storage.identity import IDENTITY_FILE, LOCK_FILE, LOG_DIRECTORY
-from smtpraft.storage.promises import PROMISES_FILE, Promise, Promises
 from smtpraft.storage.recovery import Replayed, replay
 from smtpraft.storage.segments.segment import (
     SEGMENT_HEADER_BYTES,

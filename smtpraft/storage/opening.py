@@ -8,8 +8,8 @@ from smtpraft.fastlog import Log
 from smtpraft.storage.batch import HardState
 from smtpraft.storage.disk import Disk
 from smtpraft.storage.errors import WalCorrupt
+from smtpraft.storage.hard_state_copy import Promises
 from smtpraft.storage.healing import put_aside, reconcile, renounce
-from smtpraft.storage.promises import Promises
 from smtpraft.storage.recovery import Replayed, replay, replay_sound_part
 from smtpraft.storage.segments.segment import parse_segment_name
 from smtpraft.storage.segments.spares import SparePool, has_size, is_spare_name, is_unfinished_name

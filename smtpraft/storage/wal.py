@@ -39,9 +39,9 @@ from smtpraft.storage.batch import (
 )
 from smtpraft.storage.disk import Buffer, Disk
 from smtpraft.storage.errors import WalFailed, WalFull, WalReadOnly
+from smtpraft.storage.hard_state_copy import Promise
 from smtpraft.storage.healing import clear_away, forget_damaged
 from smtpraft.storage.opening import OpenedLog, find
-from smtpraft.storage.promises import Promise
 from smtpraft.storage.recovery import Recovery, Replayed, cut_tail
 from smtpraft.storage.segments.catalog import Catalog
 from smtpraft.storage.segments.index import EntryIndex, Extent

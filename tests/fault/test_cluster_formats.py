@@ -16,7 +16,7 @@ import pytest
 
 from smtpraft.client.exits import Exit
 from smtpraft.cluster import Node, NodeId
-from smtpraft.cluster.commands import envelope
+from smtpraft.cluster.base import envelope
 from smtpraft.fastlog import crc32c
 from smtpraft.node.configuration import read_secrets
 from smtpraft.node.daemon import node_options
@@ -24,7 +24,7 @@ from smtpraft.node.settings import load
 from smtpraft.spool.database.store import FORMAT
 from smtpraft.spool.database.sums import row_sum
 from smtpraft.spool.machine import SpoolMachine
-from smtpraft.storage.promises import SLOT_BYTES
+from smtpraft.storage.hard_state_copy import SLOT_BYTES
 from smtpraft.storage.segments.segment import (
     SEGMENT_HEADER_BYTES,
     decode_segment_header,

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from smtpraft.demo.nodes import DemoNode
-from smtpraft.logins.guesses import A_MINUTE
+from smtpraft.logins.failed_logins import A_MINUTE
 from tests.waiting import until
 
 from .figures import Figures

@@ -18,7 +18,6 @@ from cryptography import x509
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from smtpraft import lineends, mailbox
 from smtpraft.admin.headers import readable_fields
 from smtpraft.cli.sendmail.message import Author, compose
 from smtpraft.client.exits import CommandError
@@ -39,6 +38,7 @@ from smtpraft.dkim.canonical import relaxed_text
 from smtpraft.dkim.keys import DkimKey
 from smtpraft.dkim.signer import Signer
 from smtpraft.logins import dovecot_link, saslprep, scram
+from smtpraft.mail import lineends, mailbox
 from smtpraft.recipients import srs
 from smtpraft.smtp import command, scan, trace
 from smtpraft.smtp.chunks import Chunks

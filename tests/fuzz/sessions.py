@@ -20,7 +20,7 @@ from smtpraft.cluster.commands.commit_replies import CommitReplies
 from smtpraft.cluster.commands.proposals import Proposals
 from smtpraft.config import SmtpSettings
 from smtpraft.errors import NotReplicated
-from smtpraft.recipients.found import RecipientAnswer
+from smtpraft.recipients.result import RecipientAnswer
 from smtpraft.smtp import server
 from smtpraft.smtp.server import SmtpServer
 from smtpraft.spool.client import SpoolClient

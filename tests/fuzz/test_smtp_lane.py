@@ -8,7 +8,8 @@ from collections.abc import AsyncIterator, Callable
 import pytest
 
 from smtpraft import fastlog
-from smtpraft.cluster.commands import envelope, lane
+from smtpraft.cluster.base import envelope
+from smtpraft.cluster.commands import lane
 from smtpraft.errors import Fatal
 from smtpraft.types import NodeId
 

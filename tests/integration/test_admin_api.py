@@ -18,10 +18,10 @@ from smtpraft.admin.views import QUEUE_STATES
 from smtpraft.cli import queue, status
 from smtpraft.client.api import ApiClient, HttpAnswer
 from smtpraft.client.exits import CommandError, Exit
+from smtpraft.cluster.base.status import NodeStatus, PeerStatus
 from smtpraft.cluster.network.rpc import Declined
 from smtpraft.cluster.snapshot.sender import Copy
 from smtpraft.cluster.snapshot.snapshots import SnapshotUnavailable
-from smtpraft.cluster.status import NodeStatus, PeerStatus
 from smtpraft.config import AdminSettings, ConfigError
 from smtpraft.errors import NotReplicated, OutcomeUnknown, SmtpRaftError
 from smtpraft.spool.bulk import BulkProgress

@@ -12,7 +12,7 @@ from typing import Any, Final
 import aiohttp
 from jsonschema import Draft202012Validator
 
-from smtpraft.cluster.level import LEVEL
+from smtpraft.cluster.base.level import LEVEL
 from smtpraft.spool.types import Envelope
 from tests.waiting import LIMIT_S, until
 

@@ -12,9 +12,9 @@ from random import Random
 import pytest
 
 from smtpraft.cluster import Node, NodeOptions, Peer
-from smtpraft.cluster.settings import derive_cluster_id
-from smtpraft.cluster.upkeep import abstention
-from smtpraft.cluster.upkeep.abstention import Abstention
+from smtpraft.cluster.base.settings import derive_cluster_id
+from smtpraft.cluster.state import log_loss
+from smtpraft.cluster.state.log_loss import Abstention
 from smtpraft.consensus import LogLost
 from smtpraft.storage import WalCorrupt
 from smtpraft.types import NodeId
@@ -129,7 +129,7 @@ async def test_a_majority_that_lost_the_same_stops_loudly(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch, watched: Counter[Abstention]
 ) -> None:
     """Nobody can tell what was acknowledged, so nobody may say that it was nothing."""
-    monkeypatch.setattr(abstention, "SAY_EVERY_S", 3600.0)
+    monkeypatch.setattr(log_loss, "SAY_EVERY_S", 3600.0)
     cluster = Cluster(tmp_path, 3)
     await cluster.start_all()
     told: list[int] = []

@@ -19,10 +19,10 @@ from smtpraft.cluster import (
     NotReplicated,
     Stopped,
 )
-from smtpraft.cluster.applier import ApplyResult, Batch
-from smtpraft.cluster.level import LEVEL
-from smtpraft.cluster.machine import Item, NoRoom
+from smtpraft.cluster.base.level import LEVEL
+from smtpraft.cluster.base.machine import Item, NoRoom
 from smtpraft.cluster.membership.leader_duties import LeaderDuties
+from smtpraft.cluster.state.applier import ApplyResult, Batch
 from smtpraft.consensus.messages import EntryRange, Message, MessageType
 from smtpraft.errors import OutcomeUnknown
 from smtpraft.fastlog import Log

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from smtpraft.cluster import Node
-from smtpraft.cluster.commands import envelope
+from smtpraft.cluster.base import envelope
 from smtpraft.cluster.network.rpc import Declined
 from smtpraft.consensus import ChangeSingle, ChangeType, ConfChangeV2
 from tests.waiting import until

@@ -16,9 +16,9 @@ import uvloop
 from smtpraft.delivery import laststep
 from smtpraft.delivery.attempt import Abandoned, DestinationFailed, OutgoingMail, Verdict
 from smtpraft.delivery.content.text import MailText
-from smtpraft.delivery.internet.demands import demand_of
 from smtpraft.delivery.internet.exchangers import HostOrder
 from smtpraft.delivery.internet.resolver import Resolver
+from smtpraft.delivery.internet.tls_policy import demand_of
 from smtpraft.delivery.smtp.client import SmtpConnection
 from smtpraft.delivery.smtp.login import Login
 from smtpraft.delivery.smtp.session import Server, Timeouts

@@ -12,7 +12,7 @@ import pytest
 from smtpraft.cluster import Node, NodeOptions, Peer, derive_cluster_id
 from smtpraft.config import Config, SmtpSettings
 from smtpraft.logins.conversation import LoginResult, Step
-from smtpraft.logins.guesses import A_MINUTE
+from smtpraft.logins.failed_logins import A_MINUTE
 from smtpraft.logins.node import NodeLogins
 from smtpraft.logins.users import UserError
 from smtpraft.spool.client import SpoolClient

@@ -7,8 +7,8 @@ import os
 
 import pytest
 
-from smtpraft.cli.sendmail import kept, program
-from smtpraft.cli.sendmail.kept import keep, send_kept, waiting
+from smtpraft.cli.sendmail import maildrop, program
+from smtpraft.cli.sendmail.maildrop import keep, send_kept, waiting
 from smtpraft.cli.sendmail.message import Mail
 from smtpraft.cli.sendmail.servers import SubmissionServer
 from smtpraft.client.exits import CommandError, Exit
@@ -19,7 +19,7 @@ MAIL = Mail("me@x.example", ("a@x.example", "j\u00fcrgen@x.example"), b"Subject:
 
 @pytest.fixture
 def spool(tmp_path, monkeypatch):
-    monkeypatch.setattr(kept, "DIRECTORY", tmp_path)
+    monkeypatch.setattr(maildrop, "DIRECTORY", tmp_path)
     monkeypatch.setattr(program, "DIRECTORY", tmp_path)
     return tmp_path
 
@@ -77,7 +77,7 @@ def count_in(sink):
 @pytest.mark.parametrize("kept_here", [True, False])
 def test_the_caller_is_told_whether_its_mail_is_kept(spool, monkeypatch, capsys, kept_here):
     if not kept_here:
-        monkeypatch.setattr(kept, "DIRECTORY", spool / "nowhere")
+        monkeypatch.setattr(maildrop, "DIRECTORY", spool / "nowhere")
     monkeypatch.setattr(program, "read_text", lambda stream, dot_ends: b"Subject: s\n\nx\n")
     monkeypatch.setattr(program, "_stdin", lambda: None)
     with pytest.raises(CommandError) as caught:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from smtpraft.cluster.level import LEVEL
+from smtpraft.cluster.base.level import LEVEL
 from tests.fault.cluster import Stage
 from tests.waiting import until
 

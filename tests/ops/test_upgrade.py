@@ -17,7 +17,7 @@ import pytest
 from smtpraft import __version__
 from smtpraft.client.api import ApiClient
 from smtpraft.client.exits import Exit
-from smtpraft.cluster.level import LEVEL
+from smtpraft.cluster.base.level import LEVEL
 from smtpraft.demo.book import ID_FIELD, MessageFate
 from smtpraft.demo.nodes import DemoNode
 from tests.fault.cluster import PATIENT, Cluster, Stage, log_of

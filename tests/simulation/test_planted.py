@@ -12,7 +12,9 @@ from .planted.hunt import hunt, planted
 
 QUICK = [bug for bug in BANK if bug.quick]
 
-needs_lane = pytest.mark.skipif(find_spec("smtpraft.cluster._round") is None, reason="the lane is not compiled")
+needs_lane = pytest.mark.skipif(
+    find_spec("smtpraft.cluster.replication._fastready") is None, reason="the lane is not compiled"
+)
 
 
 def names(bug: Bug) -> str:
@@ -44,7 +46,10 @@ def test_a_planted_bug_is_caught(bug: Bug) -> None:
     ("bug", "reason"),
     [
         (Bug("switched off", "lane.py", "ENABLED: Final[bool] = ", "ENABLED = False and "), "no compiled front, lane"),
-        (Bug("not used", "cluster/rounds.py", "if not lane.ENABLED or ", "if True or "), "nothing went through round"),
+        (
+            Bug("not used", "cluster/replication/rounds.py", "if not lane.ENABLED or ", "if True or "),
+            "nothing went through round",
+        ),
     ],
     ids=["switched off", "not used"],
 )

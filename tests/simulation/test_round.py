@@ -13,7 +13,7 @@ from typing import Final
 import pytest
 
 from smtpraft import lane
-from smtpraft.cluster import driver, rounds
+from smtpraft.cluster.replication import driver, rounds
 from smtpraft.simulator import process
 from smtpraft.simulator.direct import DirectRound
 from smtpraft.simulator.plan import Plan
@@ -24,7 +24,8 @@ SECONDS: Final = 5
 WRITE_BYTES_MAX: Final = 4 * 1024 * 1024
 
 pytestmark = pytest.mark.skipif(
-    not lane.ENABLED or find_spec("smtpraft.cluster._round") is None, reason="the lane is switched off, or not compiled"
+    not lane.ENABLED or find_spec("smtpraft.cluster.replication._fastready") is None,
+    reason="the lane is switched off, or not compiled",
 )
 
 

@@ -124,5 +124,5 @@ def test_on_a_day_without_faults_every_letter_is_taken_and_comes_once() -> None:
     """Clients hang up as ever, and destinations refuse: only nodes and their network are well."""
     day = sound(Order(4, nodes=3, seconds=50, only=frozenset({"mail"})))
     assert day.letters > 50
-    has_lane = lane.ENABLED and find_spec("smtpraft.cluster._round") is not None
+    has_lane = lane.ENABLED and find_spec("smtpraft.cluster.replication._fastready") is not None
     assert set(day.lane) == ({"front", "lane", "round", "ledger"} if has_lane else set())

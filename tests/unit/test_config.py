@@ -8,7 +8,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from smtpraft.cluster.settings import NodeOptions
+from smtpraft.cluster.base.settings import NodeOptions
 from smtpraft.config import Address, ClusterSettings, Config, ConfigError, find_problems, find_warnings, parse_address
 from smtpraft.node.daemon import node_options
 from smtpraft.node.settings import load

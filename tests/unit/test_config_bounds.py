@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from smtpraft.cluster.commands.envelope import COMMAND_HEADER_BYTES
+from smtpraft.cluster.base.envelope import COMMAND_HEADER_BYTES
+from smtpraft.cluster.base.settings import ENTRY_PAYLOAD_BYTES_MAX
 from smtpraft.cluster.network.transport import FRAME_BYTES_MAX
-from smtpraft.cluster.settings import ENTRY_PAYLOAD_BYTES_MAX
 from smtpraft.config import RANGES
 from smtpraft.fastlog import ENTRY_HEADER_BYTES
 from smtpraft.spool import commands

@@ -9,7 +9,7 @@ from typing import Final
 
 import pytest
 
-from smtpraft.cluster.commands import envelope
+from smtpraft.cluster.base import envelope
 from smtpraft.types import NodeId
 
 DATA: Final = Path(__file__).parents[1] / "data"

@@ -14,7 +14,7 @@ import pytest
 PACKAGE: Final = Path(__file__).parents[2] / "smtpraft"
 FILES_MAX: Final = 25
 
-BOTTOM: Final = {"types", "errors", "versions", "mailbox", "lineends", "hostdomain", "lane", "histogram"}
+BOTTOM: Final = {"types", "errors", "versions", "mail", "lane", "histogram"}
 LIBRARY: Final = {"consensus", "storage", "cluster", "fastlog", "config", *BOTTOM}
 
 # What each room may import of ours. A name that is missing here has no place in the house yet.
@@ -49,14 +49,25 @@ MAY_IMPORT: Final = {
     "types": set(),
     "errors": set(),
     "versions": {"errors"},
-    "mailbox": set(),
-    "lineends": set(),
-    "hostdomain": set(),
+    "mail": set(),
     "version": {"compiled"},
     "compiled": set(),
     "histogram": set(),
     "lane": set(),
 }
+
+CLUSTER_LAYERS: Final = (
+    "base",
+    "network",
+    "state",
+    "commands",
+    "membership",
+    "snapshot",
+    "upkeep",
+    "replication",
+    "operations",
+)
+"""The folders of `cluster/`, from the bottom up. Its own modules stand above all of them."""
 
 # Modules beside the rooms, and the room that each is part of.
 PART_OF: Final = {
@@ -146,6 +157,21 @@ def test_imports_point_down_the_page_only() -> None:
             if target != room and target not in MAY_IMPORT.get(room, set()):
                 wrong.append(f"{path.relative_to(PACKAGE.parent)}:{line}: {room} imports {module or 'smtpraft'}")
     assert wrong == []
+
+
+def test_the_folders_of_cluster_are_layers() -> None:
+    def layer(module: str) -> int:
+        folder = [*module.split("."), ""][1]
+        return CLUSTER_LAYERS.index(folder) if folder in CLUSTER_LAYERS else len(CLUSTER_LAYERS)
+
+    assert {path.parent.name for path in PACKAGE.glob("cluster/*/__init__.py")} == set(CLUSTER_LAYERS)
+    upwards = [
+        f"{path.relative_to(PACKAGE)}:{line}: {module}"
+        for path in PACKAGE.glob("cluster/*/*.py")
+        for line, module in imported(path)
+        if room_of(module) == "cluster" and layer(module) > CLUSTER_LAYERS.index(path.parent.name)
+    ]
+    assert upwards == []
 
 
 def test_every_room_has_a_place_in_the_house() -> None:

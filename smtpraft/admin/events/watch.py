@@ -12,7 +12,7 @@ from typing import Final
 
 from smtpraft.admin.events.feed import Feed
 from smtpraft.admin.events.moment import Moment
-from smtpraft.cluster.status import NodeStatus
+from smtpraft.cluster.base.status import NodeStatus
 from smtpraft.spool.types import Changes, MessageInfo
 
 LOOK_S: Final = 0.1

@@ -17,14 +17,14 @@ from smtpraft.cli.dns.nodes import Nodes, nodes_of, running
 from smtpraft.cli.dns.record import DnsRecord, RecordState, in_zone
 from smtpraft.client.api import ApiClient
 from smtpraft.client.exits import CommandError, Exit
+from smtpraft.client.local_node import own_nodes
 from smtpraft.client.output import print_json, print_rows, printable
-from smtpraft.client.own import own_nodes
-from smtpraft.cluster.network.addresses import is_loopback
+from smtpraft.cluster.base.addresses import is_loopback
 from smtpraft.config import Config, ConfigError, parse_listener
 from smtpraft.delivery.internet.resolver import Resolver
 from smtpraft.delivery.routes import MX, Routes
 from smtpraft.dkim.keys import read_keys
-from smtpraft.mailbox import canonical_domain
+from smtpraft.mail.mailbox import canonical_domain
 from smtpraft.node.advice import is_name_for_others
 from smtpraft.node.configuration import load_or_fail
 from smtpraft.node.signing import public_records

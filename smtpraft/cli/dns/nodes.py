@@ -8,10 +8,10 @@ from typing import Any
 
 from smtpraft.cli.dns.needed import MailHost
 from smtpraft.client.api import ApiClient, EndpointError
-from smtpraft.cluster.network.addresses import parse_advertise, parse_listen, parse_peers
+from smtpraft.cluster.base.addresses import parse_advertise, parse_listen, parse_peers
 from smtpraft.config import Config
 from smtpraft.delivery.internet.reserved import is_reserved
-from smtpraft.mailbox import canonical_domain
+from smtpraft.mail.mailbox import canonical_domain
 from smtpraft.node.advice import is_name_for_others
 from smtpraft.types import NodeId
 

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from smtpraft.cli.sendmail.addresses import read_list
-from smtpraft.mailbox import canonical_address, complete
+from smtpraft.mail.mailbox import canonical_address, complete
 
 _ENTRY: Final = re.compile(r'(?P<name>"[^"]*"(?:@[^\s:]+)?|[^\s:"]+)(?P<colon>\s*:)?(?P<targets>.*)', re.DOTALL)
 _PART: Final = re.compile(r'(?:[^",]|"(?:[^"\\]|\\.)*"?)+')

@@ -10,7 +10,7 @@ from __future__ import annotations
 import re
 from typing import Final, NamedTuple
 
-from smtpraft.mailbox import canonical_domain, repaired, split
+from smtpraft.mail.mailbox import canonical_domain, repaired, split
 
 _QUOTED: Final = r'"(?:[^"\\]|\\.){0,1000}+"'  # bounded: a quote that is never closed costs a look at what follows
 _TOKEN: Final = re.compile(

@@ -19,8 +19,8 @@ from typing import BinaryIO, Final, NamedTuple
 from smtpraft.cli.sendmail.addresses import read_list
 from smtpraft.cli.sendmail.aliases import expanded
 from smtpraft.client.exits import CommandError, Exit
-from smtpraft.lineends import crlf
-from smtpraft.mailbox import complete
+from smtpraft.mail.lineends import crlf
+from smtpraft.mail.mailbox import complete
 
 _BLOCK_BYTES: Final = 1024 * 1024
 _LONE_DOT: Final = re.compile(rb"(?:\A|\n)\.\r?\n")

@@ -21,14 +21,14 @@ from typing import BinaryIO
 from smtpraft._version import __version__
 from smtpraft.cli.sendmail.aliases import expanded, read_aliases
 from smtpraft.cli.sendmail.dialogue import converse
-from smtpraft.cli.sendmail.kept import DIRECTORY, keep, send_kept, waiting
+from smtpraft.cli.sendmail.maildrop import DIRECTORY, keep, send_kept, waiting
 from smtpraft.cli.sendmail.message import Author, compose, named, read_text
 from smtpraft.cli.sendmail.options import Request, read
 from smtpraft.cli.sendmail.servers import find_servers
 from smtpraft.cli.sendmail.submission import NotTaken, SubmissionReports, submit, verify
 from smtpraft.client.exits import CommandError, Exit
-from smtpraft.hostdomain import host_domain
-from smtpraft.mailbox import complete
+from smtpraft.mail.hostdomain import host_domain
+from smtpraft.mail.mailbox import complete
 
 
 def sendmail(words: Sequence[str]) -> int:

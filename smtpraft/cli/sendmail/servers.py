@@ -13,7 +13,7 @@ import os
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
-from smtpraft.client import own
+from smtpraft.client import local_node
 from smtpraft.client.exits import CommandError, Exit
 
 SERVERS_FILE: Final = "smtp-servers"
@@ -43,7 +43,7 @@ def find_servers(given: str, environ: Mapping[str, str]) -> tuple[list[Submissio
         CommandError: USAGE or CONFIG; what was named cannot be used.
     """
     named = _items(given or environ.get(SERVERS_VARIABLE, "") or _in_file())
-    nodes = own.own_nodes(None, environ)
+    nodes = local_node.own_nodes(None, environ)
     hostname = next((name for node in nodes if (name := node.setting("smtp.hostname")) != "localhost"), "localhost")
     if named:
         return [_server(text) for text in named], hostname
@@ -54,7 +54,7 @@ def find_servers(given: str, environ: Mapping[str, str]) -> tuple[list[Submissio
         for text in node.items("smtp.listen"):
             role, _, address = text.rpartition("=")
             if not _wants_login(role.strip(), address, has_certificate):
-                found.append(_server(own.dialled(address.strip()))._replace(proxied=proxied))
+                found.append(_server(local_node.dialled(address.strip()))._replace(proxied=proxied))
         if node.path is not None and os.path.exists(SOCKET_UNITS.format(node.path.stem)):
             found.insert(0, SubmissionServer("127.0.0.1", PORT_OF_SOCKET_UNIT, proxied))
     return found, hostname
@@ -69,7 +69,7 @@ def _wants_login(role: str, address: str, has_certificate: bool) -> bool:
 
 def _in_file() -> str:
     try:
-        text = (own.ETC / SERVERS_FILE).read_text("utf-8")
+        text = (local_node.ETC / SERVERS_FILE).read_text("utf-8")
     except OSError:
         return ""
     return ",".join(line.partition("#")[0] for line in text.splitlines())

@@ -21,7 +21,7 @@ from typing import Final, NamedTuple, Self
 from smtpraft.cli.sendmail.message import Mail
 from smtpraft.cli.sendmail.servers import SubmissionServer
 from smtpraft.client.exits import CommandError, Exit
-from smtpraft.mailbox import split
+from smtpraft.mail.mailbox import split
 
 CONNECT_S: Final = 10.0
 REPLY_S: Final = 60.0  # for each reply before the text, of the last server; the others are given

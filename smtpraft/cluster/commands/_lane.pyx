@@ -12,7 +12,7 @@ from __future__ import annotations
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
 from libc.stdint cimport uint8_t, uint32_t, uint64_t
 
-from smtpraft.cluster.clock import passed_s as machine_clock
+from smtpraft.cluster.base.clock import passed_s as machine_clock
 from smtpraft.fastlog import CorruptEntry
 
 cdef extern from "../../_fastlog.h" nogil:
@@ -22,7 +22,7 @@ cdef extern from "../../_fastlog.h" nogil:
     uint32_t load_u32(const uint8_t *)
     void store_u64(uint8_t *, uint64_t)
 
-cdef extern from "../_clock.h" nogil:
+cdef extern from "../base/_clock.h" nogil:
     double passed_s()
 
 cdef enum:

@@ -21,7 +21,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from smtpraft import fastlog
-from smtpraft.cluster.commands import envelope
+from smtpraft.cluster.base import envelope
 from smtpraft.cluster.commands.proposals import Proposals
 from smtpraft.types import NodeId
 

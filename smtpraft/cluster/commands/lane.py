@@ -17,9 +17,9 @@ from math import inf
 from typing import TYPE_CHECKING, Final, Protocol
 
 from smtpraft import fastlog, lane
-from smtpraft.cluster.clock import passed_s
-from smtpraft.cluster.commands import envelope
-from smtpraft.cluster.durations import Durations
+from smtpraft.cluster.base import envelope
+from smtpraft.cluster.base.clock import passed_s
+from smtpraft.cluster.base.durations import Durations
 
 _Done = Callable[[object, Exception | None], None]
 _Foreseen = Callable[[int], object]

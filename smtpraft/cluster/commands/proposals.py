@@ -28,10 +28,10 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-from smtpraft.cluster.clock import passed_s
-from smtpraft.cluster.commands import envelope
+from smtpraft.cluster.base import envelope
+from smtpraft.cluster.base.clock import passed_s
+from smtpraft.cluster.base.durations import COMMIT_BUCKETS_S, Durations
 from smtpraft.cluster.commands.lane import Lane
-from smtpraft.cluster.durations import COMMIT_BUCKETS_S, Durations
 from smtpraft.errors import Fatal, NotReplicated, OutcomeUnknown, Stopped
 from smtpraft.types import NodeId
 

@@ -12,11 +12,11 @@ import logging
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from smtpraft.cluster.clock import passed_s
+from smtpraft.cluster.base.clock import passed_s
+from smtpraft.cluster.base.settings import NodeOptions
 from smtpraft.cluster.membership.bootstrap import Founding
-from smtpraft.cluster.membership.members import Member, Members
 from smtpraft.cluster.network.transport import Transport
-from smtpraft.cluster.settings import NodeOptions
+from smtpraft.cluster.state.members import Member, Members
 from smtpraft.consensus import ConfState
 from smtpraft.storage import Facts, Identity, Standing
 from smtpraft.types import NodeId, node_order

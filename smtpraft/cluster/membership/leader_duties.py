@@ -11,14 +11,14 @@ from collections.abc import Callable
 from typing import Final
 
 from smtpraft import fastlog
-from smtpraft.cluster.clock import passed_s
-from smtpraft.cluster.commands.envelope import RAISE
-from smtpraft.cluster.heartbeats import Heartbeats
+from smtpraft.cluster.base.addresses import split_address
+from smtpraft.cluster.base.clock import passed_s
+from smtpraft.cluster.base.envelope import RAISE
 from smtpraft.cluster.membership.admission import Admission
-from smtpraft.cluster.membership.members import NO_DIRECTORY, KnownMembers, Member, encode_found
 from smtpraft.cluster.membership.roster import Roster
-from smtpraft.cluster.network.addresses import split_address
+from smtpraft.cluster.network.heartbeats import Heartbeats
 from smtpraft.cluster.network.transport import Transport
+from smtpraft.cluster.state.members import NO_DIRECTORY, KnownMembers, Member, encode_found
 from smtpraft.consensus import ChangeSingle, ChangeType, ConfChangeV2, ProgressState, ProposalDropped, RawNode, Role
 from smtpraft.types import NodeId
 

@@ -6,19 +6,19 @@ import logging
 from collections.abc import Callable, Mapping
 
 from smtpraft import fastlog
-from smtpraft.cluster.clock import passed_s
-from smtpraft.cluster.heartbeats import Heartbeats
+from smtpraft.cluster.base.clock import passed_s
+from smtpraft.cluster.base.settings import NodeOptions
 from smtpraft.cluster.membership.admission import Admission
 from smtpraft.cluster.membership.bootstrap import FRAME_FOUNDING
 from smtpraft.cluster.membership.leader_duties import LeaderDuties
-from smtpraft.cluster.membership.members import Changed, KnownMembers, Member, Members
 from smtpraft.cluster.membership.placement import PLACEMENT_QUESTIONS, Placement
 from smtpraft.cluster.membership.roster import Roster
 from smtpraft.cluster.network.distance import Distances
+from smtpraft.cluster.network.heartbeats import Heartbeats
 from smtpraft.cluster.network.rpc import FRAMES as REQUEST_FRAMES
 from smtpraft.cluster.network.rpc import Arguments, Handler, Requests
 from smtpraft.cluster.network.transport import Transport
-from smtpraft.cluster.settings import NodeOptions
+from smtpraft.cluster.state.members import Changed, KnownMembers, Member, Members
 from smtpraft.consensus import RawNode
 from smtpraft.errors import Removed
 from smtpraft.storage import Identity

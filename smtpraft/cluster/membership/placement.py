@@ -25,11 +25,11 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from smtpraft.cluster.heartbeats import Heartbeats
+from smtpraft.cluster.base.settings import NodeOptions
 from smtpraft.cluster.network.distance import Distances
+from smtpraft.cluster.network.heartbeats import Heartbeats
 from smtpraft.cluster.network.member_facts import Requester
 from smtpraft.cluster.network.rpc import Declined
-from smtpraft.cluster.settings import NodeOptions
 from smtpraft.consensus import RawNode, Role
 from smtpraft.consensus.config import ELECTION_RAFT
 from smtpraft.errors import NotReplicated, OutcomeUnknown

@@ -5,9 +5,9 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Mapping
 
-from smtpraft.cluster.heartbeats import Heartbeats
-from smtpraft.cluster.membership.members import Changed, Member
+from smtpraft.cluster.network.heartbeats import Heartbeats
 from smtpraft.cluster.network.transport import Transport
+from smtpraft.cluster.state.members import Changed, Member
 from smtpraft.consensus import ConfState, RawNode
 from smtpraft.types import NodeId
 

@@ -32,8 +32,8 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Final, Protocol, cast
 
+from smtpraft.cluster.base.addresses import format_address
 from smtpraft.cluster.network import sockets
-from smtpraft.cluster.network.addresses import format_address
 from smtpraft.cluster.network.handshake import (
     HANDSHAKE_TIMEOUT_S,
     Acceptor,

@@ -45,7 +45,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
-from smtpraft.cluster.level import LEVEL, UPGRADE
+from smtpraft.cluster.base.level import LEVEL, UPGRADE
 from smtpraft.errors import SmtpRaftError
 from smtpraft.types import NodeId, parse_node_id
 

@@ -12,7 +12,7 @@ from collections.abc import Container
 from dataclasses import dataclass, field
 from typing import Final, Protocol
 
-from smtpraft.cluster.network.addresses import Peer
+from smtpraft.cluster.base.addresses import Peer
 from smtpraft.cluster.network.connection import Connection
 from smtpraft.cluster.network.handshake import KEPT_CHANNELS, Channel, too_old
 from smtpraft.types import NodeId

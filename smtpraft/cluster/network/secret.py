@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from smtpraft.cluster.network.addresses import Peer, format_address, is_loopback
+from smtpraft.cluster.base.addresses import Peer, format_address, is_loopback
 from smtpraft.config import ConfigError
 
 log = logging.getLogger("smtpraft.cluster.secret")

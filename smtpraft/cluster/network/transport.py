@@ -23,8 +23,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Final, cast
 
+from smtpraft.cluster.base.addresses import Peer, format_address, is_explicit, parse_peer, source_for
 from smtpraft.cluster.network import tls
-from smtpraft.cluster.network.addresses import Peer, format_address, is_explicit, parse_peer, source_for
 from smtpraft.cluster.network.connection import CONTROL_BUFFER_BYTES_MAX, FRAME_REMOVED, Connection
 from smtpraft.cluster.network.handshake import (
     HANDSHAKE_TIMEOUT_S,

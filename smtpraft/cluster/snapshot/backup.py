@@ -14,11 +14,11 @@ from collections.abc import Callable
 from typing import Final
 
 from smtpraft import fastlog
-from smtpraft.cluster.machine import Skipped, StateMachine
-from smtpraft.cluster.membership.members import Members
-from smtpraft.cluster.sessions import Sessions
-from smtpraft.cluster.settings import NodeOptions
+from smtpraft.cluster.base.machine import Skipped, StateMachine
+from smtpraft.cluster.base.settings import NodeOptions
 from smtpraft.cluster.snapshot.format import FILE_HEADER, INFO_BYTES_MAX, SnapshotInfo, decode_file_header
+from smtpraft.cluster.state.members import Members
+from smtpraft.cluster.state.sessions import Sessions
 from smtpraft.errors import NewerFormat, SmtpRaftError
 from smtpraft.storage import Facts, HardState, RealDisk, Wal, adopt_directory
 

@@ -13,8 +13,8 @@ from collections.abc import Callable
 from concurrent.futures import Executor
 from typing import Final, TypeVar
 
-from smtpraft.cluster.clock import passed_s
-from smtpraft.cluster.durations import SNAPSHOT_BUCKETS_S, Durations
+from smtpraft.cluster.base.clock import passed_s
+from smtpraft.cluster.base.durations import SNAPSHOT_BUCKETS_S, Durations
 from smtpraft.cluster.snapshot.files import NO_SPACE, Part, SnapshotBroken, SnapshotFiles
 from smtpraft.cluster.snapshot.format import (
     CHUNK_BYTES_MAX,

@@ -16,8 +16,8 @@ from concurrent.futures import Executor
 from dataclasses import dataclass, field
 from typing import Final, Protocol
 
-from smtpraft.cluster.clock import passed_s
-from smtpraft.cluster.durations import SNAPSHOT_BUCKETS_S, Durations
+from smtpraft.cluster.base.clock import passed_s
+from smtpraft.cluster.base.durations import SNAPSHOT_BUCKETS_S, Durations
 from smtpraft.cluster.snapshot.format import Have, HaveState, SnapshotInfo, encode_begin, encode_chunk
 from smtpraft.fastlog import crc32c
 from smtpraft.types import NodeId

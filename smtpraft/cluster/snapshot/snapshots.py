@@ -27,14 +27,11 @@ from contextlib import asynccontextmanager
 from typing import Final, Protocol
 
 from smtpraft import fastlog
-from smtpraft.cluster.applier import Applier
-from smtpraft.cluster.durations import SNAPSHOT_BUCKETS_S, Durations
-from smtpraft.cluster.machine import Applied, StateMachine
+from smtpraft.cluster.base.durations import SNAPSHOT_BUCKETS_S, Durations
+from smtpraft.cluster.base.machine import Applied, StateMachine
+from smtpraft.cluster.base.settings import NodeOptions
 from smtpraft.cluster.network.handshake import Channel
 from smtpraft.cluster.network.transport import Transport
-from smtpraft.cluster.runtime import Runtime
-from smtpraft.cluster.sessions import Sessions
-from smtpraft.cluster.settings import NodeOptions
 from smtpraft.cluster.snapshot.files import MarkDamaged, SnapshotFiles
 from smtpraft.cluster.snapshot.format import (
     FRAME_SNAPSHOT_HAVE,
@@ -46,7 +43,10 @@ from smtpraft.cluster.snapshot.format import (
 )
 from smtpraft.cluster.snapshot.receiver import SnapshotReceiver
 from smtpraft.cluster.snapshot.sender import Copy, SendingRate, SnapshotConnection, SnapshotSender
-from smtpraft.cluster.upkeep.abstention import put_log_aside
+from smtpraft.cluster.state.applier import Applier
+from smtpraft.cluster.state.log_loss import put_log_aside
+from smtpraft.cluster.state.runtime import Runtime
+from smtpraft.cluster.state.sessions import Sessions
 from smtpraft.consensus import ConfState, Message, MessageType, RawNode, Role
 from smtpraft.consensus.messages import SnapshotMeta
 from smtpraft.errors import Fatal, SmtpRaftError

@@ -21,11 +21,11 @@ from concurrent.futures import Executor, Future
 from typing import Final
 
 from smtpraft import fastlog
-from smtpraft.cluster.applier import Applier
-from smtpraft.cluster.clock import passed_s
-from smtpraft.cluster.machine import StateMachine
-from smtpraft.cluster.settings import NodeOptions
+from smtpraft.cluster.base.clock import passed_s
+from smtpraft.cluster.base.machine import StateMachine
+from smtpraft.cluster.base.settings import NodeOptions
 from smtpraft.cluster.snapshot.snapshots import Snapshots
+from smtpraft.cluster.state.applier import Applier
 from smtpraft.cluster.upkeep.disk_health import DiskHealth
 from smtpraft.storage import Wal
 

@@ -19,13 +19,13 @@ from concurrent.futures import Executor, Future
 from enum import Enum
 from typing import Final
 
-from smtpraft.cluster.applier import Applier
-from smtpraft.cluster.heartbeats import NO_ROOM_BIT, Heartbeats
-from smtpraft.cluster.runtime import REAL, Runtime
-from smtpraft.cluster.settings import NodeOptions
+from smtpraft.cluster.base.settings import NodeOptions
+from smtpraft.cluster.network.heartbeats import NO_ROOM_BIT, Heartbeats
+from smtpraft.cluster.state.applier import Applier
+from smtpraft.cluster.state.runtime import REAL, Runtime
 from smtpraft.consensus import RawNode, Role
 from smtpraft.storage import WalWriter
-from smtpraft.storage.room import READ_ONLY, Room
+from smtpraft.storage.disk_space import READ_ONLY, Room
 from smtpraft.types import NodeId
 
 log = logging.getLogger("smtpraft.cluster.disk_health")

@@ -6,16 +6,16 @@ from collections.abc import Callable
 from concurrent.futures import Executor
 
 from smtpraft import fastlog
-from smtpraft.cluster.applier import Applier
-from smtpraft.cluster.heartbeats import Heartbeats
-from smtpraft.cluster.machine import StateMachine
-from smtpraft.cluster.settings import NodeOptions
+from smtpraft.cluster.base.machine import StateMachine
+from smtpraft.cluster.base.settings import NodeOptions
+from smtpraft.cluster.network.heartbeats import Heartbeats
 from smtpraft.cluster.snapshot.snapshots import Snapshots
+from smtpraft.cluster.state.applier import Applier
+from smtpraft.cluster.state.log_loss import Abstention
 from smtpraft.cluster.upkeep import retention
-from smtpraft.cluster.upkeep.abstention import Abstention
 from smtpraft.cluster.upkeep.compaction import Compaction
 from smtpraft.cluster.upkeep.disk_health import DiskHealth
-from smtpraft.cluster.upkeep.relief import Relief
+from smtpraft.cluster.upkeep.free_space import Relief
 from smtpraft.cluster.upkeep.scrubbing import Scrubbing
 from smtpraft.consensus import RawNode, Role
 from smtpraft.storage import Wal

@@ -20,7 +20,7 @@ from typing import Final
 import dns.rcode
 import dns.resolver
 
-from smtpraft.cluster.network.addresses import is_loopback
+from smtpraft.cluster.base.addresses import is_loopback
 from smtpraft.delivery.internet import message
 
 LIFETIME_S: Final = 10.0  # for an answer, all servers and repetitions together

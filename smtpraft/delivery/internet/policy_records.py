@@ -24,7 +24,7 @@ from typing import Final
 import msgspec
 
 from smtpraft.delivery.internet.policy import Mode, Policy
-from smtpraft.delivery.remembered import Remembered
+from smtpraft.delivery.records import Remembered
 from smtpraft.errors import SmtpRaftError
 from smtpraft.spool.records import RECORDS_MAX, Space
 

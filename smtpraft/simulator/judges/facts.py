@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Protocol
 
-from smtpraft.cluster.membership.members import Member
 from smtpraft.cluster.membership.roster import Roster
+from smtpraft.cluster.state.members import Member
 from smtpraft.consensus import RawNode
 from smtpraft.fastlog import Log
 from smtpraft.simulator.plan import Plan

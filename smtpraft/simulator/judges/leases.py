@@ -14,7 +14,7 @@ from collections.abc import Callable
 from typing import Final
 
 from smtpraft import fastlog
-from smtpraft.cluster.driver import Driver
+from smtpraft.cluster.replication.driver import Driver
 from smtpraft.consensus import Role
 from smtpraft.simulator.plan import Plan
 from smtpraft.simulator.timeline import MS, S

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Final
 
 import apsw
 
-from smtpraft.cluster.machine import Item, Skipped
-from smtpraft.cluster.sessions import Sessions
+from smtpraft.cluster.base.machine import Item, Skipped
+from smtpraft.cluster.state.sessions import Sessions
 from smtpraft.fastlog import ENTRY_NORMAL
 from smtpraft.simulator.spoolfile import close_as_it_is
 from smtpraft.simulator.violation import Violation

@@ -5,7 +5,7 @@ from __future__ import annotations
 from random import Random
 from typing import Final
 
-from smtpraft.cluster.machine import Command
+from smtpraft.cluster.base.machine import Command
 from smtpraft.simulator.cluster import Cluster
 from smtpraft.simulator.mail.client import MailClient
 from smtpraft.simulator.mail.destination import RemoteServer

@@ -56,7 +56,7 @@ from smtpraft.smtp.workers.frames import (
 )
 from smtpraft.smtp.workers.link import WorkerLine
 from smtpraft.smtp.workers.listeners import Listeners, close_listeners, open_listeners
-from smtpraft.smtp.workers.questions import NOBODY, Answering, People
+from smtpraft.smtp.workers.rpc import NOBODY, Answering, People
 from smtpraft.smtp.workers.worker import WorkerServer, share
 from smtpraft.spool.client import SubmissionCall
 from smtpraft.spool.types import Envelope, MessageId

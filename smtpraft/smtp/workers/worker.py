@@ -20,9 +20,9 @@ import msgspec
 from smtpraft.config import SmtpSettings
 from smtpraft.errors import OutcomeUnknown, Stopped
 from smtpraft.smtp.host import AnySession
-from smtpraft.smtp.parties import Client
 from smtpraft.smtp.server import SmtpServer
 from smtpraft.smtp.signing import SignerOf, without_keys
+from smtpraft.smtp.state import Client
 from smtpraft.smtp.workers.connection_counts import ConnectionCounts
 from smtpraft.smtp.workers.frames import (
     HEAD,
@@ -45,7 +45,7 @@ from smtpraft.smtp.workers.frames import (
     report_of,
 )
 from smtpraft.smtp.workers.link import WorkerLine
-from smtpraft.smtp.workers.questions import NodePeople
+from smtpraft.smtp.workers.rpc import NodePeople
 from smtpraft.spool.client import Submission, encode_message
 from smtpraft.spool.types import MessageId
 

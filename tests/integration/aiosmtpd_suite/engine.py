@@ -18,10 +18,10 @@ from smtpraft.config import ENGINE_AIOSMTPD, ENGINE_FAST, SmtpSettings
 from smtpraft.smtp.fast import CommandSession, FastSession
 from smtpraft.smtp.handler import MailHandler
 from smtpraft.smtp.host import AnySession
-from smtpraft.smtp.parties import Client, Transaction
 from smtpraft.smtp.rules import SessionRules, methods_of
 from smtpraft.smtp.server import SmtpServer
 from smtpraft.smtp.session import SmtpSession
+from smtpraft.smtp.state import Client, Transaction
 
 SIZE_BYTES_MAX = 2**25  # aiosmtpd: DATA_SIZE_DEFAULT
 LOOK_EVERY_S = 0.05

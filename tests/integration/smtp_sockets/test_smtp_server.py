@@ -131,7 +131,7 @@ async def test_two_listeners_and_a_failed_start(start_room: StartRoom) -> None:
 
 async def test_the_250_waits_for_the_commit(start_room: StartRoom, monkeypatch: pytest.MonkeyPatch) -> None:
     clock = Clock()
-    for name in sys.modules.keys() & {"smtpraft.smtp.fast", "smtpraft.smtp.front._front"}:  # these measure the wait
+    for name in sys.modules.keys() & {"smtpraft.smtp.fast", "smtpraft.smtp.fastpath._front"}:  # these measure the wait
         monkeypatch.setattr(sys.modules[name], "monotonic", clock.time)
     room = await start_room()
     room.shut_gate()

@@ -8,8 +8,8 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from contextlib import asynccontextmanager
 from typing import Any
 
+from smtpraft.cluster.base.addresses import Peer
 from smtpraft.cluster.network import tls
-from smtpraft.cluster.network.addresses import Peer
 from smtpraft.cluster.network.handshake import Acceptor, Channel, Dialler, NodeIdentity
 from smtpraft.cluster.network.transport import Transport
 from smtpraft.types import NodeId

@@ -15,8 +15,8 @@ from pathlib import Path
 import pytest
 
 from smtpraft import fastlog
+from smtpraft.cluster.base.addresses import Peer
 from smtpraft.cluster.network import connection, tls, transport
-from smtpraft.cluster.network.addresses import Peer
 from smtpraft.cluster.network.handshake import (
     Acceptor,
     Channel,
@@ -25,8 +25,8 @@ from smtpraft.cluster.network.handshake import (
     Reason,
     refusal,
 )
-from smtpraft.cluster.network.identify import NoAnswer, NodeAnswer, ask, encode_answer
 from smtpraft.cluster.network.transport import Transport
+from smtpraft.cluster.operations.identify import NoAnswer, NodeAnswer, ask, encode_answer
 from tests.fault.tap import Streams, Tap
 from tests.integration.clock import HOUR_S, Clock
 from tests.waiting import until

@@ -16,9 +16,9 @@ from dataclasses import replace
 import pytest
 
 from smtpraft import fastlog
+from smtpraft.cluster.base.addresses import Peer
 from smtpraft.cluster.network import connection as connection_module
 from smtpraft.cluster.network import transport as transport_module
-from smtpraft.cluster.network.addresses import Peer
 from smtpraft.cluster.network.handshake import Channel
 from smtpraft.types import NodeId
 from tests.integration.clock import HOUR_S, Clock

@@ -285,20 +285,20 @@ BANK: Final = (
     ),
     Bug(
         "read answered before it is applied here",
-        "cluster/reads.py",
+        "cluster/replication/reads.py",
         "            if index > applied_index:",
         "            if False:",
     ),
     # Node leases.
     Bug(
         "lease not fenced: a new leader does not wait for what its predecessor granted",
-        "cluster/lease.py",
+        "cluster/network/lease.py",
         "now > max(self._answered_at.get(node, 0.0), floor, known_at) + wait_s",
         "now > self._answered_at.get(node, 0.0) + wait_s",
     ),
     Bug(
         "lease counted from when it was granted",
-        "cluster/lease.py",
+        "cluster/network/lease.py",
         "        wait_s = self.lease_s * (100 + DRIFT_PERCENT) / 100",
         "        wait_s = self.lease_s / 2",
     ),
@@ -355,19 +355,19 @@ BANK: Final = (
     # What is stored in which order.
     Bug(
         "answers overtake the writes before them",
-        "cluster/appends.py",
+        "cluster/replication/appends.py",
         "        if not must_sync and not self._under_way:",
         "        if not must_sync:",
     ),
     Bug(
         "stale hard state: entries are written without it",
-        "cluster/appends.py",
+        "cluster/replication/appends.py",
         "        return Write(spans, entries.first, entries.last, hard_state, sync=True)",
         "        return Write(spans, entries.first, entries.last, None if entries else hard_state, sync=True)",
     ),
     Bug(
         "votes are not synced",
-        "cluster/appends.py",
+        "cluster/replication/appends.py",
         "        return Write(spans, entries.first, entries.last, hard_state, sync=True)",
         "        return Write(spans, entries.first, entries.last, hard_state, sync=bool(entries))",
     ),
@@ -381,13 +381,13 @@ BANK: Final = (
     ),
     Bug(
         "all of a long write is taken for done with its first piece",
-        "cluster/appends.py",
+        "cluster/replication/appends.py",
         "                submit(*before, _nothing)",
         "                submit(*before, done)\n                done = _nothing",
     ),
     Bug(
         "a piece says that more is committed than it brings",
-        "cluster/appends.py",
+        "cluster/replication/appends.py",
         "state._replace(commit=min(state.commit, to)) if state is not None else None",
         "state",
     ),
@@ -467,14 +467,14 @@ BANK: Final = (
     # Sessions and proposals.
     Bug(
         "a repeat is applied twice",
-        "cluster/sessions.py",
+        "cluster/state/sessions.py",
         "if session is None or seq < session.done_below or seq in session.done:",
         "if session is None:",
         quick=True,
     ),
     Bug(
         "a withdrawal is not remembered",
-        "cluster/sessions.py",
+        "cluster/state/sessions.py",
         "        if session is not None and seq >= session.done_below:\n            session.done.add(seq)",
         "        del session",
         needs="late-mail",
@@ -487,7 +487,7 @@ BANK: Final = (
     ),
     Bug(
         "the notes of the sessions are those before the batch",
-        "cluster/applier.py",
+        "cluster/state/applier.py",
         "        answers = self._apply_when_there_is_room(items, self._sessions.encode())",
         '        answers = self._apply_when_there_is_room(items, b"")',
     ),
@@ -520,7 +520,7 @@ BANK: Final = (
     ),
     Bug(
         "what nobody waits for is not applied until somebody does",
-        "cluster/applier.py",
+        "cluster/state/applier.py",
         "        elif now - self._lazy_since >= LAZY_S:\n            self._end_period(now)\n",
         "",
     ),

@@ -10,50 +10,50 @@ CLUSTER: Final = (
     # Node leases and heartbeats.
     Bug(
         "a lease counts from when the grant arrives",
-        "cluster/heartbeats.py",
+        "cluster/network/heartbeats.py",
         "                self.holder.granted(nonce, session)\n",
         "                self.holder.granted_by_quorum(now, session)\n",
     ),
     Bug(
         "leases are granted without contact to a majority",
-        "cluster/lease.py",
+        "cluster/network/lease.py",
         "        if not nonce or session is None or now - contact_at > self.grant_window_s:",
         "        if not nonce or session is None:",
     ),
     Bug(
         "a node that is being declared down gets another lease",
-        "cluster/lease.py",
+        "cluster/network/lease.py",
         "        if self._going_down.get(node) == session:\n            return 0\n",
         "",
         needs="pause",
     ),
     Bug(
         "a leader's own lease needs no majority",
-        "cluster/contact.py",
+        "cluster/replication/quorum_contact.py",
         "self._heartbeats.holder.granted_by_quorum(self._heartbeats.quorum_contact_at(now), session)",
         "self._heartbeats.holder.granted_by_quorum(now, session)",
     ),
     Bug(
         "a leader works before it knows what its predecessors left",
-        "cluster/contact.py",
+        "cluster/replication/quorum_contact.py",
         "        if leads and self._core.role is Role.LEADER and self.up_to_date:",
         "        if leads and self._core.role is Role.LEADER:",
     ),
     Bug(
         "a new leader grants leases for sessions that its log has ended",
-        "cluster/contact.py",
+        "cluster/replication/quorum_contact.py",
         "        return self._core.applied_index >= self.leader_started_index",
         "        return True",
     ),
     Bug(
         "contact is dated by the answer, not by the heartbeat",
-        "cluster/heartbeats.py",
+        "cluster/network/heartbeats.py",
         "max(self._contact_at.get(sender, 0.0), min(sent_at, now))",
         "now",
     ),
     Bug(
         "a lease to read lasts longer than the promises that it rests on",
-        "cluster/contact.py",
+        "cluster/replication/quorum_contact.py",
         "        return now - self._heartbeats.quorum_contact_at(now) < self._read_lease_s",
         "        return now - self._heartbeats.quorum_contact_at(now) < 2 * self._read_lease_s",
     ),
@@ -67,7 +67,7 @@ CLUSTER: Final = (
     # Cluster time.
     Bug(
         "a new leader stamps by its wall clock",
-        "cluster/clock.py",
+        "cluster/base/clock.py",
         "        if not self.known:\n            self.heard(int(self._wall() * 1000))",
         "        self.heard(int(self._wall() * 1000))",
         needs="wall-jump",
@@ -75,7 +75,7 @@ CLUSTER: Final = (
     # Members.
     Bug(
         "a change of members is reported as applied before the core has switched",
-        "cluster/driver.py",
+        "cluster/replication/driver.py",
         "        for changed in result.changes:\n            self.membership.change(changed)\n",
         "        for changed in result.changes:\n            self._loop.call_soon(self.membership.change, changed)\n",
         needs="membership",
@@ -104,7 +104,7 @@ CLUSTER: Final = (
     # Sessions and proposals.
     Bug(
         "commands count after the end of their session",
-        "cluster/sessions.py",
+        "cluster/state/sessions.py",
         "        session = self._by_id.pop(session_id, None)\n        if session is None:",
         "        session = self._by_id.get(session_id)\n"
         "        if session is None or session.node not in self._by_node:",
@@ -136,7 +136,7 @@ CLUSTER: Final = (
     ),
     Bug(
         "what is in the log is taken for committed",
-        "cluster/driver.py",
+        "cluster/replication/driver.py",
         "        self._commit_replies.look(self.entries, self.core.commit_index)",
         "        self._commit_replies.look(self.entries, self.entries.last_index)",
     ),

@@ -76,7 +76,7 @@ DISTANCE: Final = (
     # The quick election.
     Bug(
         "a killed leader is waited for",
-        "cluster/contact.py",
+        "cluster/replication/quorum_contact.py",
         "            self._core.report_gone(peer)\n",
         "",
         needs="drills",

@@ -6,12 +6,12 @@ from typing import Final
 
 from .bug import Bug
 
-_FRONT: Final = "smtp/front/_front.pyx"
-_CONTENT: Final = "smtp/front/_content.pxi"
-_LETTERS: Final = "smtp/front/_letters.pxi"
+_FRONT: Final = "smtp/fastpath/_front.pyx"
+_CONTENT: Final = "smtp/fastpath/_content.pxi"
+_LETTERS: Final = "smtp/fastpath/_payload.pxi"
 _LANE: Final = "cluster/commands/_lane.pyx"
-_ROUND: Final = "cluster/_round.pyx"
-_LEDGER: Final = "spool/_ledger.pyx"
+_ROUND: Final = "cluster/replication/_fastready.pyx"
+_LEDGER: Final = "spool/_fastapply.pyx"
 _PIPELINE: Final = "delivery/smtp/pipeline.py"
 
 LANE: Final = (

@@ -33,7 +33,7 @@ def check_loaded() -> None:
     loaded = {
         "front": server.Front is not None,
         "lane": lane.COMPILED,
-        "round": find_spec("smtpraft.cluster._round") is not None,
+        "round": find_spec("smtpraft.cluster.replication._fastready") is not None,
         "ledger": ledger.open_ledger(NodeId("n1")) is not None,
     }
     if missing := [part for part, is_there in loaded.items() if not is_there]:

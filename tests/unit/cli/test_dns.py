@@ -14,7 +14,7 @@ from smtpraft.cli.dns.nodes import nodes_of
 from smtpraft.cli.dns.record import DnsRecord, RecordState, in_zone
 from smtpraft.cli.dns.spf import Useless, unnamed
 from smtpraft.cli.entry import main
-from smtpraft.client import own
+from smtpraft.client import local_node
 from smtpraft.config import ClusterSettings, Config, NodeSettings, SmtpSettings
 from smtpraft.delivery.internet.resolver import Exchanger, Found, Kind
 from smtpraft.delivery.tls.demand import Tlsa
@@ -267,7 +267,7 @@ def test_a_node_without_a_name_for_others_is_told_to_take_one() -> None:
 def test_without_a_configuration_there_is_nothing_to_say(
     nobody: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(own, "ETC", tmp_path)
+    monkeypatch.setattr(local_node, "ETC", tmp_path)
     monkeypatch.setattr("os.environ", {})
     assert main(["dns", "--endpoints", nobody]) == 78
     assert "name the file of a node" in capsys.readouterr().err

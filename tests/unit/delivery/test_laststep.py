@@ -9,7 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from smtpraft.cluster.clock import passed_s
+from smtpraft.cluster.base.clock import passed_s
 from smtpraft.delivery import laststep
 
 HOUR_S = 3600.0

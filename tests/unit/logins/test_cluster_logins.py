@@ -15,7 +15,7 @@ from smtpraft.logins import cluster, passwords
 from smtpraft.logins.bans import FIRST_MS
 from smtpraft.logins.cluster import ClusterLogins
 from smtpraft.logins.conversation import LoginResult, Step
-from smtpraft.logins.guesses import A_DAY, A_MINUTE, Guesses
+from smtpraft.logins.failed_logins import A_DAY, A_MINUTE, Guesses
 from smtpraft.logins.hashing import Busy, Hashing
 from smtpraft.logins.node import NodeLogins
 from smtpraft.logins.users import UserError

@@ -9,7 +9,7 @@ import pytest
 from smtpraft.logins.bans import FIRST_MS, Ban
 from smtpraft.logins.cluster import ClusterLogins
 from smtpraft.logins.conversation import LoginResult
-from smtpraft.logins.guesses import Guesses
+from smtpraft.logins.failed_logins import Guesses
 from smtpraft.logins.users import AppPassword, Person
 from smtpraft.spool.records import Space
 

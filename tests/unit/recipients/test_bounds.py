@@ -6,7 +6,7 @@ import tracemalloc
 
 import pytest
 
-from smtpraft.recipients import book, mailstore
+from smtpraft.recipients import lookup, mailstore
 from smtpraft.recipients.expansion import REACHED_MAX
 from smtpraft.recipients.mailstore import KnownMailboxes
 from smtpraft.spool.recordclient import Records
@@ -28,7 +28,7 @@ async def test_an_alias_past_its_limit_is_expanded_once_until_it_changes(
 
 
 async def test_expansions_are_cached_up_to_a_size(records: Records, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(book, "EXPANSIONS_BYTES_MAX", 100_000)
+    monkeypatch.setattr(lookup, "EXPANSIONS_BYTES_MAX", 100_000)
     town = Town(records, Store("smtp"))
     targets = tuple(f"{number:0200}@example.com" for number in range(100))
     await town.alias("many@example.org", *targets)

@@ -12,9 +12,9 @@ import pytest
 from smtpraft.config import Config, SmtpSettings
 from smtpraft.errors import NotReplicated
 from smtpraft.recipients.aliases import Aliases
-from smtpraft.recipients.book import UNKNOWN, AddressBook
 from smtpraft.recipients.confirmed import UNCERTAIN, ConfirmedBook
-from smtpraft.recipients.found import RecipientAnswer
+from smtpraft.recipients.lookup import UNKNOWN, AddressBook
+from smtpraft.recipients.result import RecipientAnswer
 from smtpraft.spool import records as table
 from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.recordclient import Records

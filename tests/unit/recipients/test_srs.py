@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smtpraft.mailbox import canonical_domain
+from smtpraft.mail.mailbox import canonical_domain
 from smtpraft.recipients.srs import DAY_MS, VALID_DAYS, Expired, original, rewritten
 from smtpraft.smtp.command import parse_path
 from smtpraft.smtp.policy import names_route

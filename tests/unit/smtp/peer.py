@@ -8,10 +8,10 @@ from typing import Any
 
 from smtpraft.config import SmtpSettings
 from smtpraft.dkim.keys import DkimKey
-from smtpraft.smtp.parties import COMMIT_BYTES_PER_S
 from smtpraft.smtp.policy import STRANGER
 from smtpraft.smtp.server import SmtpServer
 from smtpraft.smtp.signing import SignerOf, without_keys
+from smtpraft.smtp.state import COMMIT_BYTES_PER_S
 from smtpraft.spool.client import Submission
 from smtpraft.spool.types import Envelope, MessageId
 

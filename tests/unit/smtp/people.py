@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 from smtpraft.logins.conversation import LoginResult, Step
-from smtpraft.recipients.found import RecipientAnswer
+from smtpraft.recipients.result import RecipientAnswer
 
 ANN = "ann@mx.test"
 PASSWORD = b"correct horse"

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from smtpraft.recipients.found import RecipientAnswer
+from smtpraft.recipients.result import RecipientAnswer
 from smtpraft.spool.types import Envelope
 
 from .peer import Peer, codes

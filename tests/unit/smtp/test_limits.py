@@ -9,19 +9,19 @@ from typing import Any
 import pytest
 
 from smtpraft.smtp.memory import Loan
-from smtpraft.smtp.parties import (
+from smtpraft.smtp.rules import (
+    ERRORS_MAX,
+    JUNK_COMMANDS_MAX,
+    OVERDUE_COMMIT_S,
+    RECIPIENTS_REFUSED_MAX,
+)
+from smtpraft.smtp.state import (
     CONTENT_WAIT_S,
     DATA_BYTES_PER_S_MIN,
     DATA_GRACE_S,
     LINGER_S,
     MEMORY_WAIT_S,
     STRESS_TIMEOUT_S,
-)
-from smtpraft.smtp.rules import (
-    ERRORS_MAX,
-    JUNK_COMMANDS_MAX,
-    OVERDUE_COMMIT_S,
-    RECIPIENTS_REFUSED_MAX,
 )
 
 from .peer import MAIL, RCPT, Peer, codes

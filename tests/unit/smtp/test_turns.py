@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from smtpraft.cluster.network.turns import PASS_S, TURN_S, LoopBudget
-from smtpraft.recipients.found import RecipientAnswer
+from smtpraft.recipients.result import RecipientAnswer
 
 from .peer import MAIL, FakeTransport, Peer, codes
 from .people import People

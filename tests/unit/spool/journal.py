@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterable, Sequence
 
 import apsw
 
-from smtpraft.cluster.level import LEVEL
-from smtpraft.cluster.machine import Command, Item, NodeDown, NodeUp, Raised, Skipped
+from smtpraft.cluster.base.level import LEVEL
+from smtpraft.cluster.base.machine import Command, Item, NodeDown, NodeUp, Raised, Skipped
 from smtpraft.errors import NotReplicated
 from smtpraft.fastlog import Compacted
 from smtpraft.spool import commands

@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given, note, settings
 from hypothesis import strategies as st
 
-from smtpraft.cluster.machine import Item
+from smtpraft.cluster.base.machine import Item
 from smtpraft.spool import commands, queue
 from smtpraft.spool.errors import SpoolFull, SpoolNewer, SpoolUnusable
 from smtpraft.spool.machine import SpoolMachine

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from smtpraft.cluster.machine import Applied, Item
+from smtpraft.cluster.base.machine import Applied, Item
 from smtpraft.spool import commands
 from smtpraft.spool.commands import Refusal
 from smtpraft.spool.types import (
@@ -464,7 +464,7 @@ def test_what_others_own_is_not_told(bench: Bench, told: list[Changes]) -> None:
 
 
 def test_too_much_to_tell_is_read_again(bench: Bench, told: list[Changes], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("smtpraft.spool.touched.CHANGES_MAX", 2)
+    monkeypatch.setattr("smtpraft.spool.changes.CHANGES_MAX", 2)
     monkeypatch.setattr("smtpraft.spool.queue.CHANGES_MAX", 2)
     messages = [bench.accept(node=B) for _ in range(3)]
     bench.down(B, A)

@@ -19,7 +19,7 @@ from smtpraft.errors import Stopped
 from smtpraft.fastlog import ENTRY_NORMAL, Log
 from smtpraft.storage import HardState, RealDisk, Wal, WalCorrupt, WalFailed, WalWriter, begin_writing
 from smtpraft.storage.fastwriter import COMPILED, CompiledWalWriter
-from smtpraft.storage.promises import BEHIND_MAX, SLOT_BYTES, decode_promise
+from smtpraft.storage.hard_state_copy import BEHIND_MAX, SLOT_BYTES, decode_promise
 from tests.waiting import until
 
 CLUSTER = b"0123456789abcdef"

@@ -10,8 +10,8 @@ import pytest
 
 from smtpraft.fastlog import ENTRY_NORMAL, Log, encode_entries
 from smtpraft.storage import HardState, Recovery, Wal, WalCorrupt
+from smtpraft.storage.hard_state_copy import BEHIND_MAX, SLOT_BYTES, Promise, Promises, decode_promise, encode_promise
 from smtpraft.storage.healing import DAMAGED_SUFFIX
-from smtpraft.storage.promises import BEHIND_MAX, SLOT_BYTES, Promise, Promises, decode_promise, encode_promise
 from smtpraft.storage.segments.spares import LOST_SUFFIX
 from smtpraft.storage.simdisk import DiskOperation, PowerCut, PowerLoss, SimulatedDisk
 

@@ -7,10 +7,10 @@ import asyncio
 import pytest
 
 from smtpraft import fastlog
-from smtpraft.cluster.commands import envelope
+from smtpraft.cluster.base import envelope
 from smtpraft.cluster.commands.commit_replies import CommitReplies
 from smtpraft.cluster.commands.proposals import Proposals
-from smtpraft.cluster.membership.members import Member, encode_found
+from smtpraft.cluster.state.members import Member, encode_found
 from smtpraft.errors import Fatal, NotReplicated, OutcomeUnknown
 from smtpraft.types import NodeId
 

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from smtpraft.cluster.commands import envelope
+from smtpraft.cluster.base import envelope
 from smtpraft.cluster.commands.proposals import OPEN_RETRY_S, REPEAT_BYTES_MAX, Proposals
 from smtpraft.errors import NotReplicated, OutcomeUnknown, Stopped
 from smtpraft.types import NodeId

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from smtpraft.cluster.network.addresses import Peer
+from smtpraft.cluster.base.addresses import Peer
 from smtpraft.cluster.network.connection import ROUND_TRIPS_KEPT
 from smtpraft.cluster.network.distance import LOOK_EVERY_S, Distances, advised_timeout_ms, is_far
 from smtpraft.cluster.network.link import Link, PeerStats

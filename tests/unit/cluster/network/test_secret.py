@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from smtpraft.cluster.network.addresses import Peer
+from smtpraft.cluster.base.addresses import Peer
 from smtpraft.cluster.network.secret import SECRET_BYTES_MAX, check_secret_policy, read_secret
 from smtpraft.config import ConfigError
 from smtpraft.types import NodeId

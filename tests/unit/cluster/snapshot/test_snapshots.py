@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smtpraft.cluster.machine import Applied, Item
+from smtpraft.cluster.base.machine import Applied, Item
 from smtpraft.cluster.snapshot import files as snapshot_files
 from smtpraft.cluster.snapshot.files import MarkDamaged, SnapshotBroken, SnapshotFiles
 from smtpraft.cluster.snapshot.format import (

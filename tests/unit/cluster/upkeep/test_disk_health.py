@@ -8,11 +8,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from smtpraft.cluster.heartbeats import NO_ROOM_BIT
-from smtpraft.cluster.settings import NodeOptions
+from smtpraft.cluster.base.settings import NodeOptions
+from smtpraft.cluster.network.heartbeats import NO_ROOM_BIT
 from smtpraft.cluster.upkeep.disk_health import QUICK_FOR_S, DiskHealth, DiskState
 from smtpraft.consensus import Role
-from smtpraft.storage.room import BALLAST_BYTES, BALLAST_FILE, Ballast, Room
+from smtpraft.storage.disk_space import BALLAST_BYTES, BALLAST_FILE, Ballast, Room
 from smtpraft.storage.writer import WriteTimes
 from smtpraft.types import NodeId
 

@@ -8,13 +8,13 @@ import pytest
 from hypothesis import given, seed
 from hypothesis import strategies as st
 
-from smtpraft import lineends
 from smtpraft.cli.sendmail.addresses import read_list
 from smtpraft.cli.sendmail.message import Author, compose
 from smtpraft.delivery.content import asciiheader, header, lines, mime
 from smtpraft.delivery.content.mime import ContentLimits, fitted
 from smtpraft.dkim import author
 from smtpraft.dkim.canonical import relaxed_text
+from smtpraft.mail import lineends
 from tests.fuzz.growth import peak_bytes
 
 SEVEN_BIT = ContentLimits(eight_bit=True, utf8_header=True)

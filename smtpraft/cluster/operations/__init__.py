@@ -1,0 +1,1 @@
+"""Operations on a running driver: joining, membership changes, leadership transfer and status."""

@@ -1,0 +1,56 @@
+"""Handing leadership over, as a leader does it that is asked to; and waiting for what a node's turns bring about."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Final
+
+from smtpraft.consensus import Role
+from smtpraft.errors import SmtpRaftError
+from smtpraft.types import NodeId
+
+if TYPE_CHECKING:
+    from smtpraft.cluster.replication.driver import Driver
+
+TRANSFER_S: Final = 1.0
+
+
+async def hand_over(driver: Driver, to: NodeId | None) -> NodeId | None:
+    """Hand leadership to `to`, or to the furthest peer with a quick disk; return whom, None if nobody took it.
+
+    Bounded by `TRANSFER_S`; proposals made meanwhile wait and are not lost.
+
+    Raises:
+        SmtpRaftError: this node does not lead, or `to` is no other reachable member.
+    """
+    core = driver.core
+    if core.role is not Role.LEADER:
+        advice = f"{core.leader_id} does; ask there" if core.leader_id else "and knows no leader; try again later"
+        raise SmtpRaftError(f"node {driver.id} does not lead, {advice}")
+    matched = {
+        node: row.match_index
+        for node, row in core.status().progress.items()
+        if node != driver.id and not row.is_learner and driver.transport.connected(node)
+    }
+    if to is None:
+        beats, limit_ms = driver.heartbeats, driver.options.election_timeout_ms // 2
+        slow = {node for node, lag_ms in beats.disk_lag_ms.items() if lag_ms >= limit_ms} | set(beats.short_of_room)
+        to = max(matched, key=lambda node: (node not in slow, matched[node]), default=None)
+    elif to not in matched:
+        raise SmtpRaftError(f"{to} is no other reachable member of this cluster")
+    if to is None:
+        return None
+    target = to
+    driver.guard(lambda: core.transfer_leader(target))
+    return target if await wait_until(driver, lambda: core.role is not Role.LEADER, TRANSFER_S) else None
+
+
+async def wait_until(driver: Driver, condition: Callable[[], bool], timeout_s: float) -> bool:
+    """Look at `condition` after every turn; return whether it came true in time."""
+    deadline = driver.now() + timeout_s
+    while not condition():
+        if driver.now() >= deadline or not driver.running:
+            return False
+        await asyncio.shield(driver.next_turn())
+    return True

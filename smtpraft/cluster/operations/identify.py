@@ -1,0 +1,127 @@
+"""Ask whoever listens at an address who it is, and of which cluster; both sides prove that they know the secret.
+
+A new node asks so before it has a cluster, and a leader asks so before it admits a node. The answer is one frame of
+type 243 on the connection that asked, MessagePack: `NodeAnswer`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import ssl
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from smtpraft._version import __version__
+from smtpraft.cluster.base.addresses import format_address
+from smtpraft.cluster.network import tls
+from smtpraft.cluster.network.handshake import HANDSHAKE_TIMEOUT_S, Asker, HandshakeRefused, NodeIdentity, Reason
+from smtpraft.cluster.state.members import Row, rows_of
+from smtpraft.errors import SmtpRaftError
+from smtpraft.fastlog import CorruptFrame, FrameDecoder, encode_frame
+
+if TYPE_CHECKING:
+    from smtpraft.cluster.replication.driver import Driver
+
+FRAME_ANSWER: Final = 243
+ANSWER_BYTES_MAX: Final = 1024 * 1024
+READ_BYTES: Final = 65_536
+
+
+class NoAnswer(SmtpRaftError):
+    """Nobody there, nobody that belongs to us, or nobody that can say; the text says which."""
+
+
+class NodeAnswer(msgspec.Struct, frozen=True):
+    """What a node says of itself and of its cluster. `members` is empty if it knows none."""
+
+    node: str
+    cluster_id: bytes
+    cluster_name: str
+    incarnation: int
+    takes_part: bool
+    release: str
+    members: list[Row] = []
+    voters: list[str] = []
+
+
+def describe(driver: Driver) -> NodeAnswer:
+    """Return what a node says of itself."""
+    admission, options = driver.membership.admission, driver.options
+    return NodeAnswer(
+        driver.id,
+        options.cluster_id,
+        options.cluster_name,
+        admission.incarnation,
+        admission.taking_part,
+        __version__,
+        rows_of(driver.membership.roster.members.values() if admission.taking_part else ()),
+        list(driver.core.conf_state.voters),
+    )
+
+
+def encode_answer(answer: NodeAnswer) -> bytes:
+    """Return the frame that answers."""
+    return encode_frame(FRAME_ANSWER, msgspec.msgpack.encode(answer))
+
+
+async def ask(identity: NodeIdentity, host: str, port: int, timeout_s: float = HANDSHAKE_TIMEOUT_S) -> NodeAnswer:
+    """Return what the node at `host:port` says; `identity` is ours, its cluster id may be any.
+
+    Raises:
+        NoAnswer: it says why.
+    """
+    address = format_address(host, port)
+    try:
+        async with asyncio.timeout(timeout_s):
+            if identity.secret is not None:
+                try:
+                    return await _ask_once(identity, host, port, tls.dial(required=identity.requires_tls))
+                except HandshakeRefused as refused:
+                    if refused.reason is not Reason.TLS_DECLINED:
+                        raise
+            return await _ask_once(identity, host, port, None)
+    except TimeoutError:
+        raise NoAnswer(f"no answer from {address} within {timeout_s:g} s") from None
+    except ssl.SSLError as error:
+        raise NoAnswer(f"{address} answers what no node answers: {tls.describe_error(error)}") from None
+    except OSError as error:
+        raise NoAnswer(f"no answer from {address}: {error.strerror or error}") from None
+    except HandshakeRefused as refused:
+        raise NoAnswer(f"{address} refuses: {refused.text}") from None
+    except (CorruptFrame, msgspec.DecodeError) as error:
+        raise NoAnswer(f"{address} answers what no node answers: {error}") from None
+
+
+async def _ask_once(identity: NodeIdentity, host: str, port: int, stream: tls.TlsStream | None) -> NodeAnswer:
+    reader, writer = await asyncio.open_connection(host, port)
+    try:
+        return await _converse(Asker(identity), stream, reader, writer)
+    finally:
+        writer.close()
+        with contextlib.suppress(OSError):
+            await writer.wait_closed()
+
+
+async def _converse(
+    asker: Asker, stream: tls.TlsStream | None, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+) -> NodeAnswer:
+    writer.write((stream or asker).start())
+    while asker.established is None:
+        data = await reader.read(READ_BYTES)
+        if not data:
+            raise ConnectionResetError("it closed the connection; a node of an older release cannot answer")
+        if answer := asker.receive(data) if stream is None else stream.shake_hands(asker, data):
+            writer.write(answer)
+    decoder = FrameDecoder(ANSWER_BYTES_MAX)
+    data = asker.established.rest
+    while True:
+        for kind, head, _ in decoder.feed(data) if data else ():
+            if kind == FRAME_ANSWER:
+                return msgspec.msgpack.decode(head, type=NodeAnswer)
+        data = await reader.read(READ_BYTES)
+        if not data:
+            raise ConnectionResetError("it closed the connection without an answer")
+        if stream is not None:
+            data = stream.decrypt(data)

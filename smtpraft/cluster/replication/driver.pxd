@@ -1,0 +1,73 @@
+# Cython types for driver.py. The pure-Python implementation does not use this file.
+
+import cython
+
+from smtpraft.cluster.replication.appends cimport Appends
+from smtpraft.cluster.state.applier cimport Applier, Batch
+from smtpraft.cluster.base.clock cimport StampClock
+from smtpraft.cluster.commands.commit_replies cimport CommitReplies
+from smtpraft.cluster.commands.proposals cimport Proposals
+from smtpraft.cluster.commands.forwarding cimport Proposing
+from smtpraft.cluster.replication.quorum_contact cimport Contact
+from smtpraft.cluster.network.heartbeats cimport Heartbeats
+from smtpraft.cluster.replication.inbound cimport Inbound
+from smtpraft.cluster.network.acknowledging cimport Acknowledging
+from smtpraft.cluster.network.outbound cimport Outbound
+from smtpraft.cluster.replication.reads cimport Reads
+from smtpraft.consensus.messages cimport Message, Output
+from smtpraft.consensus.rawnode cimport RawNode
+
+
+cdef class Driver:
+    cdef dict __dict__  # holds the attributes that the hot path does not use
+    cdef public object options
+    cdef public object id
+    cdef public object now
+    cdef public object failed
+    cdef public object entries
+    cdef public object writer
+    cdef public object transport
+    cdef public object membership
+    cdef public object disk
+    cdef public RawNode core
+    cdef public Proposals proposals
+    cdef public Reads reads
+    cdef public StampClock clock
+    cdef public Applier applier
+    cdef public Heartbeats heartbeats
+    cdef public Contact contact
+    cdef public double leader_since
+    cdef public double stand_aside_until
+    cdef public double loop_lag_s
+    cdef public Appends _appends
+    cdef public Acknowledging _acknowledging
+    cdef public CommitReplies _commit_replies
+    cdef public Inbound _inbound
+    cdef public Outbound _outbound
+    cdef public Proposing _proposing
+    cdef public object _loop
+    cdef public object _round
+    cdef public object _role
+    cdef public object _applying
+    cdef public object _turned
+    cdef public object _tick_handle
+    cdef public bint _running
+    cdef public bint _turning
+    cdef public bint _turn_wanted
+    cdef public double _next_tick
+    cdef public double _next_judgement
+    cdef public double _next_sweep
+
+    cdef _tell_turned(self)
+    cpdef frames_received(self, object peer, list frames)
+    cpdef guard(self, object act)
+    cdef _take_in(self, object act)
+    cpdef _do_now(self)
+    cpdef want_turn(self)
+    @cython.locals(output=Output, message=Message)
+    cpdef _do_ready(self)
+    cpdef bint _waits_for_disk(self) except -1
+    cdef _answer(self)
+    cpdef _apply(self, Message message)
+    cpdef step(self, Message message)
+    cpdef _send(self, Message message)

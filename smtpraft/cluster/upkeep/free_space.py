@@ -1,0 +1,73 @@
+"""Frees disk space automatically when the disk fills up, starting with the least valuable data.
+
+nearly full     all spare segments but one; `compaction` also drops the entries that are applied and synced
+mail refused    damaged files that are kept for inspection, and free pages in the state machine's files
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from concurrent.futures import Executor, Future
+from typing import Final
+
+from smtpraft.cluster.base.clock import passed_s
+from smtpraft.cluster.base.machine import StateMachine
+from smtpraft.cluster.state.applier import Applier
+from smtpraft.cluster.upkeep.disk_health import DiskHealth
+from smtpraft.storage import Wal
+
+log = logging.getLogger("smtpraft.cluster.upkeep.relief")
+
+SPARES_MIN: Final = 1  # keeps votes and deliveries going if another process takes the last free space
+EVERY_S: Final = 5.0
+SHRINK_EVERY_S: Final = 60.0  # shrinking rewrites a database
+
+
+class Relief:
+    """Frees one node's disk space. Called on the event loop; the work runs on `files` and on the apply thread."""
+
+    def __init__(
+        self,
+        disk: DiskHealth,
+        wal: Wal,
+        machine: StateMachine,
+        applier: Applier,
+        files: Executor,
+        *,
+        clock: Callable[[], float] = passed_s,
+    ) -> None:
+        self._clock = clock
+        self._disk = disk
+        self._wal = wal
+        self._machine = machine
+        self._applier = applier
+        self._files = files
+        self._at = self._shrink_at = 0.0
+        self._limited = False
+        self._work: Future[None] | None = None
+
+    def sweep(self) -> None:
+        """Free space if the disk is nearly full, or restore the spares once it is not. Call this periodically."""
+        now = self._clock()
+        if now < self._at or (self._work is not None and not self._work.done()):
+            return
+        nearly_full, full = self._disk.nearly_full, self._disk.short_of_room
+        if not nearly_full and not self._limited:
+            return
+        self._at = now + EVERY_S
+        self._limited = nearly_full
+        spares = None if not nearly_full else 0 if self._applier.waiting_for_room else SPARES_MIN
+        self._work = self._files.submit(self._give_back, spares, full)
+        shrink = getattr(self._machine, "give_back_room", None)
+        if full and shrink is not None and now >= self._shrink_at:
+            self._shrink_at = now + SHRINK_EVERY_S
+            self._applier.run(shrink)
+
+    def _give_back(self, spares: int | None, full: bool) -> None:
+        try:
+            self._wal.limit_spares(spares)
+            if full:
+                self._wal.forget_damaged()
+        except OSError as error:
+            log.warning("could not give room back error=%s", error)

@@ -1,0 +1,97 @@
+"""A conversation whose side here is a coroutine: it asks, and returns when it is certain who the client is."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import Any, Final, TypeAlias
+
+from smtpraft.errors import SmtpRaftError
+from smtpraft.logins.conversation import LoginResult, Step
+from smtpraft.logins.scram import Malformed
+from smtpraft.logins.users import NAME_BYTES_MAX
+
+log = logging.getLogger("smtpraft.logins.talk")
+
+Ask: TypeAlias = Callable[[bytes], Awaitable[bytes]]
+"""Sends a challenge, returns the client's answer."""
+Side: TypeAlias = Callable[[bytes | None, Ask], Coroutine[None, None, Step]]
+"""Gets what the client said first, or None. May raise Malformed, or a SmtpRaftError: nobody can say now."""
+
+MESSAGE_BYTES_MAX: Final = 4096
+"""Of one SASL message. PLAIN needs 767 at most (RFC 4616 §2); in base64 it must fit a line of Dovecot's protocol."""
+
+WRONG = Step(LoginResult.WRONG)
+BANNED = "banned"
+MALFORMED = Step(LoginResult.MALFORMED)
+UNAVAILABLE = Step(LoginResult.UNAVAILABLE)
+
+
+def refused(client: str, name: str, reason: str) -> Step:
+    """Return that nobody is let in, and log why: the client is not told.
+
+    A name that is no address is left out: it may be a password in the wrong field.
+    """
+    log.info("login refused client=%s user=%r reason=%r", client, name[:NAME_BYTES_MAX] if "@" in name else "", reason)
+    return WRONG
+
+
+class Talk:
+    """See `conversation.Conversation`."""
+
+    def __init__(self, side: Side, tasks: set[asyncio.Task[Any]], on_malformed: Callable[[], None]) -> None:
+        """The conversation's task is kept in `tasks`, whose owner may cancel it.
+
+        `on_malformed` is called if the client sends a message that is malformed or too long.
+        """
+        self._on_malformed = on_malformed
+        self._side = side
+        self._tasks = tasks
+        self._task: asyncio.Task[None] | None = None
+        self._answer: asyncio.Future[bytes] | None = None
+        self._heard: Callable[[Step], None]
+
+    def hear(self, response: bytes | None, heard: Callable[[Step], None]) -> None:
+        """See `conversation.Conversation`."""
+        self._heard = heard
+        if self._task is None:
+            self._task = asyncio.get_running_loop().create_task(self._run(response), name="login")
+            self._tasks.add(self._task)
+            self._task.add_done_callback(self._tasks.discard)
+        else:
+            assert self._answer is not None, "the client was asked nothing"
+            if not self._answer.done():
+                self._answer.set_result(response or b"")
+
+    def end(self) -> None:
+        """See `conversation.Conversation`. A guess that is being judged is judged, and counts."""
+        if self._answer is not None and not self._answer.done():
+            self._answer.cancel()
+
+    async def _ask(self, challenge: bytes) -> bytes:
+        self._answer = asyncio.get_running_loop().create_future()
+        self._heard(Step(LoginResult.CHALLENGE, challenge))
+        answer = await self._answer
+        _check_size(answer)
+        return answer
+
+    async def _run(self, response: bytes | None) -> None:
+        try:
+            _check_size(response or b"")
+            step = await self._side(response, self._ask)
+        except Malformed:
+            self._on_malformed()
+            step = MALFORMED
+        except SmtpRaftError as error:
+            log.warning("no login now reason=%r", error)
+            step = UNAVAILABLE
+        except Exception:
+            log.exception("no login now")
+            step = UNAVAILABLE
+        self._heard(step)
+
+
+def _check_size(message: bytes) -> None:
+    if len(message) > MESSAGE_BYTES_MAX:
+        raise Malformed("the message is too long")

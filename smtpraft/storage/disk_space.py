@@ -1,0 +1,95 @@
+"""Free space of a data directory, and a ballast file that is deleted when the disk fills up.
+
+On a completely full disk, mail can be neither delivered nor deleted: the queue's database needs space to record that a
+message is gone. The ballast file reserves that space. It is deleted when the disk is full, and recreated afterwards.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Final
+
+log = logging.getLogger("smtpraft.storage.room")
+
+BALLAST_FILE: Final = "ballast"
+BALLAST_BYTES: Final = 8 * 1024 * 1024
+THROW_OFF_BYTES: Final = 256 * 1024
+READ_ONLY: Final = "the file system is read-only"
+INODES_MIN: Final = 64  # Rolling the log, the database and a snapshot with its parts each need a few.
+
+
+@dataclass(frozen=True, slots=True)
+class Room:
+    """The free space of a file system at one moment."""
+
+    free_bytes: int
+    free_inodes: int
+    read_only: bool
+
+    def short_of(self, reserve_bytes: int) -> str:
+        """Return the reason why there is no space for new mail, or "" if there is enough."""
+        if self.read_only:
+            return READ_ONLY
+        if self.free_bytes < reserve_bytes:
+            return f"{self.free_bytes} bytes are free, {reserve_bytes} are kept in reserve"
+        if self.free_inodes < INODES_MIN:
+            return f"{self.free_inodes} inodes are free, {INODES_MIN} are kept in reserve"
+        return ""
+
+
+def look(directory: str) -> Room:
+    """Return the space available to this process. Blocks for as long as the disk does.
+
+    Raises:
+        OSError: the directory cannot be examined.
+    """
+    found = os.statvfs(directory)
+    # A file system that allocates inodes on demand reports a total of zero.
+    inodes = found.f_favail if found.f_files else INODES_MIN
+    return Room(found.f_bavail * found.f_frsize, inodes, bool(found.f_flag & os.ST_RDONLY))
+
+
+class Ballast:
+    """The ballast file of one data directory. Not thread-safe."""
+
+    def __init__(self, directory: str) -> None:
+        self._path = f"{directory}/{BALLAST_FILE}"
+        self._there = os.path.exists(self._path)
+
+    def trim(self, room: Room, reserve_bytes: int) -> None:
+        """Delete the ballast if the disk is almost full, or recreate it once there is ample space again."""
+        if self._there and room.free_bytes < THROW_OFF_BYTES:
+            with suppress(OSError):
+                os.unlink(self._path)
+                self._there = False
+                log.warning("threw off the ballast path=%s bytes=%d", self._path, BALLAST_BYTES)
+        elif not self._there and room.free_bytes > 2 * reserve_bytes + BALLAST_BYTES and not room.read_only:
+            try:
+                fd = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+                try:
+                    os.posix_fallocate(fd, 0, BALLAST_BYTES)
+                finally:
+                    os.close(fd)
+                self._there = True
+            except OSError:
+                with suppress(OSError):
+                    os.unlink(self._path)
+
+
+def watch_room(directory: str) -> Callable[[int], Room]:
+    """Return a function that takes the reserve in bytes, measures the free space, and maintains the ballast.
+
+    The function is not thread-safe. It blocks and raises like `look`.
+    """
+    ballast = Ballast(directory)
+
+    def look_and_trim(reserve_bytes: int) -> Room:
+        room = look(directory)
+        ballast.trim(room, reserve_bytes)
+        return room
+
+    return look_and_trim

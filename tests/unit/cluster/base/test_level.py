@@ -1,0 +1,177 @@
+"""The level of a cluster: it rises at one entry, when all members know more, and a node that knows less stops there."""
+
+from __future__ import annotations
+
+from random import Random
+
+import msgspec
+import pytest
+
+from smtpraft.cluster.base import envelope
+from smtpraft.cluster.base.level import FIRST, LEVEL, Level, mark, said_by
+from smtpraft.cluster.base.machine import Command, Item, NodeDown, NodeUp, Raised, Skipped
+from smtpraft.cluster.state.members import KnownMembers, Member, encode_context, encode_found
+from smtpraft.cluster.state.sessions import Sessions
+from smtpraft.consensus import ChangeSingle, ChangeType, ConfChangeV2, encode_conf_change
+from smtpraft.errors import NewerFormat
+from smtpraft.fastlog import ENTRY_CONF_CHANGE_V2
+from smtpraft.types import NodeId
+
+A, B, C, D = (NodeId(f"node-{number}") for number in (1, 2, 3, 4))
+NOW = Level(LEVEL, LEVEL)
+NEXT = Level(LEVEL + 1, LEVEL + 1)
+RAISE = bytes((envelope.RAISE,))
+
+
+def member(node: NodeId, incarnation: int) -> Member:
+    return Member(node, incarnation, "10.0.0." + node[-1], 5001)
+
+
+class Log:
+    """Three members, and what the log says to them, to a node that knows `known`."""
+
+    def __init__(self, known: Level = NOW) -> None:
+        self.known = known
+        self.sessions = Sessions(known)
+        self.index = 0
+        self.put(encode_found([member(node, 100 + number) for number, node in enumerate((A, B, C))]))
+
+    def put(self, payload: bytes) -> Item:
+        self.index += 1
+        return self.sessions.admit(self.index, 1, 1000 + self.index, 7, payload)
+
+    def up(self, node: NodeId, known: Level | None) -> int:
+        """`node` begins a session; None: as the first release does."""
+        random = Random(self.index).randbytes(envelope.NONCE_BYTES)
+        nonce = random if known is None else (mark(known) + random)[: envelope.NONCE_BYTES]
+        item = self.put(envelope.encode_open(nonce, node))
+        assert isinstance(item, NodeUp)
+        return self.index
+
+    def change(self, *changes: tuple[ChangeType, NodeId], added: tuple[Member, ...] = ()) -> None:
+        self.index += 1
+        wanted = ConfChangeV2(tuple(ChangeSingle(*single) for single in changes), context=encode_context(added))
+        self.sessions.change_members(self.index, ENTRY_CONF_CHANGE_V2, encode_conf_change(wanted))
+
+    def restart(self) -> None:
+        self.sessions = Sessions.decode(self.sessions.encode(), self.known)
+
+    @property
+    def level(self) -> Level:
+        return self.sessions.members.known.level
+
+
+def test_a_nonce_says_what_its_node_knows_and_a_random_one_nothing() -> None:
+    assert said_by(mark(Level(7, 65535)) + bytes(6)) == Level(7, 65535)
+    assert said_by(Random(0).randbytes(16)) == FIRST
+
+
+def test_it_rises_at_the_entry_when_all_members_know_more() -> None:
+    log = Log()
+    session = log.up(A, NOW)
+    log.up(B, NOW)
+    assert type(log.put(RAISE)) is Skipped  # C has not said anything
+    log.up(C, NOW)
+    before = log.put(envelope.encode_command(session, 1, 1, b"x"))
+    raised = log.put(RAISE)
+    after = log.put(envelope.encode_command(session, 2, 1, b"x"))
+    assert isinstance(before, Command)
+    assert before.level == 0
+    assert isinstance(raised, Raised)
+    assert raised.level == LEVEL
+    assert isinstance(after, Command)
+    assert after.level == LEVEL
+    assert type(log.put(RAISE)) is Skipped  # a repeat
+
+
+def test_an_old_node_that_comes_between_keeps_it_where_it_is() -> None:
+    """The leader looked, and wrote; but the log had something to say before that."""
+    log = Log()
+    for node in (A, B, C):
+        log.up(node, NOW)
+    log.up(C, None)  # the operator went back to the old release
+    assert type(log.put(RAISE)) is Skipped
+    assert log.level == FIRST
+    log.up(C, NOW)
+    assert isinstance(log.put(RAISE), Raised)
+
+
+def test_a_member_that_is_not_there_may_come_back_as_anything() -> None:
+    log = Log()
+    sessions = {node: log.up(node, NOW) for node in (A, B, C)}
+    assert isinstance(log.put(envelope.encode_down(sessions[C], [A, B])), NodeDown)
+    assert type(log.put(RAISE)) is Skipped
+    log.change((ChangeType.REMOVE_NODE, C))
+    assert isinstance(log.put(RAISE), Raised)  # nobody waits for one that was removed
+
+
+def test_a_learner_counts_too() -> None:
+    log = Log()
+    for node in (A, B, C):
+        log.up(node, NOW)
+    log.change((ChangeType.ADD_LEARNER, D), added=(member(D, 200),))
+    assert type(log.put(RAISE)) is Skipped
+    log.up(D, NOW)
+    assert isinstance(log.put(RAISE), Raised)
+
+
+def test_it_does_not_fall_when_members_know_less() -> None:
+    log = Log()
+    for node in (A, B, C):
+        log.up(node, NOW)
+    log.put(RAISE)
+    log.up(C, None)
+    log.restart()
+    assert type(log.put(RAISE)) is Skipped
+    assert log.level == NOW
+
+
+def test_it_is_kept_over_restarts_and_snapshots_and_in_the_first_release_too() -> None:
+    """What the first release stores, and hands on, is enough to know what each node knows."""
+    log = Log()
+    for node in (A, B, C):
+        log.up(node, NOW)
+    notes = msgspec.msgpack.decode(log.sessions.encode())
+    assert notes[0] == 2  # which the first release reads
+    assert len(notes) == 3
+    log.restart()
+    assert log.sessions.members.known == KnownMembers(FIRST, NOW)
+    assert isinstance(log.put(RAISE), Raised)
+    assert msgspec.msgpack.decode(log.sessions.encode())[0] == 3  # which it refuses: "upgrade this node"
+    log.restart()
+    assert log.level == NOW
+    log.up(A, NOW)
+    assert type(log.put(RAISE)) is Skipped
+
+
+@pytest.mark.parametrize("newer", [Level(LEVEL + 1, LEVEL), Level(LEVEL, LEVEL + 1)])
+def test_a_node_that_knows_less_stops_at_that_entry_and_at_that_state(newer: Level) -> None:
+    """It was away while the others were upgraded."""
+    here, elsewhere = Log(), Log(known=NEXT)
+    for node in (A, B, C):
+        for log in (here, elsewhere):
+            log.up(node, newer)
+    elsewhere.put(RAISE)
+    with pytest.raises(NewerFormat, match="upgrade this node"):
+        here.put(RAISE)
+    with pytest.raises(NewerFormat, match="upgrade this node"):
+        Sessions.decode(elsewhere.sessions.encode(), NOW)
+
+
+def test_what_members_know_is_told_once_each_time_it_changes() -> None:
+    log = Log()
+    log.sessions.changes.clear()
+    for node in (A, B, C):
+        log.up(node, NOW)
+    log.put(RAISE)
+    assert log.sessions.changes == [
+        KnownMembers(FIRST, FIRST, (B, C)),
+        KnownMembers(FIRST, FIRST, (C,)),
+        KnownMembers(FIRST, NOW),
+        KnownMembers(NOW, NOW),
+    ]
+
+
+def test_an_unknown_kind_of_entry_stops_a_node() -> None:
+    with pytest.raises(NewerFormat, match=r"entry 2 is of kind 6.*upgrade this node"):
+        Log().put(bytes((envelope.KINDS,)) + b"whatever a later release does")

@@ -1,0 +1,208 @@
+"""What gathers for the leader, above all while leadership moves."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from smtpraft.cluster.commands.forwarding import GATHER_BYTES_MAX, GATHER_S, HELD_BYTES_MAX, Proposing
+from smtpraft.cluster.commands.proposals import Proposals
+from smtpraft.cluster.network.heartbeats import NEAR_S, Heartbeats
+from smtpraft.cluster.network.outbound import Outbound
+from smtpraft.consensus import ConfState, ProposalDropped, RawNode, Role
+from smtpraft.errors import NotReplicated
+from smtpraft.fastlog import ENTRY_NORMAL, FRAME_HEADER_BYTES, encode_heartbeat_response
+from smtpraft.types import NodeId
+
+N1, N2 = NodeId("node-1"), NodeId("node-2")
+
+
+class Core(RawNode):
+    """A core that does what a test sets: plain attributes stand in the place of its properties."""
+
+    role, term, leader_id, hands_over, commit_index = Role.LEADER, 1, N1, False, 9
+
+    def __init__(self, propose) -> None:
+        self.id, self.log, self.propose = N1, SimpleNamespace(last_index=9), propose
+
+
+class Beats(Heartbeats):
+    def quorum_contact_at(self, now):
+        return now
+
+
+class Sending(Outbound):
+    def __init__(self, send) -> None:
+        self.send, self.hurry, self.has_room = send, lambda node, index: None, lambda peer: True
+
+
+class Bench:
+    """A leader whose core notes what it is given."""
+
+    def __init__(self) -> None:
+        self.now = 100.0
+        self.proposed: list[list[bytes]] = []
+        self.core: Any = Core(self.proposed.append)
+        self.beats = Beats(N1, ConfState((N1, N2)), lease_s=2.0, grant_window_s=1.0, digest_at=lambda index: None)
+        self.beats.near.add(N2)
+        self.sent: list[Any] = []
+        self.outbound: Any = Sending(self.sent.append)
+        self.proposals = Proposals(N1, max_pending_bytes=1 << 20)
+        self.proposing = Proposing(
+            self.core, self.proposals, self.beats, self.outbound, lambda peer: True, 1.0, clock=lambda: self.now
+        )
+
+    def forward(self, payload: bytes) -> None:
+        self.proposing.forwarded(N2, [(ENTRY_NORMAL, payload)])
+        self.proposing.turn(100.0)
+
+
+@pytest.fixture
+def bench() -> Bench:
+    return Bench()
+
+
+def test_what_is_forwarded_while_leadership_moves_is_proposed_if_nobody_takes_over(bench: Bench) -> None:
+    bench.core.hands_over = True
+    bench.forward(b"a")
+    bench.forward(b"b")
+    assert bench.proposed == []
+    assert bench.proposing.has_some
+    bench.core.hands_over = False
+    bench.proposing.turn(100.0)
+    assert bench.proposed == [[b"a", b"b"]]
+    assert not bench.proposing.has_some
+
+
+def test_what_is_forwarded_while_leadership_moves_is_its_senders_to_repeat_once_it_has_moved(bench: Bench) -> None:
+    bench.core.hands_over = True
+    bench.forward(b"a")
+    bench.core.hands_over = False
+    bench.core.role, bench.core.leader_id = Role.FOLLOWER, N2
+    bench.proposing.turn(100.0)
+    bench.core.role, bench.core.leader_id = Role.LEADER, N1
+    bench.forward(b"b")
+    assert bench.proposed == [[b"b"]]
+
+
+def test_what_is_held_meanwhile_is_bounded(bench: Bench) -> None:
+    """What does not fit is dropped, and what comes after it too: so its sender notices (see `proposals`)."""
+    bench.core.hands_over = True
+    for payload in (b"first", bytes(HELD_BYTES_MAX), b"too many"):
+        bench.forward(payload)
+    bench.core.hands_over = False
+    bench.proposing.turn(100.0)
+    assert [len(payload) for payload in bench.proposed[0]] == [5, HELD_BYTES_MAX]
+    bench.forward(b"after")
+    assert bench.proposed[1] == [b"after"]
+
+
+def test_what_a_busy_leader_cannot_take_waits_in_order_and_is_proposed_once(bench: Bench) -> None:
+    bench.proposals.session_opened(5, bench.proposals.nonce)
+
+    def submit(command: bytes) -> None:
+        bench.proposals.propose(command, lambda *_: None, 1e9, 5.0)
+
+    def full(payloads: list[bytes]) -> None:
+        raise ProposalDropped("too much is uncommitted")
+
+    taken, bench.core.propose = bench.core.propose, full
+    submit(b"own 1")
+    bench.forward(b"for 1")
+    submit(b"own 2")
+    bench.forward(b"for 2")
+    bench.core.propose = taken
+    for _ in range(3):
+        bench.proposing.turn(100.0)
+    entries = [payload for batch in bench.proposed for payload in batch]
+    assert [payload[-5:] for payload in entries] == [b"for 1", b"own 1", b"for 2", b"own 2"]
+
+
+def test_a_follower_hands_out_no_more_than_its_link_takes(bench: Bench) -> None:
+    """What is still here can be refused for certain, and at once."""
+    bench.core.role, bench.core.leader_id = Role.FOLLOWER, N2
+    bench.proposals.session_opened(5, bench.proposals.nonce)
+    answers: list[Exception | None] = []
+    bench.proposals.propose(b"command", lambda _, error: answers.append(error), 110.0, 5.0)
+    bench.outbound.has_room = lambda peer: False
+    bench.proposing.turn(100.0)
+    assert bench.sent == []
+    bench.proposals.sweep(111.0)
+    assert [type(error) for error in answers] == [NotReplicated]
+
+
+@pytest.mark.parametrize(("sender", "knows", "told"), [(N2, True, False), ("far", False, False), ("far", True, True)])
+def test_only_a_far_follower_of_a_release_that_knows_how_commits_by_itself(bench, sender, knows, told) -> None:
+    awaiting = []
+    bench.core.await_commit, bench.outbound.knows_synced = awaiting.append, lambda peer: knows
+    bench.proposing.forwarded(sender, [(ENTRY_NORMAL, b"mail")])
+    bench.proposing.turn(100.0)
+    assert awaiting == ([sender] if told else [])
+
+
+@pytest.fixture
+def under_way(bench: Bench) -> Bench:
+    """A leader with a majority at its site has proposed `a`, which is not committed yet."""
+    bench.beats.majority_is_near = True
+    bench.forward(b"a")
+    bench.core.log.last_index = 10
+    return bench
+
+
+def test_what_comes_while_a_batch_is_under_way_is_the_next_batch(under_way: Bench) -> None:
+    proposing = under_way.proposing
+    under_way.forward(b"b")
+    under_way.forward(b"c")
+    assert under_way.proposed == [[b"a"]]
+    assert not proposing.has_gathered()
+    under_way.core.commit_index = 10
+    assert proposing.has_gathered()
+    assert not proposing.has_gathered(), "one turn is wanted for it, or nothing else would be done while it is refused"
+    proposing.turn(100.0)
+    assert under_way.proposed == [[b"a"], [b"b", b"c"]]
+
+
+def test_a_commit_that_is_late_is_not_waited_for(under_way: Bench) -> None:
+    under_way.forward(b"b")
+    under_way.now += GATHER_S
+    under_way.proposing.turn(100.0)
+    assert under_way.proposed == [[b"a"], [b"b"]]
+
+
+def test_a_full_batch_does_not_wait(under_way: Bench) -> None:
+    under_way.forward(bytes(GATHER_BYTES_MAX))
+    assert len(under_way.proposed) == 2
+
+
+def test_a_leader_that_needs_another_site_for_a_commit_keeps_nothing_back(bench: Bench) -> None:
+    bench.forward(b"a")
+    bench.core.log.last_index = 10
+    bench.forward(b"b")
+    assert bench.proposed == [[b"a"], [b"b"]]
+
+
+@pytest.mark.parametrize(
+    ("voters", "outgoing", "near", "expected"),
+    [
+        ("abc", "", "b", True),
+        ("abc", "", "", False),
+        ("abc", "", "l", False),  # a learner commits nothing
+        ("abcde", "", "b", False),
+        ("abcde", "", "bc", True),
+        ("abc", "ade", "b", False),
+        ("abc", "ade", "bd", True),
+        ("a", "", "l", False),  # alone, its own disk gathers
+    ],
+)
+def test_a_majority_is_near_by_the_answers_of_this_term(voters, outgoing, near, expected) -> None:
+    members = ConfState(voters=tuple(voters), voters_outgoing=tuple(outgoing))
+    beats = Heartbeats("a", members, lease_s=2.0, grant_window_s=1.0, digest_at=lambda index: None)
+    beats.lead(50.0)
+    head = encode_heartbeat_response(1, 0, 0, 0, 0, 0, 0, 100_000_000)[FRAME_HEADER_BYTES:]
+    for peer in "bcdel":
+        beats.decode_response(peer, head, 1, 100.0 + NEAR_S * (0.5 if peer in near else 2))
+    assert beats.majority_is_near == expected
+    beats.lead(101.0)
+    assert not beats.majority_is_near

@@ -1,0 +1,365 @@
+"""Whom mail is for, row by row: what an operator has written, what the store says, what the client hears."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+import pytest
+
+from smtpraft.config import Config, SmtpSettings
+from smtpraft.recipients.lookup import AddressBook
+from smtpraft.recipients.result import RecipientAnswer, forwarded
+from smtpraft.recipients.secret import ClusterKey
+from smtpraft.spool import recordclient
+from smtpraft.spool.recordclient import Records
+from smtpraft.spool.records import LEVEL, Space
+from smtpraft.spool.types import Forwarded
+
+STRANGER = "stranger@far.example"
+NOW = 1_800_000_000_000
+
+
+class Store:
+    """A mail store that is what a test says: `kept` by what, `known` to whom; None: it is down."""
+
+    def __init__(self, kept: str = "lmtp", known: tuple[str, ...] | None = ()) -> None:
+        self.kept = kept
+        self.known = known
+        self.asked: list[str] = []
+
+    def keeper(self, domain: str) -> str:
+        return self.kept
+
+    def ask(self, address: str, answered: Callable[[bool | None], None]) -> None:
+        self.asked.append(address)
+        answered(None if self.known is None else address in self.known)
+
+
+class Town:
+    """An address book with its records."""
+
+    def __init__(self, records: Records, store: Store, **settings: str) -> None:
+        self.records = records
+        self.store = store
+        smtp = SmtpSettings(hostname="mx.example.org", local_domains=["example.org", "example.com"], **settings)  # type: ignore[arg-type]
+        self.config = Config(smtp=smtp)
+        self.book = AddressBook(self.config, records=records, store=store, now_ms=lambda: NOW)
+
+    async def alias(self, name: str, *targets: str) -> None:
+        await self.book.aliases.put(name, targets)
+
+    async def user(self, *names: str) -> None:
+        for name in names:
+            await self.records.write(Space.USERS, name, b"")
+
+    def found(self, address: str, sender: str = STRANGER) -> RecipientAnswer:
+        found: list[RecipientAnswer] = []
+        asked = len(self.store.asked)
+        is_itself = self.book.is_plain_mailbox(address)  # so each row of this file checks the short answer too
+        self.book.find(address, sender, found.append)
+        assert len(found) == 1
+        if is_itself:
+            assert (found[0], len(self.store.asked)) == (RecipientAnswer(addresses=(address,)), asked)
+        return found[0]
+
+    def reached(self, address: str) -> tuple[str, ...] | str:
+        found = self.found(address)
+        return found.refusal[:9] or found.addresses
+
+    def may_send_as(self, user: str, address: str) -> bool | None:
+        found: list[bool | None] = []
+        self.book.may_send_as(user, address, found.append)
+        assert len(found) == 1
+        return found[0]
+
+
+@pytest.mark.parametrize("kept", ["lmtp", "maildir", "smtp", "discard", ""])
+def test_where_nothing_is_known_everybody_exists(records: Records, kept: str) -> None:
+    """As in the first release: no store is asked."""
+    town = Town(records, Store(kept, None))
+    for address in ("anybody@example.org", "Any+body@mx.example.org", "postmaster@example.org"):
+        assert town.found(address) == RecipientAnswer(addresses=(address,))
+    assert town.found("postmaster") == RecipientAnswer(addresses=("postmaster@mx.example.org",))
+    assert town.store.asked == []
+
+
+async def test_a_store_is_asked_once_somebody_is_known(records: Records) -> None:
+    town = Town(records, Store("lmtp", ("anna@example.org", "bert@example.org")))
+    assert town.reached("carl@example.org") == ("carl@example.org",)
+    await town.alias("sales@example.org", "anna@example.org", "bert+sales@example.org")
+    assert town.reached("Anna@example.org") == "550 5.1.1"  # to the store in this test, `Anna` is another
+    assert town.reached("bert@example.org") == ("bert@example.org",)
+    assert town.reached("carl@example.org") == "550 5.1.1"
+    assert town.reached("SALES@Example.org") == ("anna@example.org", "bert+sales@example.org")
+    assert town.reached("sales+eu@example.org") == ("anna@example.org", "bert+sales@example.org")
+    assert town.reached("bert+eu@example.org") == ("bert@example.org",)  # for this store knows no tags
+
+
+@pytest.mark.parametrize(("setting", "reply"), [("known", "550 5.1.1"), ("any", ("carl@example.org",))])
+def test_the_setting_decides(records: Records, setting: str, reply: str | tuple[str, ...]) -> None:
+    assert Town(records, Store("lmtp"), recipients=setting).reached("carl@example.org") == reply
+
+
+async def test_while_the_store_is_down_known_people_get_their_mail(records: Records) -> None:
+    town = Town(records, Store("lmtp", ("anna@example.org",)), recipients="known")
+    await town.user("bert@example.org")
+    assert town.reached("anna@example.org") == ("anna@example.org",)
+    assert town.reached("carl@example.org") == "550 5.1.1"
+    town.store.known = None
+    assert town.reached("anna@example.org") == ("anna@example.org",)
+    assert town.reached("bert+x@example.org") == ("bert+x@example.org",)
+    assert town.reached("carl@example.org") == "550 5.1.1"  # remembered, too
+    assert town.reached("dora@example.org") == "450 4.2.1"
+    assert town.found("dora@example.org").addresses == ("dora@example.org",)  # from a printer it is taken
+    assert town.reached("abuse@example.org") == ("abuse@example.org",)
+
+
+async def test_maildirs_are_those_of_the_users_once_there_is_one(records: Records) -> None:
+    town = Town(records, Store("maildir"))
+    await town.alias("sales@example.org", "anna@example.org")
+    assert town.reached("carl@example.org") == ("carl@example.org",)  # an alias is no list of people
+    await town.user("anna@example.org")
+    assert town.reached("Anna@example.org") == ("Anna@example.org",)
+    assert town.reached("Anna+x@example.org") == ("anna@example.org",)  # `anna+x` would be a mailbox that nobody reads
+    assert town.reached("carl@example.org") == "550 5.1.1"
+    assert town.reached("carl@example.com") == ("carl@example.com",)  # another domain
+
+
+async def test_a_tag_of_a_target_is_for_a_store_that_reads_it(records: Records) -> None:
+    town = Town(records, Store("maildir"))
+    await town.alias("sales@example.org", "anna+sales@example.org", "Anna+s@example.org", "carl+s@example.com")
+    assert town.reached("sales@example.org") == ("anna+sales@example.org", "Anna+s@example.org", "carl+s@example.com")
+    await town.user("anna@example.org")
+    assert town.reached("sales@example.org") == ("anna@example.org", "carl+s@example.com")
+
+
+async def test_mail_that_could_only_wait_here_waits_outside(records: Records) -> None:
+    """A forgotten route is no reason to return mail, nor to keep a stranger's for a forged sender."""
+    town = Town(records, Store(""))
+    assert town.reached("carl@example.com") == ("carl@example.com",)
+    await town.alias("info@example.org", "anna@example.org")
+    assert town.reached("carl@example.com") == "451 4.3.5"
+    assert town.reached("postmaster@example.com") == ("postmaster@example.com",)
+    assert town.reached("carl@mx.example.org") == "550 5.1.1"  # nobody has asked for mail there
+    assert town.reached("postmaster@mx.example.org") == ("postmaster@mx.example.org",)
+
+
+async def test_a_domain_of_aliases_has_nobody_else(records: Records) -> None:
+    town = Town(records, Store(""))
+    assert town.reached("carl@example.com") == ("carl@example.com",)
+    await town.alias("info@example.com", "anna@far.example")
+    assert town.found("info@example.com", "") == RecipientAnswer(addresses=("anna@far.example",))
+    assert town.reached("carl@example.com") == "550 5.1.1"
+
+
+async def test_a_login_for_a_printer_hides_nobody_behind_another_server(records: Records) -> None:
+    town = Town(records, Store("smtp"))
+    await town.user("printer@example.org")
+    assert town.reached("carl@example.org") == ("carl@example.org",)
+
+
+async def test_a_catch_all_takes_what_is_nobody_elses(records: Records) -> None:
+    town = Town(records, Store("lmtp", ("anna@example.org", "bert@example.org")), recipients="any")
+    await town.alias("@example.org", "anna@example.org")
+    await town.alias("sales@example.org", "bert@example.org")
+    assert town.reached("carl@example.org") == ("anna@example.org",)
+    assert town.reached("bert@example.org") == ("bert@example.org",)
+    assert town.reached("sales@example.org") == ("bert@example.org",)
+    assert town.reached("carl@example.com") == ("carl@example.com",)
+    town.store.known = None
+    assert town.reached("dora@example.org") == "450 4.2.1"  # she may have a mailbox
+
+
+async def test_postmaster_and_abuse_are_always_there(records: Records) -> None:
+    town = Town(records, Store("lmtp", ("abuse@example.org",)), recipients="known", postmaster="root@example.com")
+    assert town.reached("Postmaster@example.org") == ("root@example.com",)
+    assert town.reached("abuse@example.org") == ("abuse@example.org",)
+    assert town.reached("postmaster") == ("root@example.com",)
+    await town.alias("root@example.com", "anna@example.org")
+    assert town.reached("postmaster@example.org") == ("anna@example.org",)
+    await town.alias("postmaster@example.org", "bert@example.org")
+    assert town.reached("postmaster@example.org") == ("bert@example.org",)
+
+
+async def test_the_postmaster_of_a_domain_without_mailboxes_is_the_one_that_the_settings_name(records: Records) -> None:
+    town = Town(records, Store(""), recipients="known", postmaster="root@elsewhere.example")
+    for address in ("postmaster@example.org", "abuse@example.org", "postmaster"):
+        answer: asyncio.Future[RecipientAnswer] = asyncio.get_running_loop().create_future()
+        town.book.find(address, STRANGER, answer.set_result)
+        assert (await answer).addresses == ("root@elsewhere.example",)
+
+
+async def test_the_first_domain_with_a_route_has_the_postmaster(records: Records) -> None:
+    """A node's own name rarely has one: mail there would wait for days, and nobody would know."""
+
+    class Routed(Store):
+        def keeper(self, domain: str) -> str:
+            return "" if domain == "mx.example.org" else "lmtp"
+
+    town = Town(records, Routed(), recipients="known")
+    everywhere = "postmaster", "postmaster@mx.example.org", "abuse@example.org", "Postmaster@example.com"
+    for address in ("postmaster@example.org", *everywhere):
+        assert town.reached(address) == "451 4.3.5"
+    assert town.found("postmaster").addresses == ("postmaster@example.org",)  # for clients of our own
+    inhabited = Town(records, Routed(known=("postmaster@example.org",)), recipients="known")
+    for address in everywhere:
+        assert inhabited.reached(address) == ("postmaster@example.org",)
+    await town.alias("postmaster@example.org", "anna@example.org")
+    for address in everywhere:
+        assert town.reached(address) == ("anna@example.org",)
+
+
+async def test_an_alias_that_leads_nowhere_is_the_operators_to_mend(records: Records) -> None:
+    town = Town(records, Store())
+    await town.alias("a@example.org", "b@example.org")
+    assert town.reached("a@example.org") == ("b@example.org",)
+    await town.alias("b@example.org", "a@example.org")
+    assert town.reached("a@example.org") == "451 4.3.5"
+
+
+async def test_mail_that_leaves_has_a_sender_of_ours_and_its_notifications_come_back(records: Records) -> None:
+    town = Town(records, Store("lmtp", ("anna@example.org",)))
+    await town.alias("shop@example.com", "anna@example.org", "shop@elsewhere.example")
+    await town.alias("team@example.com", "anna@example.org")
+    found: asyncio.Future[RecipientAnswer] = asyncio.get_running_loop().create_future()
+    town.book.find("Shop@Example.com", STRANGER, found.set_result)  # the first one makes the key
+    first = await found
+    assert first.addresses == ("anna@example.org", "shop@elsewhere.example")
+    assert first.sender.startswith("SRS0=")
+    assert first.sender.endswith("=far.example=stranger@example.com")
+    assert town.found("shop@example.com") == first
+    assert town.found(first.sender, "") == RecipientAnswer(addresses=(STRANGER,))
+    assert town.reached(first.sender) == "550 5.7.1"
+    for sender in ("", "anna@example.org"):
+        assert town.found("shop@example.com", sender).sender == ""
+    assert town.found("team@example.com").sender == ""
+    assert town.reached("SRS0=AAAAAAAA=AA=far.example=victim@example.org") == "550 5.1.1"
+    other = AddressBook(town.config, records=records, store=town.store, now_ms=lambda: NOW + 22 * 86_400_000)
+    late: list[RecipientAnswer] = []
+    other.find(first.sender, "", late.append)
+    assert late[0].refusal[:9] == "550 5.1.1"
+
+
+async def test_mail_leaves_as_it_is_only_while_an_older_release_takes_part(
+    records: Records, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Without a majority there can be no key for now, and the sender is to come again."""
+    town = Town(records, Store("lmtp"))
+    await town.alias("shop@example.com", "shop@elsewhere.example")
+
+    async def found() -> RecipientAnswer:
+        answer: asyncio.Future[RecipientAnswer] = asyncio.get_running_loop().create_future()
+        town.book.find("shop@example.com", STRANGER, answer.set_result)
+        return await answer
+
+    records._node.refuse = 1  # type: ignore[attr-defined]
+    assert (await found()).refusal[:9] == "451 4.3.0"
+    monkeypatch.setattr(recordclient, "RISE_S", 0.0)
+    with monkeypatch.context() as old:
+        old.setattr(records, "_level", lambda: LEVEL - 1)
+        assert await found() == RecipientAnswer(addresses=("shop@elsewhere.example",))
+    assert (await found()).sender.startswith("SRS0=")
+
+
+async def test_who_may_send_as_whom(records: Records) -> None:
+    town = Town(records, Store("lmtp", ("dora@example.com",)))
+    await town.user("anna@example.org", "bert@example.org")
+    await town.alias("sales@example.org", "team@example.org", "x@far.example")
+    await town.alias("team@example.org", "anna+team@example.org")
+    await town.alias("@example.com", "anna@example.org")
+    await town.alias("info@example.com", "bert@example.org")
+    anna = {
+        "anna@example.org": True,
+        "ANNA+any@example.org": True,
+        "sales@example.org": True,
+        "sales+eu@example.org": True,
+        "anything@example.com": True,
+        "": True,
+        "info@example.com": False,
+        "dora@example.com": False,
+        "bert@example.org": False,
+        "nobody@example.org": False,
+        "anna@far.example": False,
+        "x@far.example": False,
+    }
+    assert {address: town.may_send_as("Anna@example.org", address) for address in anna} == anna
+    assert not town.may_send_as("bert@example.org", "sales@example.org")
+    assert town.may_send_as("bert@example.org", "info@example.com")
+
+
+async def test_a_tagged_address_that_is_an_account_or_alias_is_not_the_untagged_users(records: Records) -> None:
+    town = Town(records, Store("lmtp"))
+    await town.user("anna@example.org", "anna+shop@example.org", "bert@example.org")
+    await town.alias("anna+list@example.org", "bert@example.org")
+    await town.alias("orders@example.org", "anna+shop@example.org")
+    for address in ("anna+shop@example.org", "anna+list@example.org", "orders@example.org"):
+        assert town.may_send_as("anna@example.org", address) is False
+    assert town.may_send_as("anna+shop@example.org", "orders@example.org")
+    assert town.may_send_as("anna+shop@example.org", "anna@example.org") is False
+
+
+async def test_a_grant_covers_an_address_with_its_tags_or_exactly_one_domain(records: Records) -> None:
+    town = Town(records, Store("lmtp"))
+    await town.user("help+vip@example.org")
+    for address in ("help@example.org", "@news.example"):
+        await town.book.grants.grant("anna@example.org", address)
+    anna = {
+        "Help@example.org": True,
+        "help+42@example.org": True,
+        "anybody@news.example": True,
+        "help+vip@example.org": False,
+        "anybody@sub.news.example": False,
+    }
+    assert {address: town.may_send_as("anna@example.org", address) for address in anna} == anna
+    assert town.may_send_as("bert@example.org", "help@example.org") is False
+    await town.book.grants.revoke("anna@example.org", "help@example.org")
+    assert town.may_send_as("anna@example.org", "help@example.org") is False
+
+
+async def test_settings_are_followed(records: Records) -> None:
+    town = Town(records, Store("lmtp"), recipients="any")
+    await town.alias("info@example.com", "anna@example.org")
+    assert town.found("info@example.com").sender == ""
+    smtp = SmtpSettings(hostname="mx.example.org", local_domains=["example.com"], recipients="known")
+    town.book.reload(Config(smtp=smtp))
+    assert not town.book.serves("example.org")
+    assert town.reached("carl@example.com") == "550 5.1.1"
+
+
+def test_an_envelope_names_those_who_are_elsewhere() -> None:
+    here = {"example.org"}.__contains__
+    people = ["anna@example.org", "x@far.example", "bert@example.org", "y@far.example"]
+    assert forwarded("SRS0=…@example.org", people, here) == Forwarded("SRS0=…@example.org", (1, 3))
+    assert forwarded("", people, here) is None
+    assert forwarded("SRS0=…@example.org", people[:1], here) is None
+
+
+async def test_nodes_that_need_the_key_at_once_have_the_same(records: Records) -> None:
+    keys = [ClusterKey(records) for _ in range(3)]
+    found = [asyncio.get_running_loop().create_future() for _ in keys]
+    for key, future in zip(keys, found, strict=True):
+        key.get(future.set_result)
+    first, *others = await asyncio.gather(*found)
+    assert isinstance(first, bytes)
+    assert len(first) == 32
+    assert others == [first, first]
+
+
+@pytest.mark.parametrize("setting", ["auto", "known", "any"])
+@pytest.mark.parametrize("kept", ["lmtp", "maildir", "smtp", "discard", ""])
+async def test_a_plain_mailbox_is_found_as_itself(records: Records, kept: str, setting: str) -> None:
+    """The front of a session takes such an address without `find`. `Town.found` compares the two."""
+    town = Town(records, Store(kept, ("anna@example.org", "carl@example.org")), recipients=setting)
+    names = ("anna", "Anna", "anna+x", "carl", "dora", "sales", "sales+x", "postmaster", "abuse")
+    addresses = [f"{name}@{domain}" for name in names for domain in ("example.org", "Example.com", "mx.example.org")]
+    for step in range(4):
+        if step == 1:
+            await town.user("anna@example.org")
+        elif step > 1:
+            await town.alias("sales@example.org" if step == 2 else "@example.com", "anna@example.org")
+        for address in 2 * addresses:
+            town.found(address)
+    assert town.book.is_plain_mailbox("anna@example.org")
+    assert not town.book.is_plain_mailbox("sales@example.org")
+    assert not town.book.is_plain_mailbox("dora@example.com")

@@ -1,0 +1,386 @@
+"""The compiled ledger and the queue make the same of the same log: digest, tables, answers, and what delivery hears.
+
+Each history is written as nodes would write it that look at what the queue holds. One machine applies it by the queue
+alone, entry by entry; two others in the same random transactions, with and without a ledger.
+"""
+
+from __future__ import annotations
+
+import gc
+import random
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Final
+
+import apsw
+import pytest
+
+from smtpraft import fastlog, lane
+from smtpraft.cluster.base import envelope
+from smtpraft.cluster.base.level import LEVEL, Level, mark
+from smtpraft.cluster.base.machine import NoRoom
+from smtpraft.cluster.state.applier import LAZY_S, Applier, ApplyResult, Batch
+from smtpraft.cluster.state.members import Member, encode_found
+from smtpraft.spool import commands, ledger
+from smtpraft.spool.machine import SpoolMachine
+from smtpraft.spool.types import (
+    Changes,
+    DsnRequest,
+    Envelope,
+    Forwarded,
+    MessageId,
+    Outcome,
+    RecipientState,
+    id_of_entry,
+    number_of,
+)
+from smtpraft.spool.types import Result as Attempt
+from smtpraft.types import NodeId
+
+from .journal import START_MS, A, B, C, outcomes_command, tables
+
+pytestmark = pytest.mark.skipif(not ledger.COMPILED, reason="the compiled half is not built")
+
+NODES: Final = (A, B, C)
+DELIVERED: Final = RecipientState.DELIVERED
+PLAIN: Final = Envelope("alice@example.org", ("bob@example.net",), client_host="192.0.2.1", helo="mail.example.org")
+UNUSUAL: Final = (
+    Envelope("alice@example.org", ("bob@example.net", "carol@example.net")),
+    Envelope("zoë@example.org", ("bob@example.net",), smtputf8=True),
+    Envelope("alice@example.org", ('"bob \\"b\\""@example.net',), auth="alice"),
+    Envelope("alice@example.org", ("bob@example.net",), dsn=DsnRequest("HDRS", "id", (("SUCCESS", ""),))),
+    Envelope("alice@example.org", ("bob@example.net",), forwarded=Forwarded("SRS0=x@example.com", (0,))),
+)
+REPLIES: Final = (
+    *("250 2.0.0 Ok: queued as 4F", "250 ok", "", '250 "done" \\o/'),
+    *("250 first\n250 second", "250 Grüße", "x" * 700),
+)
+
+
+class Writer:
+    """Writes a log, and one machine that applies each entry alone, by the queue: what is in it decides what is next."""
+
+    def __init__(self, path: str, seed: int) -> None:
+        self.random = random.Random(seed)
+        self.blocks: list[bytes] = []
+        self.member = Node(path, A, compiled=False)
+        self.sessions: dict[NodeId, int] = {}
+        self.seqs: dict[NodeId, int] = defaultdict(int)
+        self.under_way: list[MessageId] = []
+        self.stamp = START_MS
+        self.put(encode_found([Member(node, 7 + place, "10.0.0.1", 5000 + place) for place, node in enumerate(NODES)]))
+        for node in NODES:
+            self.open(node)
+
+    def put(self, payload: bytes, kind: int = fastlog.ENTRY_NORMAL) -> int:
+        self.stamp += self.random.choice((0, 1, 7, 1000, -300))  # a new leader's clock may be behind
+        index = len(self.blocks) + 1
+        block = fastlog.encode_entries(3, index, self.stamp, kind, [payload])
+        self.blocks.append(block)
+        self.member.apply([block])
+        return index
+
+    def open(self, node: NodeId) -> None:
+        nonce = (mark(Level(LEVEL, LEVEL)) + self.random.randbytes(16))[: envelope.NONCE_BYTES]
+        self.sessions[node] = self.put(envelope.encode_open(nonce, node))
+        self.seqs[node] = 0
+
+    def say(self, node: NodeId, command: bytes) -> int:
+        self.seqs[node] += 1
+        seq = self.seqs[node]
+        return self.put(envelope.encode_command(self.sessions[node], seq, max(0, seq - 3), command))
+
+    def accept(self, node: NodeId, mail: Envelope = PLAIN) -> None:
+        body = self.random.randbytes(self.random.choice((0, 1, 300)))
+        self.under_way.append(id_of_entry(self.say(node, commands.encode_accept(mail, [body]))))
+
+    def deliver(self, count: int, replies: Sequence[str] = REPLIES) -> None:
+        """Report the first attempt at some messages that were accepted last, each by its owner."""
+        by_owner: dict[NodeId, list[Outcome]] = defaultdict(list)
+        for message in self.under_way[:count]:
+            info = self.member.machine.reader.get(number_of(message))
+            if info is not None and len(info.recipients) == 1 and not info.recipients[0].attempts:
+                reply = self.random.choice(replies)
+                by_owner[info.owner].append(
+                    Outcome(message, info.epoch, (Attempt(0, 1, DELIVERED, 0, "2.0.0", reply),))
+                )
+        del self.under_way[:count]
+        for node, outcomes in by_owner.items():
+            self.say(node, outcomes_command(*outcomes, *outcomes[: self.random.random() < 0.1]))  # one of them twice
+
+    def unusual(self) -> None:
+        """Do something that the ledger leaves to the queue, or that it must take into account."""
+        chance, node = self.random, self.random.choice(NODES)
+        queued = self.member.machine.reader.page(0, 1000)
+        chosen = chance.choice(queued) if queued else None
+        match chance.randrange(16):
+            case 0 | 1 | 2:
+                self.accept(node, chance.choice(UNUSUAL))
+            case 3 | 4 | 5 if chosen:
+                states = [chance.choice(list(RecipientState)[1:]) for _ in chosen.open_recipients]
+                attempts = [
+                    Attempt(each.ordinal, each.attempts + 1, state, 1000, "4.0.0", chance.choice(REPLIES))
+                    for each, state in zip(chosen.open_recipients, states, strict=True)
+                ]
+                bounce = b"returned" if chance.random() < 0.5 else b""
+                reporter = node if chance.random() < 0.2 else chosen.owner
+                epoch = chosen.epoch - (chance.random() < 0.2)
+                self.say(reporter, outcomes_command(Outcome(chosen.id, epoch, tuple(attempts), bounce)))
+            case 6 if chosen:
+                op = chance.choice(commands.OPERATOR_OPS)
+                self.say(node, commands.encode_operator(op, [number_of(chosen.id)]))
+            case 7:
+                op = chance.choice(commands.OPERATOR_OPS)
+                self.say(node, commands.encode_operator(op, None, 0, len(self.blocks) << 12, 3))
+            case 8:
+                self.put(envelope.encode_down(self.sessions[node], [other for other in NODES if other != node]))
+                if chance.random() < 0.5:
+                    self.say(node, commands.encode_accept(PLAIN, [b"too late"]))
+                self.open(node)
+            case 9:
+                self.open(node)
+            case 10:
+                self.put(chance.choice((b"", envelope.encode_cancel(self.sessions[node], self.seqs[node] + 1))))
+            case 11:
+                self.seqs[node] -= 1  # a number is said twice, or again
+                self.accept(node)
+            case 12:
+                self.say(node, commands.encode_record(1, f"user{chance.randrange(5)}", b"value"))
+            case 13:
+                self.say(node, commands.encode_key(commands.KEY_PUT, f"key{chance.randrange(5)}", None, b"value"))
+            case 14:
+                self.say(node, commands.encode_chunk(5, 0, [b"first"]))
+                self.say(node, commands.encode_accept(PLAIN, [b"rest"], upload=5, chunk_count=1, chunk_bytes=5))
+            case _:
+                self.put(bytes((envelope.RAISE,)))
+
+    def write(self, steps: int) -> None:
+        for _ in range(steps):
+            for _ in range(self.random.randrange(6)):
+                self.accept(self.random.choice(NODES))
+            if self.random.random() < 0.5:
+                self.unusual()
+            if self.random.random() < 0.6:
+                self.deliver(self.random.randrange(8))
+
+
+class Node:
+    """A machine behind an applier, as on a node; `compiled`: with a ledger."""
+
+    def __init__(self, path: str, name: NodeId, *, compiled: bool) -> None:
+        self.path, self.name, self.compiled = path, name, compiled
+        self.results: list[ApplyResult] = []
+        self.changes: list[Changes] = []
+        self.index = 0
+        self.start()
+
+    def start(self, summon: Callable[[], object] = lambda: None) -> None:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(lane, "ENABLED", self.compiled)
+            self.machine = SpoolMachine(self.path, self.name, background=False)
+        assert (self.machine.read_run is not None) == self.compiled
+        self.machine.on_changes = self.changes.append
+        self.applier = Applier(
+            self.machine,
+            self.name,
+            deliver=lambda act: act(),
+            on_result=self.results.append,
+            on_failure=lambda error: None,
+            read_entries=lambda first, last: b"",
+        )
+        self.applier.open(background=False, summon=summon)
+
+    def restart(self, summon: Callable[[], object] = lambda: None) -> None:
+        self.machine.close()
+        self.start(summon)
+
+    def apply(self, blocks: Sequence[bytes]) -> None:
+        """Apply blocks of one entry each, in one transaction."""
+        first, self.index = self.index + 1, self.index + len(blocks)
+        self.applier.submit(Batch(first, self.index, sum(map(len, blocks)), [memoryview(b"".join(blocks))]))
+        assert self.applier.work()
+
+
+def facts(result: ApplyResult) -> tuple[object, ...]:
+    return (result.first, result.last, result.stamp, result.mine, result.cancelled, result.open_sessions, result.digest)
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_both_ways_make_the_same_of_a_log(tmp_path: Path, seed: int) -> None:
+    writer = Writer(str(tmp_path / "alone.db"), seed)
+    writer.write(60)
+    for name in (A, B):
+        chance = random.Random(seed)
+        plain = Node(str(tmp_path / f"plain-{name}.db"), name, compiled=False)
+        compiled = Node(str(tmp_path / f"compiled-{name}.db"), name, compiled=True)
+        at = 0
+        while at < len(writer.blocks):
+            size = chance.choice((1, 5, 20, 80, 200))
+            for node in (plain, compiled):
+                node.apply(writer.blocks[at : at + size])
+            at += size
+            assert facts(compiled.results[-1]) == facts(plain.results[-1])
+            assert compiled.machine.digest_now() == plain.machine.digest_now()
+            assert compiled.machine.counts() == plain.machine.counts()
+            assert tables(compiled.path) == tables(plain.path)
+            assert compiled.changes == plain.changes
+            if chance.random() < 0.2:
+                compiled.restart()
+                plain.restart()
+        assert compiled.machine.digest_now() == writer.member.machine.digest_now()
+        assert tables(compiled.path) == tables(writer.member.path)
+        for node in (plain, compiled):
+            node.machine.close()
+    writer.member.machine.close()
+
+
+def test_usual_mail_that_leaves_at_once_is_no_message_of_the_queue(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """That is what the ledger is for: if it declined too early, all would be right, and slow."""
+    writer = Writer(str(tmp_path / "alone.db"), 0)
+    for _ in range(50):
+        writer.accept(A)
+        writer.accept(B)
+        writer.deliver(2, ["250 2.0.0 Ok: queued as 4F", 'said "250"'])
+    node = Node(str(tmp_path / "compiled.db"), A, compiled=True)
+    monkeypatch.setattr(node.machine._queue, "command", _never)
+    node.apply(writer.blocks)
+    assert node.machine.digest_now() == writer.member.machine.digest_now()
+    assert len(node.machine._queue._messages) == 0
+    assert node.machine.counts()["delivered"] == 100
+
+
+def _never(item: object) -> None:
+    raise AssertionError(f"not usual: {item}")
+
+
+def test_a_transaction_that_found_no_room_is_done_again(tmp_path: Path) -> None:
+    """What the sessions have noted stays noted; nothing else does."""
+    writer = Writer(str(tmp_path / "alone.db"), 3)
+    writer.write(30)
+    node = Node(str(tmp_path / "compiled.db"), A, compiled=True)
+    apply, refused = node.machine.apply, []
+
+    def full_at_first(items, notes):  # type: ignore[no-untyped-def]
+        if not refused:
+            set_meta = node.machine._store.set_meta
+            node.machine._store.set_meta = _full  # type: ignore[method-assign]
+            try:
+                apply(items, notes)
+            except NoRoom as error:
+                refused.append(error)
+                raise
+            finally:
+                node.machine._store.set_meta = set_meta  # type: ignore[method-assign]
+        return apply(items, notes)
+
+    node.machine.apply = full_at_first  # type: ignore[method-assign]
+    node.apply(writer.blocks)
+    assert len(refused) == 1
+    assert node.machine.digest_now() == writer.member.machine.digest_now()
+    assert tables(node.path) == tables(writer.member.path)
+
+
+def _full(*_: object) -> None:
+    raise apsw.FullError("on purpose")
+
+
+def test_what_a_run_was_read_from_may_be_garbage_with_it(tmp_path: Path) -> None:
+    """A failed transaction's traceback holds views, runs and itself."""
+    node = Node(str(tmp_path / "compiled.db"), A, compiled=True)
+    writer = Writer(str(tmp_path / "alone.db"), 1)
+    node.apply(writer.blocks)
+    read = node.machine.read_run
+    assert read is not None
+    for number in range(200):
+        command = envelope.encode_command(writer.sessions[A], 1 + number, 0, commands.encode_accept(PLAIN, [b"x"]))
+        block = memoryview(fastlog.encode_entries(3, 10 + number, START_MS, fastlog.ENTRY_NORMAL, [command]))
+        found = read(block, 0, node.applier._sessions)
+        assert found is not None
+        circle: list[object] = [block, found]
+        circle.append(circle)
+    del block, found, circle
+    gc.collect()  # what cannot be let go of is an error of pytest's
+
+
+def test_operators_commands_are_applied_at_once_and_mail_is_not(tmp_path: Path) -> None:
+    """The node that delivers a message must hear that it is held, though nobody there waits for the answer."""
+    node = Node(str(tmp_path / "compiled.db"), A, compiled=True)
+    calls: list[int] = []
+    node.restart(lambda: calls.append(node.index))
+    outcome = Outcome(id_of_entry(1), 1, (Attempt(0, 1, DELIVERED),))
+    patient = [
+        commands.encode_accept(PLAIN, [b"x" * 9000]),
+        commands.encode_chunk(1, 0, [b"part"]),
+        commands.encode_forget_upload(1),
+        outcomes_command(outcome),
+    ]
+    urgent = [commands.encode_operator(op, [1 << 12]) for op in commands.OPERATOR_OPS]
+    urgent += [commands.encode_record(1, "user", b"x"), commands.encode_key(commands.KEY_DELETE, "key", None, b"")]
+    for command in (*patient, *urgent, *patient):
+        node.index += 1
+        payload = envelope.encode_command(9, node.index, 0, command)
+        block = fastlog.encode_entries(3, node.index, START_MS, fastlog.ENTRY_NORMAL, [payload])
+        node.applier.submit(Batch(node.index, node.index, len(block), [memoryview(block)]), urgent=False)
+    assert calls == list(range(5, 11))
+    node.applier.hurry_old(50.0)
+    node.applier.hurry_old(50.0 + 0.9 * LAZY_S)
+    assert len(calls) == 6
+    node.applier.hurry_old(50.0 + 1.1 * LAZY_S)
+    assert len(calls) == 7
+    assert node.applier.work()
+    assert node.results[-1].last == 14, "in one transaction"
+
+
+@pytest.mark.parametrize(
+    "counts", [[63], [64, 64, 0], [64] * 5, [2100, 2100]], ids=["calm", "load ends", "load lasts", "too many"]
+)
+def test_under_load_mail_waits_longer_for_its_transaction_but_within_bounds(tmp_path, counts):
+    """`counts`: the entries of each period of `LAZY_S`; the last period ends the wait."""
+    node = Node(str(tmp_path / "compiled.db"), A, compiled=True)
+    calls = []
+    node.restart(lambda: calls.append(node.index))
+    payload = envelope.encode_command(9, 1, 0, commands.encode_accept(PLAIN, [b"x"]))
+    for period, count in enumerate([1, *counts]):
+        assert not calls
+        for _ in range(count):
+            node.index += 1
+            block = fastlog.encode_entries(3, node.index, START_MS, fastlog.ENTRY_NORMAL, [payload])
+            node.applier.submit(Batch(node.index, node.index, len(block), [block]), urgent=False)
+        node.applier.hurry_old(50.0 + period * 1.1 * LAZY_S)
+    assert calls == [node.index]
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_damaged_headers_are_to_both_the_same(tmp_path: Path, seed: int) -> None:
+    """No release writes them; a node that made something else of one would be found out, and stop."""
+    chance = random.Random(seed)
+    payloads = [envelope.encode_open(bytes(16), A)]
+    for number in range(1, 1500):
+        index = len(payloads) + 1
+        if chance.random() < 0.5:
+            command = bytearray(commands.encode_accept(chance.choice((PLAIN, *UNUSUAL[:3])), [b"body"]))
+        else:
+            reported = [
+                Outcome(id_of_entry(at), at, (Attempt(0, 1, DELIVERED, 0, "2.0.0", chance.choice(REPLIES[:6])),))
+                for at in range(max(2, index - chance.randrange(1, 9)), index)
+            ]
+            command = bytearray(outcomes_command(*reported))
+        for _ in range(chance.choice((0, 0, 1, 1, 2))):
+            at = chance.randrange(2, len(command))  # not the version: there a newer release would be seen
+            command[at] = chance.choice((command[at] ^ 1 << chance.randrange(8), 0, 0x91, 0xC0, 0xCB, 0xDC, 0xFF))
+        payloads.append(envelope.encode_command(1, number, 0, bytes(command)))
+    blocks = [
+        fastlog.encode_entries(1, index, START_MS, fastlog.ENTRY_NORMAL, [payload])
+        for index, payload in enumerate(payloads, 1)
+    ]
+    plain = Node(str(tmp_path / "plain.db"), A, compiled=False)
+    compiled = Node(str(tmp_path / "compiled.db"), A, compiled=True)
+    for at in range(0, len(blocks), 100):
+        for node in (plain, compiled):
+            node.apply(blocks[at : at + 100])
+        assert facts(compiled.results[-1]) == facts(plain.results[-1])
+        assert compiled.machine.digest_now() == plain.machine.digest_now()
+    assert tables(compiled.path) == tables(plain.path)
