@@ -16,6 +16,8 @@ from __future__ import annotations
 
 import contextlib
 import gc
+import itertools
+import math
 import os
 import pickle
 import resource
@@ -25,7 +27,7 @@ import socket
 import struct
 import sys
 import traceback
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from io import BufferedIOBase
 from pathlib import Path
 from typing import Final, NoReturn
@@ -122,18 +124,24 @@ def _fork_child(data: int, control: socket.socket) -> int:
 
 def _run_steps(stream: BufferedIOBase) -> None:
     base_bytes = _address_space_bytes()
-    _write_frame(stream, [b""])  # ready: from here on, the end of this process is a failure of a step
+    _write_reply(stream, b"", ())  # ready: from here on, the end of this process is a failure of a step
     while head := stream.read(LENGTH.size):
-        call, *blocks = [stream.read(LENGTH.unpack(stream.read(LENGTH.size))[0]) for _ in range(LENGTH.unpack(head)[0])]
-        try:
-            with _limited(sum(map(len, blocks)), base_bytes):
-                step, argument = pickle.loads(call)  # noqa: S301 - written by the node, on a private socket
-                reply = [b"", *_recut(step(argument, blocks))]
-        except Exception:
-            reply = [traceback.format_exc().encode(errors="replace")[-TRACEBACK_BYTES_MAX:]]
-        del blocks
-        _write_frame(stream, reply)
-        del reply
+        _write_reply(stream, *_run_step(_read_blocks(stream, LENGTH.unpack(head)[0]), base_bytes))
+
+
+def _read_blocks(stream: BufferedIOBase, count: int) -> list[bytes]:
+    return [stream.read(LENGTH.unpack(stream.read(LENGTH.size))[0]) for _ in range(count)]
+
+
+def _run_step(request: list[bytes], base_bytes: int) -> tuple[bytes, Sequence[bytes]]:
+    """Return the traceback if the step raised an exception, and its result."""
+    call, *blocks = request
+    try:
+        with _limited(sum(map(len, request)), base_bytes):
+            step, argument = pickle.loads(call)  # noqa: S301 - written by the node, on a private socket
+            return b"", list(step(argument, blocks))
+    except Exception:
+        return traceback.format_exc().encode(errors="replace")[-TRACEBACK_BYTES_MAX:], ()
 
 
 @contextlib.contextmanager
@@ -182,9 +190,9 @@ def _recut(blocks: Iterable[bytes]) -> Iterator[bytes]:
         yield bytes(gathered)
 
 
-def _write_frame(stream: BufferedIOBase, blocks: list[bytes]) -> None:
-    stream.write(LENGTH.pack(len(blocks)))
-    for block in blocks:
+def _write_reply(stream: BufferedIOBase, failure: bytes, result: Sequence[bytes]) -> None:
+    stream.write(LENGTH.pack(1 + math.ceil(sum(map(len, result)) / BLOCK_BYTES_MAX)))
+    for block in itertools.chain([failure], _recut(result)):
         stream.write(LENGTH.pack(len(block)))
         stream.write(block)
     stream.flush()
