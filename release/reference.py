@@ -1,35 +1,36 @@
-"""`make docs`: the tables of docs/configuration.md, from `smtpraft/config.py`.
+"""`make docs`: writes the tables of docs/configuration.md from the declarations in `smtpraft/config.py`.
 
-Names, defaults, ranges and the order come from the code. What a setting means is written by hand, in the last column of
-the table, and kept. A setting that is gone goes from the table; a new one gets an empty meaning, which a test refuses.
+The text around the tables is written by hand and is kept.
 """
 
 from __future__ import annotations
 
+import ast
+import inspect
 import json
 import re
 import sys
 from collections.abc import Iterator
+from functools import cache
+from itertools import pairwise
 from pathlib import Path
 from typing import Final
 
-import msgspec
-
-from smtpraft.config import CHOICES, RANGES, Config
+from smtpraft import config
+from smtpraft.config import SECTIONS, SETTINGS, Config, Setting
 
 PAGE: Final = Path(__file__).resolve().parents[1] / "docs" / "configuration.md"
-HEAD: Final = "| Setting | Default | Range | Meaning |\n|---|---|---|---|\n"
-NO_BOUND: Final = 1 << 40  # so high is none
+HEAD: Final = "| Setting | Default | Range | Reload | Meaning |\n|---|---|---|---|---|\n"
+NO_BOUND: Final = 1 << 40  # a maximum this high is shown as no maximum
 SIZES: Final = {"T": 1 << 40, "G": 1 << 30, "M": 1 << 20, "K": 1 << 10}
 TIMES: Final = {"d": 86_400, "h": 3600, "min": 60}
-_ROW: Final = re.compile(r"^\| `(\w+)` \|.*\| (.*?) ?\|$")
 
 
 def shown(value: object) -> str:
-    """Return a default as a file would have it.
+    """Return a default value in TOML syntax.
 
     Raises:
-        TypeError: settings have no values of this kind.
+        TypeError: no setting has a value of this type.
     """
     match value:
         case bool():
@@ -46,7 +47,7 @@ def shown(value: object) -> str:
 
 
 def in_unit(key: str, value: object) -> object:
-    """Return a size or a time as text with the largest unit that fits it, `"64M"` or `"5d"`; all else as it is."""
+    """Return a size or a time in the largest unit that divides it (`"64M"`, `"5d"`), and other values unchanged."""
     if isinstance(value, list):
         return [in_unit(key, item) for item in value]
     units = SIZES if re.search(r"_bytes(_per_s)?$", key) else TIMES if key.endswith("_s") else {}
@@ -57,14 +58,12 @@ def in_unit(key: str, value: object) -> object:
     return value
 
 
-def limits(name: str) -> str:
-    """Return what the value of `section.key` must be, as far as it stands in a table; empty: the meaning says it."""
-    if name in CHOICES:
-        return ", ".join(f"`{json.dumps(choice)}`" for choice in CHOICES[name])
-    if name in RANGES:
-        low, high = (_limit(name, bound) for bound in RANGES[name])
-        return f"{low} to {high}" if RANGES[name][1] < NO_BOUND else f"from {low}"
-    return ""
+def limits(setting: Setting) -> str:
+    """Return the "Range" cell of a setting: its choices or its bounds, or "" if it has neither."""
+    if setting.bounds is None:
+        return ", ".join(f"`{json.dumps(choice)}`" for choice in setting.choices)
+    low, high = (_limit(setting.key, bound) for bound in setting.bounds)
+    return f"{low} to {high}" if setting.bounds[1] < NO_BOUND else f"from {low}"
 
 
 def _limit(name: str, value: float) -> str:
@@ -74,39 +73,64 @@ def _limit(name: str, value: float) -> str:
     return shown(float(value)) + ("s" if name.endswith("_s") and "_bytes_" not in name and value else "")
 
 
-def rows(section: str, settings: msgspec.Struct, meanings: dict[str, str]) -> Iterator[str]:
-    """Yield the rows of one section's table."""
-    for key in settings.__struct_fields__:
-        default = shown(in_unit(key, getattr(settings, key)))
-        yield f"| `{key}` | `{default}` | {limits(f'{section}.{key}')} | {meanings.get(key, '')} |\n"
+def meanings(section: str) -> dict[str, str]:
+    """Return the docstring below each field of a section, joined into one line."""
+    struct = next(
+        node for node in _source().body if isinstance(node, ast.ClassDef) and node.name == SECTIONS[section].__name__
+    )
+    found = {}
+    for pair in pairwise(struct.body):
+        match pair:
+            case ast.AnnAssign(target=ast.Name(id=key)), ast.Expr(value=ast.Constant(value=str(text))):
+                found[key] = " ".join(text.split())
+    return found
+
+
+@cache
+def _source() -> ast.Module:
+    return ast.parse(inspect.getsource(config))
+
+
+def rows(section: str) -> Iterator[str]:
+    """Yield the rows of one section's table.
+
+    Raises:
+        ValueError: a setting has no docstring.
+    """
+    texts = meanings(section)
+    for name, setting in SETTINGS.items():
+        if setting.section != section:
+            continue
+        if setting.key not in texts:
+            raise ValueError(f"{name} has no docstring: describe it below its field in smtpraft/config.py")
+        default = shown(in_unit(setting.key, setting.value_in(Config())))
+        reload = "yes" if setting.reloadable else ""
+        yield f"| `{setting.key}` | `{default}` | {limits(setting)} | {reload} | {texts[setting.key]} |\n"
 
 
 def rewritten(page: str) -> str:
-    """Return the page with its tables made anew.
+    """Return `page` with its tables regenerated.
 
     Raises:
         ValueError: a section of the configuration has no heading, or no table under it.
     """
-    config = Config()
-    for section in config.__struct_fields__:
+    for section in SECTIONS:
         begin = page.find(f"\n## [{section}]\n")
         table = re.compile(r"^\| Setting \|.*\n(?:\|.*\n)+", re.MULTILINE).search(page, max(begin, 0))
         following = page.find("\n## ", begin + 1)
         if begin < 0 or table is None or (following >= 0 and table.start() > following):
             raise ValueError(f"{PAGE.name} has no table under '## [{section}]'")
-        found = (_ROW.match(line) for line in table[0].splitlines())
-        meanings = {row[1]: row[2] for row in found if row}
-        made = HEAD + "".join(rows(section, getattr(config, section), meanings))
+        made = HEAD + "".join(rows(section))
         page = page[: table.start()] + made + page[table.end() :]
     return page
 
 
 def main() -> int:
-    """Write the page; say whether it was another."""
+    """Rewrite the page, and print whether it changed."""
     before = PAGE.read_text("utf-8")
     after = rewritten(before)
     PAGE.write_text(after, "utf-8")
-    print(f"docs: {PAGE.name} {'is as it was' if before == after else 'written'}")
+    print(f"docs: {PAGE.name} {'unchanged' if before == after else 'written'}")
     return 0
 
 

@@ -1,7 +1,15 @@
-"""Every setting, with its unit, default and range, and the rules that tie them together.
+"""All settings of a node, and the rules that their values must satisfy.
 
-`smtpraft.node.settings` reads them from a TOML file and the environment. Secrets come from files, never from here: a
-setting holds the name of the file.
+A setting is declared once, as a field of its section:
+
+    max_connections: Annotated[int, between(1, 1_000_000), RELOADABLE] = 1000
+
+`between` or `one_of` limits its value, and `RELOADABLE` lets SIGHUP change it. The suffix of its name (`_bytes`, `_ms`,
+`_s`) selects the units that it may be written in. The docstring below the field is its text in docs/configuration.md
+(`make docs`).
+
+`smtpraft.node.settings` reads the values from a TOML file and the environment. A setting never holds a secret, only the
+path of the file that contains it.
 """
 
 from __future__ import annotations
@@ -14,28 +22,18 @@ import os
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Final
+from typing import Annotated, Final, get_args, get_origin, get_type_hints
 
 import msgspec
 
 from smtpraft.types import parse_node_id
 
 MIB: Final = 1024 * 1024
-ELECTIONS: Final = ("raft", "lowest-id")
-LOOPS: Final = ("uvloop", "asyncio")
 ENGINE_FAST: Final = "fast"
 ENGINE_AIOSMTPD: Final = "aiosmtpd"
 ENGINES: Final = (ENGINE_FAST, ENGINE_AIOSMTPD)
 LOG_LEVELS: Final = ("debug", "info", "warning", "error")
-DELIVERY_TLS: Final = ("auto", "off")
-CLUSTER_TLS: Final = ("on", "off")
-FOREIGN_FROM: Final = ("unsigned", "refuse")
-DNSSEC: Final = ("auto", "on", "off")
-RECIPIENTS: Final = ("auto", "known", "any")
-INET: Final = ("any", "ipv4", "ipv6")
 DNS_PORT: Final = 53
-LOG_FORMATS: Final = ("text", "json")
-TLS_VERSIONS: Final = ("1.0", "1.1", "1.2", "1.3")
 
 
 class ConfigError(ValueError):
@@ -46,134 +44,259 @@ class ConfigError(ValueError):
         self.problems = problems
 
 
+# Limits are stated as JSON Schema keywords, and `find_problems` checks them. With `Meta(ge=…, le=…)` msgspec itself
+# would check them while decoding, and would stop at the first mistake in a file.
+
+
+def between(minimum: float, maximum: float) -> msgspec.Meta:
+    """Return the annotation of a number with these inclusive bounds."""
+    return msgspec.Meta(extra_json_schema={"minimum": minimum, "maximum": maximum})
+
+
+def one_of(*choices: str) -> msgspec.Meta:
+    """Return the annotation of a string that must be one of `choices`."""
+    return msgspec.Meta(extra_json_schema={"enum": list(choices)})
+
+
+RELOADABLE: Final = msgspec.Meta(extra={"reloadable": True})
+"""The annotation of a setting that SIGHUP changes. All other settings need a restart."""
+
+
 class NodeSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """`[node]`"""
+    """`[node]`: this node's name and data directory."""
 
     id: str = "node-1"
+    """Name of this node, unique in the cluster: 1 to 64 letters, digits, dots, dashes, underscores. The data directory
+    belongs to the node of this name, and no other node can use it."""
     data_dir: str = "./smtpraft-data"
-    loop: str = "uvloop"  # or "asyncio"
+    """Holds the log, the queue and, without routes, delivered mail. Use a local disk that really keeps what it has
+    synced. One process at a time can use it."""
+    loop: Annotated[str, one_of("uvloop", "asyncio")] = "uvloop"
+    """The event loop implementation."""
 
 
 class ClusterSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """`[cluster]`"""
+    """`[cluster]`: Raft, the log and the connections between nodes."""
 
     name: str = "smtpraft"
-    listen: str = "127.0.0.1:5001"  # not opened by a node without peers, join and secret_file
-    advertise: str = ""  # where the others reach `listen`; empty: there, or at the address that they dialled
+    """Name of the cluster. Nodes of clusters with different names refuse each other."""
+    listen: str = "127.0.0.1:5001"
+    """Address for the other nodes. A node without `peers`, `join` and `secret_file` does not open it."""
+    advertise: str = ""
+    """`"host:port"` at which the other nodes reach this one, if that is not `listen`: in containers and behind NAT."""
     peers: list[str] = []
+    """The *other* nodes of a new cluster, as `"id=host:port"`; `"host:port"` alone if the id is the host name. Read
+    only at the first start of the cluster; after that, `smtpraft member` changes the members."""
     join: list[str] = []
+    """`listen` addresses of nodes of a running cluster. A node with an empty data directory then waits until `smtpraft
+    member add` admits it. Same as `serve --join`."""
     secret_file: str = ""
-    tls: str = "on"  # between nodes, wherever there is a secret; "off": for a network that is encrypted already
-    election: str = "raft"
-    election_timeout_ms: int = 150
-    election_priority: int = 100
-    heartbeat_interval_ms: int = 50
-    tick_ms: int = 10
-    lease_ms: int = 2000
-    max_log_entries: int = 10_000
-    snapshot_threshold: int = 5_000
-    snapshot_threshold_bytes: int = 256 * MIB
-    segment_bytes: int = 64 * MIB
-    log_cache_bytes: int = 64 * MIB
-    max_append_bytes: int = MIB
-    max_inflight_bytes: int = 16 * MIB
-    max_pending_bytes: int = 128 * MIB
-    max_uncommitted_bytes: int = 128 * MIB
-    max_apply_bytes: int = 64 * MIB
+    """File with the secret that all nodes share, at least 16 bytes. Required unless all addresses are loopback ones.
+    The secret is never sent."""
+    tls: Annotated[str, one_of("on", "off")] = "on"
+    """Encrypt the connections between nodes with TLS 1.3, wherever `secret_file` is set; no certificate is needed.
+    `"off"` is for nodes that a tunnel connects. A connection is in clear text only if both of its nodes have `"off"`,
+    so you can change it node by node."""
+    election: Annotated[str, one_of("raft", "lowest-id")] = "raft"
+    """`"lowest-id"` makes the reachable node with the lowest id the leader, without votes. It is unsafe when the
+    network splits: for development only."""
+    election_timeout_ms: Annotated[int, between(20, 60_000)] = 150
+    """A follower that receives nothing from the leader for this long, or up to twice as long, starts an election. A
+    multiple of `tick_ms`."""
+    election_priority: Annotated[int, between(0, 100)] = 100
+    """A node with less than 100 leads only if no better node can. See [Who leads](#who-leads)."""
+    heartbeat_interval_ms: Annotated[int, between(5, 30_000)] = 50
+    """Time between the leader's heartbeats. At most half of `election_timeout_ms`; a multiple of `tick_ms`."""
+    tick_ms: Annotated[int, between(1, 1000)] = 10
+    """Resolution of `election_timeout_ms` and `heartbeat_interval_ms`."""
+    lease_ms: Annotated[int, between(100, 600_000)] = 2000
+    """A node that has had no contact with a majority for this long stops delivering, and the others deliver its
+    messages. More than twice `election_timeout_ms`."""
+    max_log_entries: Annotated[int, between(10, 100_000_000)] = 10_000
+    """Applied log entries that are kept for nodes that were away. A node that needs older ones gets a snapshot."""
+    snapshot_threshold: Annotated[int, between(10, 100_000_000)] = 5_000
+    """The log is compacted after this many new entries, or after `snapshot_threshold_bytes` if that comes first."""
+    snapshot_threshold_bytes: Annotated[int, between(MIB, 1 << 50)] = 256 * MIB
+    """The log is compacted after this many bytes of new entries."""
+    segment_bytes: Annotated[int, between(MIB, 4096 * MIB)] = 64 * MIB
+    """Size of one file of the log, a multiple of 4096. A node keeps a few empty ones ready."""
+    log_cache_bytes: Annotated[int, between(MIB, 1 << 40)] = 64 * MIB
+    """Recent log entries that are kept in memory, for delivery and for followers."""
+    max_append_bytes: Annotated[int, between(64 * 1024, 4 * MIB)] = MIB  # must fit a frame of 8 MiB
+    """Size of the log entries in one message to another node."""
+    max_inflight_bytes: Annotated[int, between(MIB, 1 << 40)] = 16 * MIB
+    """Log entries sent to one node and not yet acknowledged. At least `max_append_bytes`."""
+    max_pending_bytes: Annotated[int, between(MIB, 1 << 40)] = 128 * MIB
+    """Mail that this node has proposed and no majority has stored yet. Above this, mail is refused with 451."""
+    max_uncommitted_bytes: Annotated[int, between(MIB, 1 << 40)] = 128 * MIB
+    """Log entries that the leader has written and not yet applied. Above this, it takes no more; the nodes that sent
+    them try again."""
+    max_apply_bytes: Annotated[int, between(MIB, 1 << 40)] = 64 * MIB
+    """Committed entries that wait in memory to be applied. The others wait in the log."""
     lease_reads: bool = False
-    disk_reserve_bytes: int = 64 * MIB
-    scrub_bytes_per_s: int = MIB  # 0: no scrub
-    snapshot_bytes_per_s: int = 64 * MIB  # of all snapshots sent, together; 0: no limit
+    """`true`: the leader answers reads without asking a majority. See [Lease reads](#lease-reads)."""
+    disk_reserve_bytes: Annotated[int, between(0, 1 << 40)] = 64 * MIB
+    """With less free space than this for `data_dir`, the node refuses mail (`452 4.3.1`) and gives up leadership. It
+    takes mail again when a quarter more than this is free."""
+    scrub_bytes_per_s: Annotated[int, between(0, 1 << 40)] = MIB
+    """Speed at which log and queue are read back and verified in the background. 0: not at all."""
+    snapshot_bytes_per_s: Annotated[int, between(0, 1 << 40)] = 64 * MIB
+    """Speed at which this node sends snapshots, all together. 0: no limit."""
 
 
 class SmtpSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """`[smtp]`"""
+    """`[smtp]`: receiving mail."""
 
     listen: list[str] = msgspec.field(default_factory=lambda: ["127.0.0.1:2525"])
-    hostname: str = "localhost"
-    engine: str = ENGINE_FAST  # or "aiosmtpd": coroutines and hooks, the reference
-    workers: int = 0  # processes that speak SMTP for the node; 0: it does so itself
-    max_message_bytes: int = 52_428_800
-    max_recipients: int = 1000
-    max_connections: int = 1000
-    max_connections_per_client: int = 200
-    max_received_headers: int = 100  # RFC 5321 §6.3
-    relay_networks: list[str] = msgspec.field(default_factory=lambda: ["127.0.0.0/8", "::1/128"])
-    proxy_protocol: list[str] = []  # networks of load balancers: their connections begin with a PROXY header
-    local_domains: list[str] = []  # domains for which anybody may submit (they are delivered by `delivery.routes`)
-    recipients: str = "auto"  # who exists in `local_domains`: "known", "any"; see `recipients/lookup.py`
-    postmaster: str = ""  # where mail to a bare `postmaster` goes; empty: see `recipients/lookup.py`
-    foreign_from: str = "unsigned"  # or "refuse": a user's mail with a `From:` that the user may not send as
-    command_timeout_s: float = 300.0  # RFC 5321 §4.5.3.2.7
-    data_timeout_s: float = 180.0  # per block, RFC 5321 §4.5.3.2.5
-    drain_delay_s: float = 0.0  # a node that stops takes new sessions for so long after /readyz has turned 503
-    commit_timeout_s: float = 10.0  # final dot to a majority's sync
-    max_inflight_bytes: int = 128 * MIB  # message bytes held in memory by all sessions
+    """Addresses for clients, each with an optional [role](#roles-of-listeners)."""
+    hostname: Annotated[str, RELOADABLE] = "localhost"
+    """Name of this server in its greeting, in `Received:` lines, and in EHLO when it delivers."""
+    engine: Annotated[str, one_of(*ENGINES)] = ENGINE_FAST
+    """`"aiosmtpd"` runs sessions on aiosmtpd's classes, by the same rules: slower, for comparison."""
+    workers: Annotated[int, between(0, 64)] = 0
+    """Processes that speak SMTP for the node ([Workers](running.md#workers)). 0: the node does it itself."""
+    # RFC 5321 §4.5.3.1.7: at least 64 KiB.
+    max_message_bytes: Annotated[int, between(64 * 1024, 1 << 31), RELOADABLE] = 52_428_800
+    """Larger messages are refused (552)."""
+    # RFC 5321 §4.5.3.1.8: at least 100. At the maximum, the envelope must still fit one log entry.
+    max_recipients: Annotated[int, between(100, 3000), RELOADABLE] = 1000
+    """Recipients of one message. Further ones get 452, and the client sends them a copy of their own."""
+    max_connections: Annotated[int, between(1, 1_000_000), RELOADABLE] = 1000
+    """Connections at the same time. Further ones get 421."""
+    max_connections_per_client: Annotated[int, between(1, 1_000_000), RELOADABLE] = 200
+    """Connections at the same time from one IPv4 address, or one IPv6 /64."""
+    max_received_headers: Annotated[int, between(10, 10_000), RELOADABLE] = 100  # RFC 5321 §6.3
+    """A message with more `Received:` lines is taken for a loop and refused (554)."""
+    relay_networks: Annotated[list[str], RELOADABLE] = msgspec.field(default_factory=lambda: ["127.0.0.0/8", "::1/128"])
+    """Clients that may send to any domain without a login, also with [faulty
+    SMTP](sendmail.md#clients-with-faulty-smtp). Other clients without a login, *strangers*, may send to `local_domains`
+    and `hostname` only."""
+    proxy_protocol: Annotated[list[str], RELOADABLE] = []
+    """Networks of load balancers. A connection from there must begin with a PROXY header (v1 or v2), which names the
+    client. From anywhere else such a header ends the session (421)."""
+    local_domains: Annotated[list[str], RELOADABLE] = []
+    """Domains to which every client may send. `delivery.routes` says where their mail goes."""
+    recipients: Annotated[str, one_of("auto", "known", "any"), RELOADABLE] = "auto"
+    """Whether unknown addresses in `local_domains` are refused with 550 ([Recipients](#recipients))."""
+    postmaster: Annotated[str, RELOADABLE] = ""
+    """Address that gets mail for `postmaster` without a domain, and for `postmaster` and `abuse` of a domain that has
+    none. Empty: `postmaster@` and `hostname`; if that has no route, the first of `local_domains` that has one."""
+    foreign_from: Annotated[str, one_of("unsigned", "refuse"), RELOADABLE] = "unsigned"
+    """What happens to mail of a user who [may not send as](people.md#who-may-send-as-whom) its `From:`: it leaves
+    without a DKIM signature, or is refused with `550`, even if the domain has no key. Does not concern
+    `relay_networks`."""
+    command_timeout_s: Annotated[float, between(1, 86_400), RELOADABLE] = 300.0  # RFC 5321 §4.5.3.2.7
+    """A client that sends no command for this long is disconnected."""
+    data_timeout_s: Annotated[float, between(1, 86_400), RELOADABLE] = 180.0  # RFC 5321 §4.5.3.2.5
+    """A client that sends nothing for this long within a message is disconnected."""
+    drain_delay_s: Annotated[float, between(0, 30), RELOADABLE] = 0.0
+    """When the node is told to stop, it takes new sessions for this long after `/readyz` has turned 503. Set it to two
+    probe intervals of your load balancer."""
+    # The maximum stays well below the client's ten minutes (RFC 5321 §4.5.3.2.6).
+    commit_timeout_s: Annotated[float, between(0.5, 300), RELOADABLE] = 10.0
+    """Time for a majority to store a message after its final dot, and a second more for each MiB. Then the client gets
+    451 if the message is certain not to be delivered; otherwise the connection closes without a reply."""
+    max_inflight_bytes: Annotated[int, between(MIB, 1 << 40)] = 128 * MIB
+    """Memory for messages that are being received. When it is used up, large messages are received one after another;
+    small ones still pass. A client that has to wait for more than a minute or two gets 452. Divided among `workers`,
+    with at least `max_message_bytes` for each."""
 
 
 class CertificateSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One of `[tls] more`."""
+    """An entry of `tls.more`: an additional certificate."""
 
     cert_file: str
     key_file: str = ""
 
 
 class TlsSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """`[tls]`: what clients of `smtp.listen` are shown."""
+    """`[tls]`: the certificates for clients of `smtp.listen`."""
 
-    cert_file: str = ""  # with its chain; empty: no TLS for clients
-    key_file: str = ""  # empty: the key is in cert_file
-    min_version: str = "1.2"
-    more: list[CertificateSettings] = []  # for other names, or with a key of another kind for the same
+    cert_file: Annotated[str, RELOADABLE] = ""
+    """Certificate with its chain, PEM. Empty: no TLS for clients."""
+    key_file: Annotated[str, RELOADABLE] = ""
+    """The certificate's private key, PEM. Empty: it is in `cert_file`."""
+    min_version: Annotated[str, one_of("1.0", "1.1", "1.2", "1.3"), RELOADABLE] = "1.2"
+    """Oldest version of TLS that is accepted. Below 1.2, old ciphers are accepted too: only for devices that support
+    nothing newer."""
+    more: Annotated[list[CertificateSettings], RELOADABLE] = []
+    """Further certificates, as `{ cert_file = "…", key_file = "…" }`: for other names, or with a key of another kind
+    (RSA, EC) for the same."""
 
 
 class AuthSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """`[auth]`"""
+    """`[auth]`: logins."""
 
-    users: str = "cluster"  # or where Dovecot is asked: "dovecot:/run/dovecot/auth-client", "dovecot:host:port"
+    users: str = "cluster"
+    """Where logins are checked: in the cluster's own accounts, or by a Dovecot server."""
 
 
 class RouteSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One of `[delivery] routes`: mail to `domain` (`*` = any, `.example.org` = its subdomains) goes `to` a URL."""
+    """An entry of `delivery.routes`: mail for `domain` goes to the URL `to`.
+
+    `domain` may be `*` for any domain, or `.example.org` for the subdomains of example.org.
+    """
 
     domain: str
     to: str
-    user: str = ""  # the login at a smart host: TLS is required there, and its name is checked
-    password_file: str = ""  # one line
+    user: str = ""  # the login at a smart host; it makes TLS and a valid certificate mandatory
+    password_file: str = ""  # holds the password, in one line
 
 
 class LimitSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One of `[delivery] limits`: for mail to `domain` (`*` = each, `.example.org` = each subdomain) by `mx:`."""
+    """An entry of `delivery.limits`: cluster-wide limits on `mx:` deliveries to `domain`. 0 means no limit.
+
+    With `*` the limits apply to each domain separately, with `.example.org` to each subdomain.
+    """
 
     domain: str
-    connections: int = 0  # 0: no limit; for the whole cluster, as the next one
+    connections: int = 0
     messages_per_minute: int = 0
 
 
 class DeliverySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """`[delivery]`"""
+    """`[delivery]`: delivering mail."""
 
-    routes: list[RouteSettings] = []  # empty: a Maildir below the data directory
+    routes: list[RouteSettings] = []
+    """Where mail goes ([Routes](#routes)). Empty: into Maildirs in the data directory, `mail/DOMAIN/LOCAL_PART`."""
     retry_s: list[float] = msgspec.field(default_factory=lambda: [60.0, 300.0, 900.0, 1800.0, 3600.0])
-    retry_jitter_percent: int = 10
-    expire_s: float = 432_000.0
-    delay_notice_s: float = 14_400.0  # a sender hears once that a message is so late; 0: never
-    connections_per_route: int = 8
-    messages_per_connection: int = 1000
-    connect_timeout_s: float = 30.0
-    command_timeout_s: float = 300.0
-    tls: str = "auto"  # with servers that offer it; "off": only where a route requires it
-    idle_timeout_s: float = 5.0  # a kept connection is closed after that long without a message
-    # For `mx:` routes, whose servers DNS names.
-    nameservers: list[str] = []  # empty: those of /etc/resolv.conf
-    dnssec: str = "auto"  # believe name servers that an answer is signed: "auto", those on this machine; "on"; "off"
-    inet: str = "any"  # or "ipv4", "ipv6"
-    private_destinations: bool = False  # also servers with private addresses, loopback included
+    """Waits after the first, second, … failed attempt. The last one repeats."""
+    retry_jitter_percent: Annotated[int, between(0, 100)] = 10
+    """Each wait is varied by up to this much, so that messages do not all come back at once."""
+    expire_s: Annotated[float, between(1, 31_536_000)] = 432_000.0
+    """A message that could not be delivered for this long is returned to its sender."""
+    delay_notice_s: Annotated[float, between(0, 31_536_000)] = 14_400.0
+    """The sender gets one notice when a message has waited this long ([Notifications](queue.md#notifications)). 0:
+    never."""
+    connections_per_route: Annotated[int, between(1, 10_000)] = 8
+    """Connections to one destination at the same time."""
+    messages_per_connection: Annotated[int, between(1, 1_000_000)] = 1000
+    """A connection is replaced after this many messages."""
+    connect_timeout_s: Annotated[float, between(0.1, 3600)] = 30.0
+    """Time for a destination to accept a connection."""
+    command_timeout_s: Annotated[float, between(0.1, 3600)] = 300.0
+    """Time for a destination to answer a command, or the final dot."""
+    tls: Annotated[str, one_of("auto", "off")] = "auto"
+    """TLS with servers that offer it; `"off"`: only where a route [requires it](#tls-and-login-at-a-mail-server)."""
+    idle_timeout_s: Annotated[float, between(0, 3600)] = 5.0
+    """A connection without work is closed after this long."""
+    nameservers: list[str] = []
+    """For `mx:` routes: addresses of the name servers to ask, as in `["127.0.0.1", "10.0.0.53:5353"]`. Empty: those of
+    `/etc/resolv.conf`."""
+    dnssec: Annotated[str, one_of("auto", "on", "off")] = "auto"
+    """Whether to trust the name servers' DNSSEC validation, which [DANE](internet.md#tls-to-other-servers) needs.
+    `"auto"`: only if all of them are on this machine, and none is a known forwarder such as Docker's."""
+    inet: Annotated[str, one_of("any", "ipv4", "ipv6")] = "any"
+    """Addresses that `mx:` routes use. Some large providers refuse IPv6 without a PTR record."""
+    private_destinations: bool = False
+    """Let `mx:` routes lead to private and loopback addresses too. With `false` such mail stays in the queue: anybody
+    can point an MX record into your network."""
     limits: list[LimitSettings] = []
+    """Limits on connections and messages per minute for domains that `mx:` routes deliver to ([Limits](#limits))."""
 
 
 class DkimKeySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One of `[dkim] keys`: mail from `domain` is signed; the public key stands at `selector._domainkey.domain`."""
+    """An entry of `dkim.keys`: a key that signs mail from `domain`, published at `selector._domainkey.domain`."""
 
     domain: str
     selector: str
@@ -181,33 +304,46 @@ class DkimKeySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class DkimSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """`[dkim]`"""
+    """`[dkim]`: signing mail."""
 
-    keys: list[DkimKeySettings] = []
+    keys: Annotated[list[DkimKeySettings], RELOADABLE] = []
+    """Keys that sign outgoing mail."""
 
 
 class AdminSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """`[admin]`"""
+    """`[admin]`: the HTTP API."""
 
     listen: str = "127.0.0.1:8025"
-    token_file: str = ""  # needed when `listen` is not a loopback address; who has it may do everything
-    read_token_file: str = ""  # who has it may look, but neither change anything nor read mail
-    socket: str = "admin.sock"  # a Unix socket in the data directory, or elsewhere with a whole path; empty: none
+    """Address of the [HTTP API](api.md), the status page, probes and metrics."""
+    token_file: Annotated[str, RELOADABLE] = ""
+    """File with a token of at least 16 printable characters, which grants full access. This or `tls_client_ca_file` is
+    required unless `listen` is a loopback address."""
+    read_token_file: str = ""
+    """File with a second token, which grants read-only access without the content of mail."""
+    socket: str = "admin.sock"
+    """Unix socket for commands on this machine, in the data directory unless the path is absolute. Only the node's own
+    user and root can open it. `""`: none."""
     tls_cert_file: str = ""
-    tls_key_file: str = ""  # empty: the key is in tls_cert_file
-    tls_client_ca_file: str = ""  # clients with a certificate of it may look
-    operators: list[str] = []  # and those with one of these names in it may do everything
+    """Certificate with its chain, PEM. `listen` then speaks HTTPS."""
+    tls_key_file: str = ""
+    """Key of the certificate, PEM. Empty: it is in `tls_cert_file`."""
+    tls_client_ca_file: str = ""
+    """Clients with a certificate of this authority may use the read-only routes."""
+    operators: list[str] = []
+    """Clients whose certificate has one of these common or DNS names get full access."""
 
 
 class LogSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """`[log]`"""
+    """`[log]`: the node's log output."""
 
-    level: str = "info"
-    format: str = "text"  # or "json"
+    level: Annotated[str, one_of(*LOG_LEVELS), RELOADABLE] = "info"
+    """Lines below this level are not logged."""
+    format: Annotated[str, one_of("text", "json"), RELOADABLE] = "text"
+    """Format of the log, which goes to stderr."""
 
 
 class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Everything one node is told."""
+    """The complete configuration of one node, one field per section."""
 
     node: NodeSettings = msgspec.field(default_factory=NodeSettings)
     cluster: ClusterSettings = msgspec.field(default_factory=ClusterSettings)
@@ -218,6 +354,41 @@ class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     dkim: DkimSettings = msgspec.field(default_factory=DkimSettings)
     admin: AdminSettings = msgspec.field(default_factory=AdminSettings)
     log: LogSettings = msgspec.field(default_factory=LogSettings)
+
+
+@dataclass(frozen=True, slots=True)
+class Setting:
+    """The declaration of one setting, read from its field. `kind` is the field's type without the annotations."""
+
+    section: str
+    key: str
+    kind: object
+    bounds: tuple[float, float] | None
+    choices: tuple[str, ...]
+    reloadable: bool
+
+    def value_in(self, config: Config) -> object:
+        """Return the value that this setting has in `config`."""
+        return getattr(getattr(config, self.section), self.key)
+
+
+def _declared_settings() -> Iterator[Setting]:
+    for section, struct in SECTIONS.items():
+        for key, hint in get_type_hints(struct, include_extras=True).items():
+            if key not in struct.__struct_fields__:
+                continue
+            kind, *annotations = get_args(hint) if get_origin(hint) is Annotated else (hint,)
+            schema = {word: value for meta in annotations for word, value in (meta.extra_json_schema or {}).items()}
+            bounds = (schema["minimum"], schema["maximum"]) if "minimum" in schema else None
+            yield Setting(section, key, kind, bounds, tuple(schema.get("enum", ())), RELOADABLE in annotations)
+
+
+SECTIONS: Final[dict[str, type[msgspec.Struct]]] = {field.name: field.type for field in msgspec.structs.fields(Config)}
+SETTINGS: Final = {f"{setting.section}.{setting.key}": setting for setting in _declared_settings()}
+"""All settings by their full names, such as `smtp.listen`, in the order of declaration."""
+
+
+# ---- addresses ----
 
 
 @dataclass(frozen=True, slots=True)
@@ -232,7 +403,7 @@ class Address:
 
     @property
     def is_loopback(self) -> bool:
-        """True if only this machine can reach the address. A name other than `localhost` is taken to be elsewhere."""
+        """True if only this machine can reach the address. Host names other than `localhost` count as remote."""
         try:
             return ipaddress.ip_address(self.host).is_loopback
         except ValueError:
@@ -240,10 +411,10 @@ class Address:
 
 
 def parse_address(text: str) -> Address:
-    """Return `host:port` or `[ipv6]:port` as an address. Port 0 means any free one.
+    """Parse `host:port` or `[ipv6]:port`. Port 0 means any free port.
 
     Raises:
-        ValueError: it is neither.
+        ValueError: `text` has neither form.
     """
     host, colon, port = text.rpartition(":")
     if host.startswith("[") and host.endswith("]"):
@@ -251,66 +422,66 @@ def parse_address(text: str) -> Address:
     elif ":" in host:
         raise ValueError(f"{text!r}: write an IPv6 address in brackets, as in '[::1]:2525'")
     if not colon or not host or not port.isascii() or not port.isdigit() or int(port) > 65535:
-        raise ValueError(f"{text!r} is no address: write host:port with a port of 0 to 65535")
+        raise ValueError(f"{text!r} is not an address: write host:port with a port of 0 to 65535")
     return Address(host, int(port))
 
 
 class ListenerRole(enum.Enum):
-    """What a listener of `smtp.listen` is for."""
+    """The purpose of a listener in `smtp.listen`."""
 
     ANY = ""
-    """Clients of `relay_networks`, and strangers with mail for `local_domains`."""
+    """Accepts any mail from `relay_networks`, and mail for `local_domains` from all other clients."""
     MX = "mx"
-    """The same: where other servers bring mail."""
+    """Like `ANY`, for the port on which other mail servers connect."""
     SUBMISSION = "submission"
-    """People and programs that log in, once they have asked for TLS (RFC 6409)."""
+    """Clients must log in, after STARTTLS (RFC 6409)."""
     SUBMISSIONS = "submissions"
-    """The same, with TLS from the first byte (RFC 8314)."""
+    """Clients must log in, and TLS starts with the first byte (RFC 8314)."""
 
     @property
     def takes_logins(self) -> bool:
-        """True if clients log in here, and only then may send."""
+        """True if clients must log in before they may send."""
         return self in (ListenerRole.SUBMISSION, ListenerRole.SUBMISSIONS)
 
 
 PORT_ROLES: Final = {25: ListenerRole.MX, 465: ListenerRole.SUBMISSIONS, 587: ListenerRole.SUBMISSION}
-"""What a port is for where there is a certificate, and the setting does not say it."""
+"""The default roles of well-known ports. They apply only if a certificate is configured."""
 
 
 @dataclass(frozen=True, slots=True)
 class Listener:
-    """One of `smtp.listen`. `role` is None if its port decides."""
+    """An entry of `smtp.listen`. `role` is None if the entry names no role."""
 
     role: ListenerRole | None
     address: Address
 
     def role_with(self, *, has_certificate: bool) -> ListenerRole:
-        """Return what it is for: without a certificate, ports mean nothing."""
+        """Return the effective role. The port implies a role only if a certificate is configured."""
         if self.role is not None:
             return self.role
         return PORT_ROLES.get(self.address.port, ListenerRole.ANY) if has_certificate else ListenerRole.ANY
 
 
 def parse_listener(text: str) -> Listener:
-    """Return `host:port` or `role=host:port` as what listens there.
+    """Parse an entry of `smtp.listen`: `host:port` or `role=host:port`.
 
     Raises:
-        ValueError: it is neither.
+        ValueError: `text` has neither form.
     """
     word, equals, rest = text.rpartition("=")
     if not equals:
         return Listener(None, parse_address(text))
     roles = {role.value: role for role in ListenerRole if role.value}
     if word.strip() not in roles:
-        raise ValueError(f"{text!r}: {word!r} is no role; write {', '.join(roles)}, or the address alone")
+        raise ValueError(f"{text!r}: {word!r} is not a role; write {', '.join(roles)}, or the address alone")
     return Listener(roles[word.strip()], parse_address(rest.strip()))
 
 
 def parse_nameserver(text: str) -> tuple[str, int]:
-    """Return `127.0.0.1`, `127.0.0.1:5353`, `::1` or `[::1]:5353` as address and port.
+    """Parse `127.0.0.1`, `127.0.0.1:5353`, `::1` or `[::1]:5353` into an IP address and a port.
 
     Raises:
-        ValueError: it is none of them; a name cannot be looked up without a name server.
+        ValueError: `text` has none of these forms. A host name is refused, since resolving it needs a name server.
     """
     with contextlib.suppress(ValueError):
         return str(ipaddress.ip_address(text)), DNS_PORT
@@ -320,74 +491,14 @@ def parse_nameserver(text: str) -> tuple[str, int]:
             return str(ipaddress.ip_address(address.host)), address.port
     except ValueError:
         pass
-    raise ValueError(f"{text!r} is no name server: write its address, as in '127.0.0.1' or '[2001:db8::1]:53'")
+    raise ValueError(f"{text!r} is not a name server: write its address, as in '127.0.0.1' or '[2001:db8::1]:53'")
 
 
-# Rules: what the values must be, alone and together.
-
-RANGES: Final[dict[str, tuple[float, float]]] = {
-    "cluster.election_timeout_ms": (20, 60_000),
-    "cluster.election_priority": (0, 100),
-    "cluster.heartbeat_interval_ms": (5, 30_000),
-    "cluster.tick_ms": (1, 1000),
-    "cluster.lease_ms": (100, 600_000),
-    "cluster.max_log_entries": (10, 100_000_000),
-    "cluster.snapshot_threshold": (10, 100_000_000),
-    "cluster.snapshot_threshold_bytes": (MIB, 1 << 50),
-    "cluster.segment_bytes": (MIB, 4096 * MIB),
-    "cluster.log_cache_bytes": (MIB, 1 << 40),
-    "cluster.max_append_bytes": (64 * 1024, 4 * MIB),  # a frame of more than 8 MiB does not travel
-    "cluster.max_inflight_bytes": (MIB, 1 << 40),
-    "cluster.max_pending_bytes": (MIB, 1 << 40),
-    "cluster.max_uncommitted_bytes": (MIB, 1 << 40),
-    "cluster.max_apply_bytes": (MIB, 1 << 40),
-    "cluster.disk_reserve_bytes": (0, 1 << 40),
-    "cluster.scrub_bytes_per_s": (0, 1 << 40),
-    "cluster.snapshot_bytes_per_s": (0, 1 << 40),
-    "smtp.workers": (0, 64),
-    "smtp.max_message_bytes": (
-        64 * 1024,
-        1 << 31,
-    ),  # RFC 5321 §4.5.3.1.7: 64 KiB at least
-    "smtp.max_recipients": (100, 3000),  # RFC 5321 §4.5.3.1.8: 100 at least; all must fit one entry of the log
-    "smtp.max_connections": (1, 1_000_000),
-    "smtp.max_connections_per_client": (1, 1_000_000),
-    "smtp.max_received_headers": (10, 10_000),
-    "smtp.command_timeout_s": (1, 86_400),
-    "smtp.data_timeout_s": (1, 86_400),
-    "smtp.drain_delay_s": (0, 30),
-    "smtp.commit_timeout_s": (
-        0.5,
-        300,
-    ),  # far below the ten minutes of RFC 5321 §4.5.3.2.6
-    "smtp.max_inflight_bytes": (MIB, 1 << 40),
-    "delivery.retry_jitter_percent": (0, 100),
-    "delivery.expire_s": (1, 31_536_000),
-    "delivery.delay_notice_s": (0, 31_536_000),
-    "delivery.connections_per_route": (1, 10_000),
-    "delivery.messages_per_connection": (1, 1_000_000),
-    "delivery.connect_timeout_s": (0.1, 3600),
-    "delivery.command_timeout_s": (0.1, 3600),
-    "delivery.idle_timeout_s": (0, 3600),
-}
-CHOICES: Final[dict[str, tuple[str, ...]]] = {
-    "node.loop": LOOPS,
-    "cluster.election": ELECTIONS,
-    "cluster.tls": CLUSTER_TLS,
-    "smtp.engine": ENGINES,
-    "smtp.foreign_from": FOREIGN_FROM,
-    "tls.min_version": TLS_VERSIONS,
-    "smtp.recipients": RECIPIENTS,
-    "delivery.tls": DELIVERY_TLS,
-    "delivery.dnssec": DNSSEC,
-    "delivery.inet": INET,
-    "log.level": LOG_LEVELS,
-    "log.format": LOG_FORMATS,
-}
+# ---- validation ----
 
 
 def find_problems(config: Config) -> list[str]:
-    """Return what makes `config` unusable, one line each: `section.key = value: what it must be`."""
+    """Return all errors in `config`, one line each: `section.key = value: what it must be`."""
     return [
         *_range_problems(config),
         *_cluster_problems(config),
@@ -395,20 +506,21 @@ def find_problems(config: Config) -> list[str]:
     ]
 
 
-def _say(config: Config, section: str, key: str, rule: str) -> str:
-    value = getattr(getattr(config, section), key)
-    return f"{section}.{key} = {json.dumps(msgspec.to_builtins(value), ensure_ascii=False)}: {rule}"
+def _problem(config: Config, name: str, rule: str) -> str:
+    value = msgspec.to_builtins(SETTINGS[name].value_in(config))
+    return f"{name} = {json.dumps(value, ensure_ascii=False)}: {rule}"
 
 
 def _range_problems(config: Config) -> Iterator[str]:
-    for name, (low, high) in RANGES.items():
-        section, _, key = name.partition(".")
-        if not low <= getattr(getattr(config, section), key) <= high:
-            yield _say(config, section, key, f"must be {low} to {high}")
-    for name, choices in CHOICES.items():
-        section, _, key = name.partition(".")
-        if getattr(getattr(config, section), key) not in choices:
-            yield _say(config, section, key, f"must be {' or '.join(map(json.dumps, choices))}")
+    for name, setting in SETTINGS.items():
+        value = setting.value_in(config)
+        if setting.bounds is not None:
+            assert isinstance(value, int | float)
+            low, high = setting.bounds
+            if not low <= value <= high:
+                yield _problem(config, name, f"must be {low} to {high}")
+        elif setting.choices and value not in setting.choices:
+            yield _problem(config, name, f"must be {' or '.join(map(json.dumps, setting.choices))}")
 
 
 def _cluster_problems(config: Config) -> Iterator[str]:
@@ -418,42 +530,26 @@ def _cluster_problems(config: Config) -> Iterator[str]:
     except ValueError as error:
         yield f"node.id: {error}"
     if not config.node.data_dir:
-        yield _say(config, "node", "data_dir", "must name a directory")
+        yield _problem(config, "node.data_dir", "must name a directory")
     if not cluster.name:
-        yield _say(
-            config,
-            "cluster",
-            "name",
-            "must not be empty; nodes of one cluster share it",
-        )
+        yield _problem(config, "cluster.name", "must not be empty; nodes of one cluster share it")
     if cluster.segment_bytes % 4096:
-        yield _say(config, "cluster", "segment_bytes", "must be a multiple of 4096")
+        yield _problem(config, "cluster.segment_bytes", "must be a multiple of 4096")
     if cluster.heartbeat_interval_ms * 2 > cluster.election_timeout_ms:
         most = cluster.election_timeout_ms // 2
-        yield _say(
-            config,
-            "cluster",
-            "heartbeat_interval_ms",
-            f"must be at most half of election_timeout_ms, {most}",
-        )
+        yield _problem(config, "cluster.heartbeat_interval_ms", f"must be at most half of election_timeout_ms, {most}")
     for key in ("election_timeout_ms", "heartbeat_interval_ms"):
         if cluster.tick_ms > 0 and getattr(cluster, key) % cluster.tick_ms:
-            yield _say(
-                config,
-                "cluster",
-                key,
-                f"must be a multiple of tick_ms, {cluster.tick_ms}",
-            )
+            yield _problem(config, f"cluster.{key}", f"must be a multiple of tick_ms, {cluster.tick_ms}")
     if cluster.max_inflight_bytes < cluster.max_append_bytes:
         least = cluster.max_append_bytes
-        yield _say(config, "cluster", "max_inflight_bytes", f"must be at least max_append_bytes, {least}")
+        yield _problem(config, "cluster.max_inflight_bytes", f"must be at least max_append_bytes, {least}")
     if cluster.lease_reads and cluster.election != "raft":
-        yield _say(config, "cluster", "lease_reads", 'needs election = "raft": a lease is a promise not to vote')
+        yield _problem(config, "cluster.lease_reads", 'needs election = "raft": a lease is a promise not to vote')
     if cluster.lease_ms <= 2 * cluster.election_timeout_ms:
-        yield _say(
+        yield _problem(
             config,
-            "cluster",
-            "lease_ms",
+            "cluster.lease_ms",
             f"must be above twice election_timeout_ms, {2 * cluster.election_timeout_ms}, "
             "or every election would move the queue",
         )
@@ -461,19 +557,14 @@ def _cluster_problems(config: Config) -> Iterator[str]:
 
 def _mail_problems(config: Config) -> Iterator[str]:
     if not config.smtp.listen:
-        yield _say(config, "smtp", "listen", "must name at least one address")
+        yield _problem(config, "smtp.listen", "must name at least one address")
     yield from _listener_problems(config)
     try:
         parse_address(config.admin.listen)
     except ValueError as error:
         yield f"admin.listen: {error}"
     if not re.fullmatch(r"[A-Za-z0-9._-]{1,255}|\[[0-9A-Za-z.:]+]", config.smtp.hostname):
-        yield _say(
-            config,
-            "smtp",
-            "hostname",
-            "must be the name this server says in its greeting and in EHLO",
-        )
+        yield _problem(config, "smtp.hostname", "must be the name this server uses in its greeting and in EHLO")
     for key, networks in (
         ("relay_networks", config.smtp.relay_networks),
         ("proxy_protocol", config.smtp.proxy_protocol),
@@ -484,19 +575,11 @@ def _mail_problems(config: Config) -> Iterator[str]:
             except ValueError as error:
                 yield f"smtp.{key}: {error}; write it as in '10.0.0.0/8' or '2001:db8::/32'"
     if config.smtp.max_inflight_bytes < config.smtp.max_message_bytes:
-        yield _say(
-            config,
-            "smtp",
-            "max_inflight_bytes",
-            "must be at least smtp.max_message_bytes, or the largest never fits",
+        yield _problem(
+            config, "smtp.max_inflight_bytes", "must be at least smtp.max_message_bytes, or the largest never fits"
         )
     if not config.delivery.retry_s or not all(0.1 <= wait <= 2_592_000 for wait in config.delivery.retry_s):
-        yield _say(
-            config,
-            "delivery",
-            "retry_s",
-            "must be a list of waits in seconds, 0.1 to 2592000 each",
-        )
+        yield _problem(config, "delivery.retry_s", "must be a list of waits in seconds, 0.1 to 2592000 each")
     for text in config.delivery.nameservers:
         try:
             parse_nameserver(text)
@@ -506,13 +589,10 @@ def _mail_problems(config: Config) -> Iterator[str]:
     if (admin.tls_key_file or admin.tls_client_ca_file) and not admin.tls_cert_file:
         yield "admin.tls_cert_file: is needed for admin.tls_key_file and admin.tls_client_ca_file"
     if admin.operators and not admin.tls_client_ca_file:
-        yield _say(config, "admin", "operators", "needs admin.tls_client_ca_file, which vouches for their names")
+        yield _problem(config, "admin.operators", "needs admin.tls_client_ca_file, which verifies their names")
     if not (admin.token_file or admin.tls_client_ca_file) and _reaches_outside(admin.listen):
-        yield _say(
-            config,
-            "admin",
-            "listen",
-            "is reachable from other machines; set admin.token_file, or listen on 127.0.0.1",
+        yield _problem(
+            config, "admin.listen", "is reachable from other machines; set admin.token_file, or listen on 127.0.0.1"
         )
 
 
@@ -524,7 +604,7 @@ def _listener_problems(config: Config) -> Iterator[str]:
             yield f"smtp.listen: {error}"
             continue
         if listener.role is not None and listener.role.takes_logins and not config.tls.cert_file:
-            yield f"smtp.listen: {text!r} needs a certificate, for nobody logs in without TLS; set tls.cert_file"
+            yield f"smtp.listen: {text!r} needs a certificate, because logins require TLS; set tls.cert_file"
     if not config.tls.cert_file and (config.tls.key_file or config.tls.more):
         yield "tls.cert_file: is needed for tls.key_file and tls.more"
 
@@ -533,7 +613,7 @@ def _reaches_outside(listen: str) -> bool:
     try:
         return not parse_listener(listen).address.is_loopback
     except ValueError:
-        return False  # reported by itself
+        return False  # `_mail_problems` reports the invalid address
 
 
 def key_files(settings: TlsSettings) -> list[str]:
@@ -543,7 +623,7 @@ def key_files(settings: TlsSettings) -> list[str]:
 
 
 def find_warnings(config: Config) -> Iterator[str]:
-    """Yield what works but deserves a look."""
+    """Yield a warning for each setting that is valid but probably unsafe or unintended."""
     if config.cluster.election == "lowest-id":
         yield "cluster.election is lowest-id: unsafe under partitions, for development and tests only"
     if config.cluster.peers and len(config.cluster.peers) % 2:

@@ -15,7 +15,7 @@ from typing import Final, TypeVar, TypeVarTuple
 
 import msgspec
 
-from smtpraft.config import Config
+from smtpraft.config import SETTINGS, Config
 
 log = logging.getLogger("smtpraft.cli.reload")
 
@@ -23,36 +23,6 @@ _T = TypeVar("_T")
 _Arguments = TypeVarTuple("_Arguments")
 
 SWITCH_S: Final = 0.0001
-
-LIVE: Final = frozenset(
-    {
-        "log.level",
-        "log.format",
-        "admin.token_file",
-        "dkim.keys",
-        "smtp.command_timeout_s",
-        "smtp.commit_timeout_s",
-        "smtp.data_timeout_s",
-        "smtp.drain_delay_s",
-        "smtp.foreign_from",
-        "smtp.hostname",
-        "smtp.local_domains",
-        "smtp.max_connections",
-        "smtp.max_connections_per_client",
-        "smtp.max_message_bytes",
-        "smtp.max_received_headers",
-        "smtp.max_recipients",
-        "smtp.postmaster",
-        "smtp.proxy_protocol",
-        "smtp.recipients",
-        "smtp.relay_networks",
-        "tls.cert_file",
-        "tls.key_file",
-        "tls.min_version",
-        "tls.more",
-    }
-)
-"""Settings that SIGHUP changes; all others wait for a restart."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,11 +44,11 @@ def compare(running: Config, wanted: Config) -> Change:
         for key, value in settings.items()
         if before[section][key] != value
     ]
-    live = tuple(name for name in changed if name in LIVE)
+    live = tuple(name for name in changed if SETTINGS[name].reloadable)
     for name in live:
         section, _, key = name.partition(".")
         before[section][key] = after[section][key]
-    return Change(live, tuple(name for name in changed if name not in LIVE), msgspec.convert(before, Config))
+    return Change(live, tuple(name for name in changed if name not in live), msgspec.convert(before, Config))
 
 
 class Reloads:

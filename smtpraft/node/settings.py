@@ -13,7 +13,7 @@ import os
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final, get_type_hints
+from typing import Final
 
 import msgspec
 
@@ -22,6 +22,8 @@ from smtpraft.client.local_node import unit_variables
 from smtpraft.cluster.base.addresses import Peer, parse_advertise, parse_listen, parse_peer, parse_peers
 from smtpraft.cluster.network.secret import check_secret_policy
 from smtpraft.config import (
+    SECTIONS,
+    SETTINGS,
     Address,
     Config,
     ConfigError,
@@ -54,18 +56,6 @@ class Loaded:
     warnings: tuple[str, ...]
 
 
-SECTIONS: Final[dict[str, type[msgspec.Struct]]] = {
-    name: kind for name, kind in get_type_hints(Config).items() if issubclass(kind, msgspec.Struct)
-}
-_KINDS: Final = {
-    f"{section}.{key}": hint
-    for section, kind in SECTIONS.items()
-    for key, hint in get_type_hints(kind).items()
-    if key in kind.__struct_fields__
-}
-"""The type of each setting."""
-
-
 def load(path: str | None = None, environ: Mapping[str, str] | None = None, *, as_unit: bool = False) -> Loaded:
     """Read the file at `path` (or the one `SMTPRAFT_CONFIG` names, or none), lay the environment over it and check all.
 
@@ -95,7 +85,7 @@ def examine(
         given.read_file(path)
     given.warnings += given.differences(unit)
     given.read_environment(environ)
-    given.warnings += advice.stray_variables(environ, _KINDS)
+    given.warnings += advice.stray_variables(environ, SETTINGS)
     config = msgspec.convert(given.tree, Config)
     rules = [*find_problems(config), *_part_problems(config)]
     problems = given.problems + [_with_source(rule, given.sources) for rule in rules if not given.blames(rule)]
@@ -109,7 +99,7 @@ class _Given:
 
     def __init__(self) -> None:
         self.tree: dict[str, dict[str, object]] = {section: {} for section in SECTIONS}
-        self.sources = dict.fromkeys(_KINDS, "default")
+        self.sources = dict.fromkeys(SETTINGS, "default")
         self.problems: list[str] = []
         self.warnings: list[str] = []
         self._wrong: set[str] = set()
@@ -131,7 +121,7 @@ class _Given:
             else:
                 for key, value in content.items():
                     where = f"{path}{_line_of(text, section, key)}"
-                    if f"{section}.{key}" in _KINDS:
+                    if f"{section}.{key}" in SETTINGS:
                         self._set(f"{section}.{key}", value, where)
                     else:
                         self.problems.append(f"{where}: unknown setting `{key}` in [{section}]{_home(key, section)}")
@@ -155,7 +145,7 @@ class _Given:
             section, _, key = name.removeprefix(ENVIRONMENT_PREFIX).lower().partition("__")
             if section not in SECTIONS:
                 self.problems.append(f"{name}: unknown section [{section}]{_nearest(section, SECTIONS)}")
-            elif f"{section}.{key}" not in _KINDS:
+            elif f"{section}.{key}" not in SETTINGS:
                 self.problems.append(f"{name}: unknown setting `{key}` in [{section}]{_home(key, section)}")
             else:
                 self._set(f"{section}.{key}", environ[name], source or name)
@@ -165,7 +155,7 @@ class _Given:
         self._wrong.discard(name)  # a variable takes the place of what the file says
         section, _, key = name.partition(".")
         try:
-            value = value_of(name, given, _KINDS[name])
+            value = value_of(name, given, SETTINGS[name].kind)
         except Mistakes as error:
             for text in error.texts:
                 self._complain(name, text, where)

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import Final
 
-from smtpraft.config import CHOICES, CertificateSettings, DkimKeySettings, LimitSettings, RouteSettings
+from smtpraft.config import SETTINGS, CertificateSettings, DkimKeySettings, LimitSettings, RouteSettings
 
 # Binary throughout, as Exim, Dovecot and nginx read them.
 SIZES: Final = {"": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30, "t": 1 << 40}
@@ -87,7 +87,7 @@ def _truth(given: object) -> bool:
 def _text(name: str, given: object) -> str:
     if isinstance(given, str):
         choice = given.strip().lower()
-        return choice if choice in CHOICES.get(name, ()) else given
+        return choice if choice in SETTINGS[name].choices else given
     if isinstance(given, list):
         raise ValueError(f"must be one text, not a list: {shown(given[0]) if len(given) == 1 else 'write only one'}")
     raise ValueError(f'must be text, in quotes: "{shown(given)}"' if _is_scalar(given) else "must be text")

@@ -1,4 +1,4 @@
-"""What a node is told, checked once: ids, addresses, times in ticks."""
+"""The validated options of a `Node`, and the tick counts and limits that are derived from them."""
 
 from __future__ import annotations
 
@@ -11,18 +11,20 @@ from typing import Final
 from smtpraft import fastlog
 from smtpraft.cluster.base.addresses import Peer
 from smtpraft.cluster.base.envelope import COMMAND_HEADER_BYTES
+from smtpraft.config import SETTINGS, ClusterSettings
 from smtpraft.consensus import Config
 from smtpraft.types import NodeId, node_order, parse_node_id
 
 CLUSTER_ID_BYTES: Final = 16
 ENTRY_PAYLOAD_BYTES_MAX: Final = 1024 * 1024  # so that no entry holds up a heartbeat for long
+_DEFAULTS: Final = ClusterSettings()
 
 
 def _check_addresses(name: str, given: object, lowest_port: int = 1) -> None:
-    """Refuse what is no tuple or list of (host, port).
+    """Check that `given` is a tuple or list of (host, port) pairs.
 
     Raises:
-        TypeError, ValueError: the text names the option.
+        TypeError, ValueError: the message names the invalid option.
     """
     for address in given if isinstance(given, tuple | list) else (given,):
         match address:
@@ -31,12 +33,12 @@ def _check_addresses(name: str, given: object, lowest_port: int = 1) -> None:
             case (str(), int(port)) if lowest_port <= port <= 65535:
                 continue
             case (str(), int(port)):
-                raise ValueError(f"{name}: {port} is no port")
-        raise TypeError(f"{name}: {address!r} is no (host, port), as in ('127.0.0.1', 5001)")
+                raise ValueError(f"{name}: {port} is not a valid port")
+        raise TypeError(f"{name}: {address!r} is not a (host, port) pair, as in ('127.0.0.1', 5001)")
 
 
 def derive_cluster_id(name: str, members: Sequence[NodeId]) -> bytes:
-    """Return the 16 bytes that bind a cluster's name and first members into every handshake and every file.
+    """Return the 16-byte cluster id, a hash of the name and founding members. Handshakes and data files carry it.
 
     Each founding node computes the same id from its own configuration, in whatever order that lists the others.
     """
@@ -46,51 +48,51 @@ def derive_cluster_id(name: str, members: Sequence[NodeId]) -> bytes:
 
 @dataclass(frozen=True, slots=True)
 class NodeOptions:
-    """The settings of one node. Times in milliseconds; `secret` None only where all addresses are loopback."""
+    """The options of one node. `secret` may be None only if all addresses are loopback addresses.
+
+    An option with the name of a `[cluster]` setting has that setting's default and meaning: see
+    `smtpraft.config.ClusterSettings`.
+    """
 
     node_id: NodeId
     data_dir: str
     cluster_id: bytes
     listen: tuple[str, int] = ("127.0.0.1", 0)
     peers: tuple[Peer, ...] = ()
-    """The other founding members; once the log knows the members, it alone counts."""
+    """The other founding members. Ignored once the log records the membership."""
     join: tuple[tuple[str, int], ...] = ()
-    """Members' addresses. With an empty data directory: found no cluster, but wait until theirs admits this node."""
+    """Addresses of a running cluster. With an empty data directory, the node waits until that cluster admits it."""
     cluster_name: str = ""
     secret: bytes | None = None
-    election: str = "raft"
-    tick_ms: int = 10
-    election_timeout_ms: int = 150
-    election_priority: int = 100
-    heartbeat_interval_ms: int = 50
-    lease_ms: int = 2000
-    max_log_entries: int = 10_000
-    snapshot_threshold: int = 5_000
-    snapshot_threshold_bytes: int = 256 * 1024 * 1024
-    segment_bytes: int = 64 * 1024 * 1024
-    scrub_bytes_per_s: int = 1024 * 1024
-    """How fast the log is read back and verified in the background; 0: not at all."""
-    disk_reserve_bytes: int = 64 * 1024 * 1024
-    """With less than so much free where the data directory is, no new mail is taken."""
-    log_cache_bytes: int = 64 * 1024 * 1024
-    max_append_bytes: int = 1024 * 1024
-    max_inflight_bytes: int = 16 * 1024 * 1024
-    max_pending_bytes: int = 128 * 1024 * 1024
-    max_uncommitted_bytes: int = 128 * 1024 * 1024
-    max_apply_bytes: int = 64 * 1024 * 1024
-    lease_reads: bool = False
-    snapshot_bytes_per_s: int = 64 * 1024 * 1024
-    """Of all snapshots that this node sends, together; 0: as fast as it goes."""
+    election: str = _DEFAULTS.election
+    tick_ms: int = _DEFAULTS.tick_ms
+    election_timeout_ms: int = _DEFAULTS.election_timeout_ms
+    election_priority: int = _DEFAULTS.election_priority
+    heartbeat_interval_ms: int = _DEFAULTS.heartbeat_interval_ms
+    lease_ms: int = _DEFAULTS.lease_ms
+    max_log_entries: int = _DEFAULTS.max_log_entries
+    snapshot_threshold: int = _DEFAULTS.snapshot_threshold
+    snapshot_threshold_bytes: int = _DEFAULTS.snapshot_threshold_bytes
+    segment_bytes: int = _DEFAULTS.segment_bytes
+    scrub_bytes_per_s: int = _DEFAULTS.scrub_bytes_per_s
+    disk_reserve_bytes: int = _DEFAULTS.disk_reserve_bytes
+    log_cache_bytes: int = _DEFAULTS.log_cache_bytes
+    max_append_bytes: int = _DEFAULTS.max_append_bytes
+    max_inflight_bytes: int = _DEFAULTS.max_inflight_bytes
+    max_pending_bytes: int = _DEFAULTS.max_pending_bytes
+    max_uncommitted_bytes: int = _DEFAULTS.max_uncommitted_bytes
+    max_apply_bytes: int = _DEFAULTS.max_apply_bytes
+    lease_reads: bool = _DEFAULTS.lease_reads
+    snapshot_bytes_per_s: int = _DEFAULTS.snapshot_bytes_per_s
     advertise: tuple[str, int] | None = None
-    """Where the other nodes reach this one, if that is not `listen`; None: that, or what they dialled."""
-    tls: str = "on"
-    """With a `secret`, connections between nodes are encrypted, except between two nodes that both have "off"."""
+    """The address at which peers reach this node. If None, they use `listen` or the address that they connected to."""
+    tls: str = _DEFAULTS.tls
 
     def __post_init__(self) -> None:
-        """Refuse what no node can be started with.
+        """Validate the options.
 
         Raises:
-            TypeError, ValueError: the text names the option.
+            TypeError, ValueError: the message names the invalid option.
         """
         if not isinstance(self.node_id, str):
             raise TypeError(f"node_id is text, not {type(self.node_id).__name__}")
@@ -101,7 +103,7 @@ class NodeOptions:
                 raise TypeError(f"{name} is bytes, not {type(value).__name__}")
         if len(self.cluster_id) != CLUSTER_ID_BYTES:
             raise ValueError(f"cluster_id has {len(self.cluster_id)} bytes: take that of derive_cluster_id()")
-        if self.tls not in ("on", "off"):
+        if self.tls not in SETTINGS["cluster.tls"].choices:
             raise ValueError(f'tls = {self.tls!r}: "on" or "off" is needed')
         for field in fields(self):
             value = getattr(self, field.name)
@@ -118,13 +120,13 @@ class NodeOptions:
             raise TypeError(f"peers = {peers!r}: a tuple of Peer(id, host, port) is needed")
         if not self.tick_ms:
             raise ValueError("tick_ms = 0: at least 1 is needed")
-        _ = self.core_config  # it refuses what the core cannot work with
+        _ = self.core_config  # the core's `Config` validates its own fields
         if self.node_id in {peer.id for peer in self.peers}:
             raise ValueError(f"peers: {self.node_id!r} is this node itself; list only the others")
 
     @property
     def has_company(self) -> bool:
-        """True if the settings name other members."""
+        """True if `peers` or `join` names other nodes."""
         return bool(self.peers or self.join)
 
     @property
@@ -144,26 +146,28 @@ class NodeOptions:
 
     @property
     def contact_window_s(self) -> float:
-        """How old the last word of a majority, or of the leader, may be for a proposal to be likely to commit."""
+        """The longest time since contact with the leader or a majority at which a proposal is still likely to commit."""
         return 2 * self.election_timeout_ms / 1000
 
     @property
     def election_timeout_ms_min(self) -> int:
-        """The least time that `election_ticks` take: the first tick and, after a late one, the second can be short."""
+        """The shortest real time that `election_ticks` can take.
+
+        Two ticks are not counted: the first can be short, and so can the second if the first was late.
+        """
         return max(0, self.election_ticks - 2) * self.tick_ms
 
     @property
     def read_lease_ms(self) -> int:
-        """How long after a heartbeat left, once a majority has answered it, its leader may answer reads by itself.
+        """The leader's read lease, counted from sending a heartbeat that a majority acknowledged.
 
-        Those who answered vote for nobody for `election_ticks`. A tenth is left for clocks that do not run at the same
-        rate.
+        The followers that acknowledged it grant no vote for `election_ticks`. A tenth is subtracted for clock drift.
         """
         return self.election_timeout_ms_min * 9 // 10
 
     @property
     def core_config(self) -> Config:
-        """What the consensus core is told."""
+        """The configuration of the consensus core."""
         return Config(
             id=self.node_id,
             election_ticks=self.election_ticks,

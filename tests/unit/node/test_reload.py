@@ -10,8 +10,7 @@ import msgspec
 import pytest
 
 from smtpraft.config import Config, LogSettings, SmtpSettings
-from smtpraft.node.reload import LIVE, SWITCH_S, Reloads, compare, off_the_loop
-from smtpraft.node.settings import SECTIONS
+from smtpraft.node.reload import SWITCH_S, Reloads, compare, off_the_loop
 
 
 def test_a_change_is_split_into_what_is_live_and_what_waits() -> None:
@@ -21,10 +20,6 @@ def test_a_change_is_split_into_what_is_live_and_what_waits() -> None:
     assert change.waiting == ("smtp.listen",)
     assert change.merged == msgspec.structs.replace(wanted, smtp=SmtpSettings(max_recipients=200))
     assert compare(change.merged, wanted).live == (), "what waits is said again at the next reload, and changes nothing"
-
-
-def test_the_live_settings_exist() -> None:
-    assert {f"{name}.{key}" for name, kind in SECTIONS.items() for key in kind.__struct_fields__} >= LIVE
 
 
 async def test_requests_during_a_reload_are_served_by_one_that_begins_after_it() -> None:
