@@ -14,7 +14,7 @@ import pytest
 PACKAGE: Final = Path(__file__).parents[2] / "smtpraft"
 FILES_MAX: Final = 25
 
-BOTTOM: Final = {"types", "errors", "versions", "mail", "lane", "histogram"}
+BOTTOM: Final = {"types", "errors", "versions", "mail", "lane", "compiled", "histogram"}
 LIBRARY: Final = {"consensus", "storage", "cluster", "fastlog", "config", *BOTTOM}
 
 # What each room may import of ours. A name that is missing here has no place in the house yet.
@@ -32,7 +32,7 @@ MAY_IMPORT: Final = {
     },
     "client": set(),
     "simulator": {"sandbox", "smtp", "delivery", "admin", "spool", "version", *LIBRARY},
-    "smtp": {"logins", "recipients", "tls", "dkim", "spool", "compiled", "version", *LIBRARY},
+    "smtp": {"logins", "recipients", "tls", "dkim", "spool", "version", *LIBRARY},
     "delivery": {"sandbox", "tls", "spool", "version", *LIBRARY},
     "sandbox": {"errors", "version"},
     "admin": {"logins", "recipients", "tls", "spool", "version", *LIBRARY},
@@ -42,9 +42,9 @@ MAY_IMPORT: Final = {
     "dkim": {"config", *BOTTOM},
     "spool": LIBRARY,
     "cluster": {"version", *LIBRARY} - {"cluster"},
-    "consensus": {"fastlog", "compiled", *BOTTOM},
+    "consensus": {"fastlog", *BOTTOM},
     "storage": {"fastlog", *BOTTOM},
-    "fastlog": {"errors"},
+    "fastlog": {"errors", "compiled"},
     "config": BOTTOM,
     "types": set(),
     "errors": set(),
@@ -77,6 +77,7 @@ PART_OF: Final = {
     "_fastcodec": "fastlog",
     "_fastcommands": "fastlog",
     "_fastlog": "fastlog",
+    "_formats": "fastlog",
     "_logformat": "fastlog",
     "_purecodec": "fastlog",
     "_purelog": "fastlog",
