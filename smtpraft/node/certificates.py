@@ -14,7 +14,6 @@ from collections.abc import Callable
 from typing import Final
 
 from smtpraft.config import ConfigError, TlsSettings
-from smtpraft.node.reload import off_the_loop
 from smtpraft.tls.certificate import name_for_people
 from smtpraft.tls.certificates import Certificates, doubts, read_certificates
 
@@ -69,7 +68,7 @@ class ShownCertificates:
             ConfigError: they cannot be used; nothing has changed.
         """
         async with self._reading:
-            self._take(settings, await off_the_loop(self._read, settings))
+            self._take(settings, await asyncio.to_thread(self._read, settings))
 
     async def keep(self, changed: Callable[[], None]) -> None:
         """Look at the files now and then, for ever; `changed` is called when clients are to be shown others."""
@@ -78,7 +77,7 @@ class ShownCertificates:
             async with self._reading:
                 before, problem = self.now, self.problem
                 try:
-                    self._take(self._settings, await off_the_loop(self._read, self._settings))
+                    self._take(self._settings, await asyncio.to_thread(self._read, self._settings))
                 except ConfigError:
                     if self.problem != problem:
                         log.error("clients are shown the certificates of before: %s", self.problem)

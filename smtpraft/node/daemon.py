@@ -60,7 +60,7 @@ from smtpraft.node.metrics import (
 )
 from smtpraft.node.monitoring import Monitoring
 from smtpraft.node.own_addresses import Ourselves
-from smtpraft.node.reload import Change, Reloads, compare, off_the_loop
+from smtpraft.node.reload import Change, Reloads, compare
 from smtpraft.node.signing import public_records, signer_of
 from smtpraft.node.start_errors import explained
 from smtpraft.node.systemd import START_STEP_S, ServiceManager
@@ -553,7 +553,7 @@ class Daemon:
     async def _take_settings(self) -> None:
         """Read everything first, then change everything in one pass of the loop."""
         try:
-            change, token, keys, doubts = await off_the_loop(self._read_again)
+            change, token, keys, doubts = await asyncio.to_thread(self._read_again)
             shown = self._shown.now
             await self._shown.reread(change.merged.tls)
         except ConfigError as error:

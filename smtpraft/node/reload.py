@@ -8,21 +8,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import sys
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import Final, TypeVar, TypeVarTuple
 
 import msgspec
 
 from smtpraft.config import SETTINGS, Config
 
 log = logging.getLogger("smtpraft.cli.reload")
-
-_T = TypeVar("_T")
-_Arguments = TypeVarTuple("_Arguments")
-
-SWITCH_S: Final = 0.0001
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,19 +65,3 @@ class Reloads:
             await self._wanted.wait()
             self._wanted.clear()
             await reload()
-
-
-async def off_the_loop(work: Callable[[*_Arguments], _T], *arguments: *_Arguments) -> _T:
-    """Run Python code that may compute for a second on a thread, without starving the loop.
-
-    The loop releases the interpreter lock at every system call, and by default waits 5 ms to get it back from a busy
-    thread: a pass that writes to a hundred clients would take half a second. So that interval is short meanwhile.
-    """
-    before_s = sys.getswitchinterval()
-    if before_s < 2 * SWITCH_S:  # another call has shortened it, and will restore it
-        return await asyncio.to_thread(work, *arguments)
-    sys.setswitchinterval(SWITCH_S)
-    try:
-        return await asyncio.to_thread(work, *arguments)
-    finally:
-        sys.setswitchinterval(before_s)

@@ -8,6 +8,7 @@ import json
 import logging
 import os
 import resource
+import sys
 import time
 from typing import Final
 
@@ -30,6 +31,7 @@ from smtpraft.tls.certificates import doubts, read_certificates
 log = logging.getLogger("smtpraft.cli.serve")
 
 THREADS: Final = min(32, (os.cpu_count() or 1) + 4)  # for what blocks now and then: names to look up, certificates
+SWITCH_INTERVAL_S: Final = 0.0002
 OPEN_FILES_WANTED: Final = 65_536
 OPEN_FILES_KEPT: Final = 64  # for the log, the queue, the other nodes
 
@@ -48,6 +50,9 @@ def serve(path: str | None, join: str | None = None) -> int:
     loaded = load_or_fail(path, override)
     logs.configure(loaded.config.log.level, loaded.config.log.format)
     faulthandler.enable()
+    # The loop releases the GIL at every system call, and by default waits 5 ms to get it back from a thread that
+    # computes (signing, a reload). One pass that writes to a hundred clients would outlast an election timeout.
+    sys.setswitchinterval(SWITCH_INTERVAL_S)
     manager = ServiceManager()
     _raise_open_files()
     try:

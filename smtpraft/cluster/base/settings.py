@@ -146,7 +146,7 @@ class NodeOptions:
 
     @property
     def contact_window_s(self) -> float:
-        """The longest time since contact with the leader or a majority at which a proposal is still likely to commit."""
+        """How recent contact with the leader or a majority must be for a proposal to be likely to commit."""
         return 2 * self.election_timeout_ms / 1000
 
     @property

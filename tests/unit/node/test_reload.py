@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import sys
-import threading
 
 import msgspec
-import pytest
 
 from smtpraft.config import Config, LogSettings, SmtpSettings
-from smtpraft.node.reload import SWITCH_S, Reloads, compare, off_the_loop
+from smtpraft.node.reload import Reloads, compare
 
 
 def test_a_change_is_split_into_what_is_live_and_what_waits() -> None:
@@ -48,13 +45,3 @@ async def test_requests_during_a_reload_are_served_by_one_that_begins_after_it()
     assert await nothing_begins()
     assert not reloads.is_wanted
     serving.cancel()
-
-
-async def test_the_loop_gets_the_interpreter_back_quickly_while_settings_are_read() -> None:
-    before_s = sys.getswitchinterval()
-    thread, interval_s = await off_the_loop(lambda: (threading.current_thread(), sys.getswitchinterval()))
-    assert thread is not threading.current_thread()
-    assert interval_s == pytest.approx(SWITCH_S, rel=0.1)
-    with pytest.raises(ValueError, match="invalid literal"):
-        await off_the_loop(int, "x")
-    assert sys.getswitchinterval() == pytest.approx(before_s)
