@@ -25,7 +25,7 @@ from smtpraft.delivery.internet.exchangers import COMMAND, HostOrder
 from smtpraft.delivery.internet.resolver import Dns, Found, Kind
 from smtpraft.delivery.tls.demand import MTA_STS, Check, Tlsa, TlsDemand, Use, records_to_check
 
-log = logging.getLogger("smtpraft.delivery.internet.demands")
+log = logging.getLogger(__name__)
 
 POLICY_STATUS: Final = "4.7.5"  # RFC 3463: cryptographic failure
 

@@ -11,7 +11,7 @@ from smtpraft.recipients.expansion import REACHED_MAX
 from smtpraft.recipients.mailstore import KnownMailboxes
 from smtpraft.spool.recordclient import Records
 
-from .test_book import Store, Town
+from .test_lookup import Store, Town
 
 
 async def test_an_alias_past_its_limit_is_expanded_once_until_it_changes(

@@ -22,7 +22,7 @@ from smtpraft.spool.types import Changes
 from tests.unit.spool.journal import Bench
 
 from .conftest import Node
-from .test_book import Store
+from .test_lookup import Store
 
 SALES, ANNA, BERT = "sales@example.org", "anna@example.org", "bert@example.org"
 
