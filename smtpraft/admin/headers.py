@@ -11,6 +11,8 @@ import codecs
 import re
 from typing import Final
 
+from smtpraft.mail import header
+
 FIELDS_MAX: Final = 200
 CHARSETS_MAX: Final = 16  # in one message; what else it names is shown as it was written
 
@@ -23,16 +25,15 @@ _SLOW: Final = frozenset({"idna", "punycode", "raw-unicode-escape", "unicode-esc
 def readable_fields(block: bytes) -> list[list[str]]:
     """Return [name, value] of the fields in a header section, in order, up to `FIELDS_MAX`."""
     fields: list[tuple[bytes, list[bytes]]] = []
-    for line in block.split(b"\r\n"):
-        if line[:1] in (b" ", b"\t"):
-            if fields:
-                fields[-1][1].append(line)  # folded: the line end goes, the space stays (RFC 5322 §2.2.3)
-            continue
+    for field in header.fields(block + b"\r\n"):
+        line, _, continuation = field.partition(b"\r\n")
         name, colon, value = line.partition(b":")
-        if colon:
+        if colon and not line.startswith((b" ", b"\t")):
             if len(fields) == FIELDS_MAX:
                 break
             fields.append((name.rstrip(), [value.lstrip()]))
+        if fields:
+            fields[-1][1].append(continuation.replace(b"\r\n", b""))  # unfolded (RFC 5322 §2.2.3)
     charsets: dict[bytes, str | None] = {}
     return [[_plain(name), _decoded(b"".join(lines), charsets)] for name, lines in fields]
 

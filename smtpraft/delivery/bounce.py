@@ -30,8 +30,9 @@ from smtpraft.delivery import addresses
 from smtpraft.delivery.attempt import Answer, clipped
 from smtpraft.delivery.content.asciiheader import in_ascii
 from smtpraft.delivery.content.encoding import seven_bit
-from smtpraft.delivery.content.header import fields, folded, mended
+from smtpraft.delivery.content.header import folded, mended
 from smtpraft.delivery.content.mime import ContentLimits, fitted
+from smtpraft.mail.header import fields, section_of
 
 RETURNED_BYTES_MAX: Final = 50_000  # Postfix: bounce_size_limit
 HEADER_BYTES_MAX: Final = 16_000
@@ -254,9 +255,9 @@ def _mta(remote: str) -> str:
 def _original(content: Sequence[bytes], utf8: bool, *, only_header: bool) -> tuple[str, bytes]:
     """Return the third part's type and what goes into it."""
     content = mended(content)
-    section, has_end = _header(content)
+    section = section_of(content, RETURNED_BYTES_MAX + 1)
     international = utf8 and not section.isascii()
-    if has_end and not only_header and sum(map(len, content)) <= RETURNED_BYTES_MAX:
+    if not only_header and sum(map(len, content)) <= RETURNED_BYTES_MAX:
         if international:
             return "message/global", b"".join(content)
         return "message/rfc822", b"".join(fitted(b"".join(content), ContentLimits(certainly=not utf8)))
@@ -265,21 +266,6 @@ def _original(content: Sequence[bytes], utf8: bool, *, only_header: bool) -> tup
     if international:
         return "message/global-headers", section
     return "text/rfc822-headers", b"".join(folded(in_ascii(field, certainly=True)) for field in fields(section))
-
-
-def _header(content: Sequence[bytes]) -> tuple[bytes, bool]:
-    """Return the header section, its last line end included, and whether its end was seen in a bounded part."""
-    seen = bytearray()
-    for block in content:
-        seen += block[: RETURNED_BYTES_MAX + 1]
-        if seen.startswith(b"\r\n"):
-            return b"", True
-        end = seen.find(b"\r\n\r\n")
-        if end >= 0:
-            return bytes(seen[: end + 2]), True
-        if len(seen) > RETURNED_BYTES_MAX:
-            return bytes(seen), False
-    return bytes(seen), True
 
 
 def _said(answer: Answer, limit: int) -> str:

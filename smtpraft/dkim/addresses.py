@@ -14,10 +14,10 @@ comments are free text and are not checked.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
 from typing import Final
 
-from smtpraft.dkim.author import FIELD_BYTES_MAX, HEADER_BYTES_MAX, HEADER_LINES_MAX
+from smtpraft.dkim.author import FIELD_BYTES_MAX
+from smtpraft.mail.header import SECTION_BYTES_MAX, SECTION_LINES_MAX, tokens
 from smtpraft.mail.mailbox import ATOM, LABEL_CHARACTER
 
 AUTHORS_MAX: Final = 10
@@ -33,9 +33,8 @@ _ENCODED_WORD: Final = re.compile(r"=\?[^?]*+\?[bBqQ]\?[^?]*+\?=")
 _QUOTED: Final = r'"(?:[^"\\]|\\.)*+"'
 _SPECIALS: Final = r'"()<>\[\]\\,;:@'
 _WORD: Final = rf"{_QUOTED}|\[[^{_SPECIALS}]*+\]|[^{_SPECIALS} \t]++"
-_TOKEN: Final = re.compile(rf"[ \t]++|[(<>,;:]|(?:{_WORD}|@)++")
+_TOKEN: Final = re.compile(rf"[ \t]++|[(<>,;:]|(?:{_WORD}|@)++|.")  # a stray character is a token too
 _NAME: Final = re.compile(rf"(?:{_WORD})++")
-_IN_COMMENT: Final = re.compile(r"\\.|[()]|[^\\()]++")
 _ADDRESS: Final = re.compile(
     rf'(?P<quote>"?)(?P<local_part>(?:{ATOM}+|\.)++)(?P=quote)@{LABEL_CHARACTER}++(?:\.{LABEL_CHARACTER}++)*+\.?'
 )
@@ -69,7 +68,7 @@ def authors_of(header: bytes) -> tuple[str, ...]:
 
 def _from_value(header: bytes) -> str:
     """Return the unfolded value of the only From field."""
-    if len(header) >= HEADER_BYTES_MAX or header.count(b"\n") > HEADER_LINES_MAX:
+    if len(header) >= SECTION_BYTES_MAX or header.count(b"\n") > SECTION_LINES_MAX:
         raise UnclearAuthor("the header is too long")
     lowered = b"\n" + header.lower()
     found = _FROM.search(lowered)
@@ -90,7 +89,13 @@ def _addresses(value: str) -> list[str]:
     kinds: list[str] = []
     addresses: list[str] = []
     as_names: list[str] = []
-    for word in _tokens(value):
+    for count, word in enumerate(tokens(value, _TOKEN), 1):
+        if word == "(":  # an unclosed comment
+            raise _malformed()
+        if count > TOKENS_MAX:
+            raise UnclearAuthor(f"the From: field has more than {TOKENS_MAX} tokens")
+        if not word or word[0] in " \t":
+            continue
         if word in ("<", ">", ",", ";", ":"):
             if word == "<" and kinds[-1:] == ["a"]:
                 as_names.append(addresses.pop())
@@ -105,25 +110,6 @@ def _addresses(value: str) -> list[str]:
     if _CONTROL.search(value) or not _GRAMMAR.fullmatch("".join(kinds)):
         raise _malformed()
     return addresses + as_names
-
-
-def _tokens(value: str) -> Iterator[str]:
-    """Yield punctuation, words and addresses; skip white space and comments."""
-    depth = at = count = 0
-    while at < len(value):
-        count += 1
-        if count > TOKENS_MAX:
-            raise UnclearAuthor(f"the From: field has more than {TOKENS_MAX} tokens")
-        found = (_IN_COMMENT if depth else _TOKEN).match(value, at)
-        if found is None:
-            raise _malformed()
-        at, word = found.end(), found[0]
-        if depth or word == "(":
-            depth += (word == "(") - (word == ")")
-        elif word[0] not in " \t":
-            yield word
-    if depth:
-        raise _malformed()
 
 
 def _is_address(word: str) -> bool:

@@ -18,6 +18,11 @@ def relaxed_field(field: bytes) -> bytes:
     return name.rstrip(b" \t").lower() + b":" + _single_blanks(value.replace(b"\r\n", b"")).strip(b" ")
 
 
+def relaxed_name(field: bytes) -> bytes:
+    """Return the name that `relaxed_field` gives a field."""
+    return field.partition(b":")[0].rstrip(b" \t").lower()
+
+
 def relaxed_text(blocks: Iterable[bytes]) -> Iterator[bytes]:
     """Yield the text of a message, which comes in blocks cut anywhere: no white space at line ends, one blank for any
     other, no empty lines at the end, and a line end if there is anything at all.

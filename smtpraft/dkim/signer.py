@@ -15,9 +15,11 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from smtpraft.dkim.addresses import UnclearAuthor, authors_of
-from smtpraft.dkim.author import author_domain, header_of
-from smtpraft.dkim.canonical import relaxed_field, relaxed_text
+from smtpraft.dkim.author import author_domain
+from smtpraft.dkim.canonical import relaxed_field, relaxed_name, relaxed_text
 from smtpraft.dkim.keys import DkimKey, load, sign
+from smtpraft.mail.header import body_of, section_of
+from smtpraft.mail.header import fields as fields_of
 from smtpraft.mail.mailbox import DOMAIN_CHARS_MAX, canonical_domain, split
 
 if TYPE_CHECKING:
@@ -62,7 +64,7 @@ class Signer:
 
     def concerns(self, blocks: Sequence[bytes]) -> bool:
         """True if there is a key for the author's domain. Takes some microseconds."""
-        return bool(self._keys_for(author_domain(header_of(blocks)[0])))
+        return bool(self._keys_for(author_domain(section_of(blocks))))
 
     def signed(
         self, trace: bytes, blocks: Sequence[bytes], time_s: float, authors: tuple[str, ...] = ()
@@ -74,15 +76,15 @@ class Signer:
         against: the message is signed only if it still has exactly these in the form in which it leaves.
         """
         leaving = self._as_it_leaves([trace + b"".join(blocks[:1]), *blocks[1:]])
-        header, number, start = header_of(leaving)
+        header = section_of(leaving)
         keys = self._keys_for(_checked_domain(header, authors) if authors else author_domain(header))
         if not keys or not leaving[0].startswith(trace):
             return [trace, *blocks]
-        text = [leaving[number][start:], *leaving[number + 1 :]] if number < len(leaving) else []
         digest = hashlib.sha256()
-        for piece in relaxed_text(text):
+        for piece in relaxed_text(body_of(leaving, header)):
             digest.update(piece)
-        fields = fields_of(header)
+        whole_lines = header.removesuffix(b"\r\n") + b"\r\n"  # a message without a body may end in mid-line
+        fields = [field.removesuffix(b"\r\n") for field in fields_of(whole_lines)]
         names = _names(fields)
         signatures = [_signature(each, fields, names, digest.digest(), int(time_s)) for each in keys]
         return [trace, *signatures, leaving[0][len(trace) :], *leaving[1:]]
@@ -106,18 +108,6 @@ def _checked_domain(header: bytes, authors: tuple[str, ...]) -> str:
         return ""
 
 
-def fields_of(header: bytes) -> list[bytes]:
-    """Return the fields of a header, each with its folded lines and without the last line end."""
-    fields: list[bytes] = []
-    lines: list[bytes] = []
-    for line in header.removesuffix(b"\r\n").split(b"\r\n"):
-        if lines and line[:1] not in (b" ", b"\t"):
-            fields.append(b"\r\n".join(lines))
-            lines = []
-        lines.append(line)
-    return [*fields, b"\r\n".join(lines)]
-
-
 def signed_data(fields: Sequence[bytes], names: Sequence[bytes], signature: bytes) -> bytes:
     """Return what is signed (RFC 6376 §3.7, §5.4.2): the fields with these names, and the signature without its `b=`.
 
@@ -126,19 +116,15 @@ def signed_data(fields: Sequence[bytes], names: Sequence[bytes], signature: byte
     wanted = set(names)
     found: dict[bytes, list[bytes]] = {name: [] for name in wanted}
     for field in fields:
-        name = _name(field)
+        name = relaxed_name(field)
         if name in wanted:
             found[name].append(relaxed_field(field))
     taken = [found[name].pop() for name in names if found[name]]
     return b"\r\n".join([*taken, relaxed_field(signature)])
 
 
-def _name(field: bytes) -> bytes:
-    return field.partition(b":")[0].rstrip(b" \t").lower()
-
-
 def _names(fields: Sequence[bytes]) -> list[bytes]:
-    counts = Counter(map(_name, fields))
+    counts = Counter(map(relaxed_name, fields))
     alone = [name for name in ALONE for _ in range(counts[name] + 1)]
     return alone + [name for name in IF_THERE for _ in range(counts[name])]
 

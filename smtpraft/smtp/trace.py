@@ -16,7 +16,10 @@ import email.utils
 import re
 from typing import Final
 
+from smtpraft.mail.header import section_of
+
 HEADER_BYTES_SCANNED: Final = 128 * 1024  # a loop adds its lines on top; Postfix looks at 100 KiB of header
+_BLOCKS_SCANNED: Final = 4
 _NOT_IN_TRACE: Final = re.compile(r"[^A-Za-z0-9._:\[\]-]")
 
 
@@ -74,27 +77,16 @@ def received_line(
 
 def count_received(content: list[bytes]) -> int:
     """Return how many `Received:` lines the header of `content` has (RFC 5321 §6.3)."""
-    header = _header(content)
+    header = section_of(content[:_BLOCKS_SCANNED], HEADER_BYTES_SCANNED).lower()
     return header.count(b"\nreceived:") + header.startswith(b"received:")
 
 
 def missing_fields(content: list[bytes], date: str, message_id: str) -> bytes:
     """Return the fields that every message has, and this one lacks (RFC 6409 §8.1, §8.2)."""
-    header = b"\n" + _header(content)
+    header = b"\n" + section_of(content[:_BLOCKS_SCANNED], HEADER_BYTES_SCANNED).lower()
     missing = b""
     if b"\ndate:" not in header:
         missing += f"Date: {date}\r\n".encode()
     if b"\nmessage-id:" not in header:
         missing += f"Message-ID: <{message_id}>\r\n".encode()
     return missing
-
-
-def _header(content: list[bytes]) -> bytes:
-    """Return the header, as far as it is looked at, in small letters."""
-    if not content or content[0].startswith(b"\r\n"):
-        return b""
-    start = content[0]
-    if len(start) < HEADER_BYTES_SCANNED and len(content) > 1:
-        start = b"".join(content[:4])
-    end = start.find(b"\r\n\r\n", 0, HEADER_BYTES_SCANNED)
-    return start[: end if end >= 0 else HEADER_BYTES_SCANNED].lower()

@@ -19,14 +19,15 @@ from typing import BinaryIO, Final, NamedTuple
 from smtpraft.cli.sendmail.addresses import read_list
 from smtpraft.cli.sendmail.aliases import expanded
 from smtpraft.client.exits import CommandError, Exit
+from smtpraft.mail import header
 from smtpraft.mail.lineends import crlf
 from smtpraft.mail.mailbox import complete
 
 _BLOCK_BYTES: Final = 1024 * 1024
 _LONE_DOT: Final = re.compile(rb"(?:\A|\n)\.\r?\n")
-_FIELD: Final = re.compile(rb"([!-9;-~]+)[ \t]*:")
 _MBOX_LINE: Final = re.compile(rb">?From (?>.*?\b\d\d?:\d\d\b)(?>.*?\b\d{4}\b).*\n")  # a time, then a year
 _NEARLY_MBOX: Final = re.compile(rb">?From .*\n(?=[!-9;-~]+:)")
+_BLANK_LINE: Final = re.compile(rb"\n[ \t][^\S\n]*+(?=\n)")
 _BOM: Final = re.compile(codecs.BOM_UTF8)
 _DROPPED: Final = frozenset((b"bcc", b"resent-bcc", b"return-path", b"content-length"))
 """Bcc is secret; the others are the last server's to write (RFC 5321 §4.4) and not true any more."""
@@ -131,24 +132,11 @@ def _split(text: bytes) -> tuple[list[_Field], bytes]:
     if match := _NEARLY_MBOX.match(text, start):  # no date: it may be somebody's words
         fields.append(_Field(b"x-mailbox-line", b"X-Mailbox-Line: " + match[0]))
         start = match.end()
-    folded: dict[int, list[bytes]] = {}  # the continuation lines of the field at each place
-    while start < len(text):
-        end = text.index(b"\n", start) + 1
-        if end - start == 2:
-            start = end
-            break
-        if text[start] in b" \t" and fields:
-            # Some readers would take a line of blanks for the end of the header (RFC 5322 §3.2.2).
-            if not text[start:end].isspace():
-                folded.setdefault(len(fields) - 1, []).append(text[start:end])
-        elif match := _FIELD.match(text, start):
-            fields.append(_Field(match[1].lower(), text[start:end]))
-        else:
-            break
-        start = end
-    for place, lines in folded.items():
-        fields[place] = _Field(fields[place].name, fields[place].raw + b"".join(lines))
-    return fields, text[start:]
+    for field in header.leading_fields(text, start):
+        # Drop lines of white space only: some readers take them for the end of the header (RFC 5322 §3.2.2).
+        fields.append(_Field(header.name(field), _BLANK_LINE.sub(b"", field)))
+        start += len(field)
+    return fields, text[start + 2 if text.startswith(b"\r\n", start) else start :]
 
 
 def _latest_resent(fields: Sequence[_Field]) -> range:

@@ -14,68 +14,36 @@ from collections.abc import Sequence
 from typing import Final
 
 from smtpraft.delivery.content.lines import LINE_BYTES_MAX, whole
+from smtpraft.mail.header import COLON, NAME, VALUE, block_count, end_of
+from smtpraft.mail.header import SECTION_BYTES_MAX as SECTION_BYTES_MAX
+from smtpraft.mail.header import SECTION_LINES_MAX as SECTION_LINES_MAX
 
-_FIELDS: Final = re.compile(rb"[^\n]*+\n(?:[ \t][^\n]*+\n)*|[^\n]+\Z")
-_NAME: Final = re.compile(rb"([!-9;-~]++)[ \t]*+:")
-_FIELD_END: Final = rb"[ \t]*+:[^\n]*+(?:\n|\Z)(?:[ \t][^\n]*+(?:\n|\Z))*"
+_FIELD_END: Final = COLON + VALUE + rb"(?:\n|\Z)"
 _DROPPED: Final = re.compile(
     rb"\n(?:(?:bcc|resent-bcc|content-length|return-path)" + _FIELD_END + rb")+", re.IGNORECASE
 )
 """Blind copies are secret. A length that a mailbox format left behind misleads readers; the return
 path is the last server's to write (RFC 5321 §4.4). Postfix: `message_drop_headers`."""
 
-SECTION_BYTES_MAX: Final = 1024 * 1024
-SECTION_LINES_MAX: Final = 10_000  # a line for each of 3000 recipients fits three times
 QUICK_SEARCH_BYTES: Final = 16 * 1024
 """How far `END_OR_MENDED` is searched for; a longer header takes the path that counts its lines first."""
 
-_USUAL: Final = re.compile(rb"\n(?:from|to|subject|date|mime-version|content-type)[ \t]*+:", re.IGNORECASE)
+_USUAL: Final = re.compile(rb"\n(?:from|to|subject|date|mime-version|content-type)" + COLON, re.IGNORECASE)
 """If one of these follows, a line that is not a field is a misspelt one (`X Mailer: 1`), and not the body."""
-_NO_FIELD: Final = re.compile(rb"\n(?![!-9;-~]++[ \t]*+:|[ \t]|\Z)")
+_NO_FIELD: Final = re.compile(rb"\n(?!%b%b|[ \t]|\Z)" % (NAME, COLON))
 _TRACE: Final = re.compile(rb"(?:received" + _FIELD_END + rb")+", re.IGNORECASE)
 _MBOX_LINES: Final = re.compile(rb"(?:>?From [^\n]*+\n)+")
 END_OR_MENDED: Final = re.compile(
-    rb"\n(?:(\r\n)|(?![!-9;-~]++[ \t]*+:|[ \t])|(?:[bB][cC][cC]|[cC][oO][nN][tT][eE][nN][tT]-[lL][eE][nN][gG][tT][hH]"
-    rb"|[rR][eE](?:[sS][eE][nN][tT]-[bB][cC][cC]|[tT][uU][rR][nN]-[pP][aA][tT][hH]))[ \t]*:)"
+    rb"\n(?:(\r\n)|(?!%b%b|[ \t])|(?:[bB][cC][cC]|[cC][oO][nN][tT][eE][nN][tT]-[lL][eE][nN][gG][tT][hH]"
+    rb"|[rR][eE](?:[sS][eE][nN][tT]-[bB][cC][cC]|[tT][uU][rR][nN]-[pP][aA][tT][hH]))[ \t]*:)" % (NAME, COLON)
 )
 """The end of the header section, with a group, or what `mended` looks at: whichever comes first."""
-
-
-def end_of(data: bytes, start: int = 0, end: int | None = None) -> tuple[int, int]:
-    """Return where the header section that begins at `start` ends, and where the body begins.
-
-    A section of more than 1 MiB or 10,000 lines is not parsed: all of it counts as body.
-    """
-    end = len(data) if end is None else end
-    if data.startswith(b"\r\n", start, end):
-        return start, start + 2
-    found = data.find(b"\r\n\r\n", start, min(end, start + SECTION_BYTES_MAX))
-    section_end, body_start = (found + 2, found + 4) if found >= 0 else (end, end)
-    if section_end - start > SECTION_BYTES_MAX or data.count(b"\n", start, section_end) > SECTION_LINES_MAX:
-        return start, start
-    return section_end, body_start
 
 
 def is_ascii(content: Sequence[bytes]) -> bool:
     """Return whether the message's header section is ASCII, as far as its first block has it."""
     first = content[0] if content else b""
     return first[: end_of(first)[0]].isascii()
-
-
-def fields(section: bytes) -> list[bytes]:
-    """Return the fields in order; a line that is not a field is returned like one."""
-    return _FIELDS.findall(section)
-
-
-def name(field: bytes) -> bytes:
-    """Return the name in lower case, b"" if this is no field."""
-    match = _NAME.match(field)
-    return match[1].lower() if match else b""
-
-
-def value(field: bytes) -> bytes:
-    """Return what stands behind the colon, unfolded."""
-    return field.partition(b":")[2].replace(b"\r\n", b"").strip(b" \t")
 
 
 def mended(content: Sequence[bytes]) -> Sequence[bytes]:
@@ -90,7 +58,7 @@ def mended(content: Sequence[bytes]) -> Sequence[bytes]:
     found = END_OR_MENDED.search(first, 0, QUICK_SEARCH_BYTES)
     if found is not None and found[1] is not None and (first[0] not in b"bBcCrR\r" or first.startswith(b"Received:")):
         return content
-    count = _blocks_of_header(content)
+    count = block_count(content)
     first = b"".join(content[:count])
     section_end, _ = end_of(first)
     section = first[:section_end]
@@ -116,19 +84,6 @@ def _mended(section: bytes) -> bytes:
         header, rest = rest[: text.end()], rest[text.start() :]
         before += _DROPPED.sub(b"\n", header)[1:] + b"\r\n"
     return before + _DROPPED.sub(b"\n", rest)[1:]  # also behind a line that is not a field: it may be a misspelt one
-
-
-def _blocks_of_header(content: Sequence[bytes]) -> int:
-    """Return how many blocks hold the header section and the line end after it: an upload is cut anywhere."""
-    size, before = 0, b""
-    for count, block in enumerate(content, 1):
-        if b"\r\n\r\n" in before + block[:3] or block.find(b"\r\n\r\n", 0, SECTION_BYTES_MAX - size) >= 0:
-            return count
-        size += len(block)
-        if size > SECTION_BYTES_MAX:
-            return count
-        before = (before + block[-3:])[-3:]
-    return len(content)
 
 
 def folded(field: bytes) -> bytes:

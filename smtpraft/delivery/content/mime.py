@@ -25,7 +25,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from smtpraft.delivery.content import asciiheader, encoding, header, lines
+from smtpraft.delivery.content import asciiheader, encoding, lines
+from smtpraft.delivery.content.header import folded
+from smtpraft.mail import header
 
 DEPTH_MAX: Final = 50  # parts in parts; what lies deeper is taken for text
 PARTS_MAX: Final = 5000  # a line that only begins like a delimiter counts as a part, too
@@ -77,7 +79,7 @@ def fitted(message: bytes, limits: ContentLimits) -> list[bytes]:
     if limits.utf8_header or limits.certainly:
         fields = _AsciiWriter(limits).written(fields)
     text = lines.folded(lines.chunks(message, body_start, len(message)))
-    section = b"".join(map(header.folded, fields)) + message[section_end:body_start]
+    section = b"".join(map(folded, fields)) + message[section_end:body_start]
     return [section, *(map(lines.masked, text) if limits.certainly else text)]
 
 
@@ -137,7 +139,7 @@ class _Converter:
                 fields.insert(1, b"Content-Type: text/plain; charset=%b\r\n" % self._charset(body_start, end))
         if self._ascii_fields:
             fields = self._ascii_writer.written(fields)
-        section = b"".join(map(header.folded, fields))
+        section = b"".join(map(folded, fields))
         return _Part([section, gap, *body.blocks], body.is_ascii and section.isascii())
 
     def _body(self, start: int, end: int, content_type: bytes, before: bytes, depth: int) -> tuple[_Part, bytes]:

@@ -9,7 +9,8 @@ from email import message_from_string
 import pytest
 
 from smtpraft.dkim.addresses import AUTHORS_MAX, TOKENS_MAX, UnclearAuthor, authors_of
-from smtpraft.dkim.author import FIELD_BYTES_MAX, HEADER_BYTES_MAX
+from smtpraft.dkim.author import FIELD_BYTES_MAX
+from smtpraft.mail.header import SECTION_BYTES_MAX
 
 ANN, BOB = "ann@example.org", "bob@example.org"
 
@@ -90,7 +91,7 @@ def test_a_fold_at_the_limit_hides_no_address(length: int) -> None:
 
 
 def test_a_header_without_from_or_cut_at_its_limit_is_unclear() -> None:
-    for header in (b"", b"X-From: a@b.c\r\n", b"From: a@b.c\r\nX: ".ljust(HEADER_BYTES_MAX, b"x")):
+    for header in (b"", b"X-From: a@b.c\r\n", b"From: a@b.c\r\nX: ".ljust(SECTION_BYTES_MAX, b"x")):
         with pytest.raises(UnclearAuthor):
             authors_of(header)
 

@@ -10,9 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from smtpraft.dkim.author import domain_of, header_of
+from smtpraft.dkim.author import domain_of
 from smtpraft.dkim.keys import load, sign
-from smtpraft.dkim.signer import Signer, fields_of, signed_data
+from smtpraft.dkim.signer import Signer, signed_data
+from smtpraft.mail.header import fields
 from smtpraft.node.signing import signer_of
 
 from . import facts
@@ -128,14 +129,6 @@ def test_the_author_is_found_as_readers_find_him(value: str, domain: str) -> Non
     assert domain_of(value) == domain
 
 
-def test_a_header_is_found_across_blocks() -> None:
-    for cut in range(1, 12):
-        blocks = [b"A: b\r\nC: d\r\n\r\nText"[at : at + cut] for at in range(0, 18, cut)]
-        header, number, start = header_of(blocks)
-        assert header == b"A: b\r\nC: d\r\n"
-        assert b"".join([blocks[number][start:], *blocks[number + 1 :]]) == b"Text"
-
-
 def test_what_delivery_would_change_is_changed_before_it_is_signed() -> None:
     """A line of 5000 characters cannot be sent (RFC 5321 §4.5.3.1.6), and nobody is to see `Bcc:`."""
     key, zone = made("example.org", "s1")
@@ -162,7 +155,7 @@ def test_what_delivery_would_change_is_changed_before_it_is_signed() -> None:
 def test_the_example_of_rfc_8463_has_the_signatures_that_it_publishes(
     pem: bytes, algorithm: bytes, selector: bytes, value: bytes
 ) -> None:
-    data = signed_data(fields_of(facts.HEADER), facts.NAMES, facts.SIGNATURE % (algorithm, selector))
+    data = signed_data(fields(facts.HEADER), facts.NAMES, facts.SIGNATURE % (algorithm, selector))
     assert b64encode(sign(load(pem), data)) == value
 
 

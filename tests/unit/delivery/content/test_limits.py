@@ -15,6 +15,7 @@ from smtpraft.delivery.content.mime import ContentLimits, fitted
 from smtpraft.dkim import author
 from smtpraft.dkim.canonical import relaxed_text
 from smtpraft.mail import lineends
+from smtpraft.mail.header import SECTION_LINES_MAX
 from tests.fuzz.growth import peak_bytes
 
 SEVEN_BIT = ContentLimits(eight_bit=True, utf8_header=True)
@@ -112,8 +113,8 @@ def test_a_header_is_mended_up_to_its_limit_of_lines_and_passes_unchanged_beyond
     def message(count: int) -> list[bytes]:
         return [b"Received: a\r\n" + b"A: b\r\n" * (count - 2) + b"Bcc: c\r\n\r\ntext\r\n"]
 
-    assert b"Bcc" not in b"".join(header.mended(message(header.SECTION_LINES_MAX)))
-    assert header.mended(message(header.SECTION_LINES_MAX + 1)) == message(header.SECTION_LINES_MAX + 1)
+    assert b"Bcc" not in b"".join(header.mended(message(SECTION_LINES_MAX)))
+    assert header.mended(message(SECTION_LINES_MAX + 1)) == message(SECTION_LINES_MAX + 1)
 
 
 def test_a_field_to_drop_is_found_wherever_the_quick_search_ends() -> None:
@@ -159,17 +160,13 @@ def test_words_that_end_in_a_colon_are_folded_like_others() -> None:
     "fields",
     [
         b"From: a@example.org" + b" " * author.FIELD_BYTES_MAX + b"\r\n",
-        b"From: a@example.org\r\n" + b"A: b\r\n" * author.HEADER_LINES_MAX,
+        b"From: a@example.org\r\n" + b"A: b\r\n" * SECTION_LINES_MAX,
     ],
     ids=["field", "lines"],
 )
 def test_a_header_beyond_its_limits_names_no_author(fields: bytes) -> None:
     assert author.author_domain(fields) == ""
     assert author.author_domain(fields[:2000]) == "example.org"
-
-
-def test_signing_and_delivery_agree_on_what_a_header_is() -> None:
-    assert (author.HEADER_BYTES_MAX, author.HEADER_LINES_MAX) == (header.SECTION_BYTES_MAX, header.SECTION_LINES_MAX)
 
 
 # --- Line ends, and what is piped to sendmail

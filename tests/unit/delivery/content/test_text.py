@@ -20,6 +20,7 @@ from hypothesis import strategies as st
 from smtpraft.delivery.content import asciiheader, header, lines
 from smtpraft.delivery.content.mime import ContentLimits, fitted
 from smtpraft.delivery.content.text import MailText, suits_all
+from smtpraft.mail.header import end_of
 
 TRACE = b"Received: from client ([192.0.2.1])\r\n\tby mx; Thu, 26 Nov 2026 12:00:00 +0000\r\n"
 GRUESSE = "Grüße aus Köln".encode()
@@ -373,7 +374,7 @@ def test_the_messages_of_pythons_own_tests_stay_what_they_are() -> None:
         message = path.read_bytes().replace(b"\r\n", b"\n").replace(b"\r", b"\n").replace(b"\n", b"\r\n")
         if message.isascii():
             assert b"".join(fitted(message, SEVEN_BIT)) == message, path.name
-        _, body_start = header.end_of(message)
+        _, body_start = end_of(message)
         foreign = message[:body_start] + message[body_start:].replace(b" the ", b" th\xc3\xa9 ")
         result = b"".join(fitted(foreign, SEVEN_BIT))
         assert read(result) == read(foreign), path.name
