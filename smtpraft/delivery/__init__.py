@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 from smtpraft.delivery.delivery import Delivery
-from smtpraft.delivery.lease import LeaseHolder
+from smtpraft.delivery.interfaces import LeaseHolder, MailQueue
 from smtpraft.delivery.outcomes import DeliveryMetrics
-from smtpraft.delivery.reader import MailQueue
 from smtpraft.delivery.routes import Destination, Routes, parse_destination
 
 __all__ = ["Delivery", "DeliveryMetrics", "Destination", "LeaseHolder", "MailQueue", "Routes", "parse_destination"]

@@ -26,8 +26,6 @@ KEEP_WAITING_S: Final = 15.0  # a server's restart; longer, and its mail goes ba
 STRIKES_MAX: Final = 3  # sessions in a row that broke before they achieved anything
 LIMIT_RESTORE_S: Final = 60.0  # for so long we open no more connections than the server let us have
 BOUNCE_EVERY: Final = 10  # of the messages taken, while there are others
-BEGUN_AT_ONCE: Final = 8  # workers
-BEGIN_PAUSE_S: Final = 0.01
 REHEARSING_MAX: Final = 32  # jobs of one destination
 SMALL_BYTES: Final = 256 * 1024
 ALL_BYTES_MAX: Final = 64 * 1024 * 1024  # of large messages, at all destinations
@@ -302,10 +300,6 @@ class JobState(enum.Enum):
     GONE = enum.auto()
 
 
-HANDS_OFF: Final = (JobState.BUSY, JobState.REPORTED, JobState.COUNTED, JobState.VOID)
-SHOWS_LATER: Final = (JobState.REPORTED, JobState.COUNTED)
-
-
 class Item:
     """A message in memory."""
 
@@ -382,71 +376,6 @@ class Job:
             (recipients[o].next_attempt_ms for o in self.ordinals if not recipients[o].state.final),
             default=None,
         )
-
-
-def is_older(info: MessageInfo, than: MessageInfo) -> bool:
-    """Attempts only grow and epochs only grow: a read that was overtaken by a change is told by them."""
-    if info.epoch != than.epoch:
-        return info.epoch < than.epoch
-    if len(info.recipients) == 1:
-        return info.recipients[0].attempts < than.recipients[0].attempts
-    pairs = zip(info.recipients, than.recipients, strict=True)
-    return sum(new.attempts - old.attempts for new, old in pairs if new is not old) < 0
-
-
-class Turns:
-    """Which destinations begin next: those that have something to do, in turn, some at a time.
-
-    A thousand destinations may want to begin at once: after a pause, or because what failed together is due together.
-    Each connection takes the event loop up to a millisecond, so they begin little by little, and heartbeats and
-    sessions come in between.
-    """
-
-    def __init__(self, begin: Callable[[DestinationQueue], int | None]) -> None:
-        """`begin` starts workers of a destination and returns how many, None if nobody may begin now."""
-        self._begin = begin
-        self._waiting: dict[DestinationQueue, None] = {}
-        self._timer: asyncio.TimerHandle | None = None
-        self._left = BEGUN_AT_ONCE
-        self._left_until = 0.0
-
-    def __len__(self) -> int:
-        return len(self._waiting)
-
-    def ask(self, queue: DestinationQueue) -> None:
-        """`queue` has something to do: at once, if it may be."""
-        if queue not in self._waiting:
-            self._waiting[queue] = None
-        self.go_on()
-
-    def go_on(self) -> None:
-        """Let those begin who wait; call it too when a hindrance ends."""
-        if self._timer is not None or not self._waiting:
-            return
-        loop = asyncio.get_running_loop()
-        now = loop.time()
-        if now >= self._left_until:
-            self._left, self._left_until = BEGUN_AT_ONCE, now + BEGIN_PAUSE_S
-        while self._waiting:
-            if self._left <= 0:
-                self._timer = loop.call_at(self._left_until, self._on_timer)
-                return
-            queue = next(iter(self._waiting))
-            begun = self._begin(queue)
-            if begun is None:
-                return
-            del self._waiting[queue]
-            self._left -= begun
-
-    def close(self) -> None:
-        """Nobody begins any more."""
-        if self._timer is not None:
-            self._timer.cancel()
-        self._waiting.clear()
-
-    def _on_timer(self) -> None:
-        self._timer = None
-        self.go_on()
 
 
 class ByteBudget:

@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
 from smtpraft.delivery.backlog import NOTED_MAX, Backlog, ById, ByNumber, ByTime, Search
-from smtpraft.delivery.destination import HANDS_OFF, SHOWS_LATER, DestinationQueue, Item, Job, JobState, is_older
+from smtpraft.delivery.destination import DestinationQueue, Item, Job, JobState
 from smtpraft.delivery.routes import NO_ROUTE, Destination, Routes
 from smtpraft.spool.types import WHENEVER_MS, Changes, MessageId, MessageInfo, Outcome, Recipient, number_of
 from smtpraft.types import NodeId
@@ -38,6 +38,8 @@ LOOK_SHARE: Final = 10  # once memory is half full: a look at unseen messages to
 REFILL_MESSAGES: Final = 64  # at most, for a destination that has few here and more elsewhere
 UNPROVEN_READY_MAX: Final = 8  # of a destination without a connection, once memory is half full
 DUE_AHEAD_MS: Final = 15_000
+HANDS_OFF: Final = (JobState.BUSY, JobState.REPORTED, JobState.COUNTED, JobState.VOID)
+SHOWS_LATER: Final = (JobState.REPORTED, JobState.COUNTED)
 
 
 class Schedule:
@@ -111,7 +113,7 @@ class Schedule:
                 self._take_in(info, now_ms, noted)
             return
         before = item.info
-        if is_older(info, before):
+        if _is_older(info, before):
             return
         item.info = info
         if info.owner != self._node or info.held:
@@ -426,7 +428,7 @@ class Schedule:
             searches = self._searches(now_ms)
             if not searches:
                 return None
-            search = searches[self._time_is_next and len(searches) - 1]  # in turn
+            search = searches[-1] if self._time_is_next else searches[0]  # the two kinds alternate
         self.begin_reading()
         # What finds no room while this is read, was not there when it began.
         if isinstance(search, ByTime):
@@ -616,3 +618,13 @@ class Schedule:
 
 def _waits(entry: tuple[int, int, Job]) -> bool:
     return entry[2].state is JobState.WAITING and entry[2].due_ms == entry[0]
+
+
+def _is_older(info: MessageInfo, than: MessageInfo) -> bool:
+    """Attempts only grow and epochs only grow: a read that was overtaken by a change is told by them."""
+    if info.epoch != than.epoch:
+        return info.epoch < than.epoch
+    if len(info.recipients) == 1:
+        return info.recipients[0].attempts < than.recipients[0].attempts
+    pairs = zip(info.recipients, than.recipients, strict=True)
+    return sum(new.attempts - old.attempts for new, old in pairs if new is not old) < 0

@@ -30,6 +30,7 @@ from smtpraft.spool.types import MessageInfo, MessageNotFound, Recipient
 
 log = logging.getLogger(__name__)
 
+MAILDIR_THREADS: Final = 4
 BATCH_MESSAGES_MAX: Final = 16  # Maildir: directories are synced once for so many
 BATCH_BYTES_MAX: Final = 4 * 1024 * 1024
 DISCARD_MESSAGES_MAX: Final = 100

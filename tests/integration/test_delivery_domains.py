@@ -8,7 +8,7 @@ import random
 import pytest
 
 from smtpraft.config import LimitSettings
-from smtpraft.delivery import delivery as delivery_module
+from smtpraft.delivery import queues
 from smtpraft.delivery.delivery import Delivery
 from smtpraft.delivery.internet.resolver import Exchanger, Found, Kind
 from smtpraft.delivery.internet.servers import DomainServers, Internet
@@ -23,8 +23,8 @@ pytestmark = pytest.mark.virtual_time
 
 
 def lead_to(delivery: Delivery, sink: Sink) -> None:
-    assert delivery._domains is not None
-    delivery._domains.servers = lambda domain: Servers(parse_destination(sink.url))
+    assert delivery._queues._domains is not None
+    delivery._queues._domains.servers = lambda domain: Servers(parse_destination(sink.url))
 
 
 async def test_mail_goes_no_faster_than_its_limit(house: House) -> None:
@@ -43,7 +43,7 @@ async def test_mail_goes_no_faster_than_its_limit(house: House) -> None:
 
 
 async def test_a_domain_without_mail_is_forgotten(house: House, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(delivery_module, "FORGET_EVERY_S", 0.05)
+    monkeypatch.setattr(queues, "FORGET_EVERY_S", 0.05)
     async with Sink() as sink, house.deliver(("*", "mx:"), idle_timeout_s=0.1) as delivery:
         lead_to(delivery, sink)
         for number in range(20):
@@ -79,8 +79,8 @@ async def test_what_the_only_server_said_is_the_reason_though_another_is_named(h
     ):
         port = int(sink.url.rpartition(":")[2])
         internet = Internet(TwoHosts(), random.Random(1), private_destinations=True, port=port)
-        assert delivery._domains is not None
-        delivery._domains.servers = lambda domain: DomainServers(domain, internet)
+        assert delivery._queues._domains is not None
+        delivery._queues._domains.servers = lambda domain: DomainServers(domain, internet)
         info = house.queue.accept(["u@example.org"])
         await house.queue.wait(lambda: house.queue.infos[info.id].recipients[0].attempts > 0)
         assert house.queue.infos[info.id].recipients[0].last_reply == reply

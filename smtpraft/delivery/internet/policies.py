@@ -22,11 +22,11 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Final
 
+from smtpraft.delivery.interfaces import Remembered
 from smtpraft.delivery.internet.cache import ByteCache
 from smtpraft.delivery.internet.policy import BadPolicy, Mode, Policy, policy_id
 from smtpraft.delivery.internet.policy_records import Known, PolicyRecords
 from smtpraft.delivery.internet.resolver import Dns, Found, Kind
-from smtpraft.delivery.records import Remembered
 
 log = logging.getLogger(__name__)
 

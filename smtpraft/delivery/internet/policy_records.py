@@ -23,8 +23,8 @@ from typing import Final
 
 import msgspec
 
+from smtpraft.delivery.interfaces import Remembered
 from smtpraft.delivery.internet.policy import Mode, Policy
-from smtpraft.delivery.records import Remembered
 from smtpraft.errors import SmtpRaftError
 from smtpraft.spool.records import RECORDS_MAX, Space
 

@@ -23,6 +23,7 @@ from typing import Final
 
 from smtpraft.config import DeliverySettings
 from smtpraft.delivery.attempt import LOOKUP_STATUS, DestinationFailed, Undeliverable, deferred, failed
+from smtpraft.delivery.interfaces import Remembered
 from smtpraft.delivery.internet.exchangers import COMMAND, HostOrder, comes_back, plan
 from smtpraft.delivery.internet.policies import Policies
 from smtpraft.delivery.internet.policy_fetch import PolicyFetcher
@@ -30,7 +31,6 @@ from smtpraft.delivery.internet.reserved import is_reserved
 from smtpraft.delivery.internet.resolver import Dns, Found, Kind, Resolver
 from smtpraft.delivery.internet.sites import Sites
 from smtpraft.delivery.internet.tls_policy import StrictPolicy, demand_of
-from smtpraft.delivery.records import Remembered
 from smtpraft.delivery.smtp.client import SmtpConnection
 from smtpraft.delivery.smtp.first_server import Candidate, Failures, first_session
 from smtpraft.delivery.smtp.session import Server, Timeouts

@@ -21,8 +21,8 @@ from collections.abc import Callable, Coroutine
 from typing import Final
 
 from smtpraft.delivery.destination import Item, Job
+from smtpraft.delivery.interfaces import MailQueue
 from smtpraft.delivery.poison.rehearsal import rehearsal
-from smtpraft.delivery.reader import MailQueue
 from smtpraft.delivery.routes import RouteKind
 from smtpraft.delivery.workers import Desk
 from smtpraft.errors import NotReplicated, OutcomeUnknown, Stopped

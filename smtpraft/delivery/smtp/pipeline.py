@@ -181,7 +181,7 @@ class Pipeline:
             return
         # Without the last byte of a record the server can use none of it.
         last = len(data) if connection.is_secure else len(text)
-        sent = connection.write_dot(data, lambda: self._desk.may_complete(attempt.job)) or 0
+        sent = connection.write_dot(data, self._may_complete) or 0
         if behind is not None and behind.envelope and (sent >= last or connection.is_secure):
             connection.next_has_begun = True
             self._has_begun(behind)
@@ -194,6 +194,10 @@ class Pipeline:
         if not connection.is_secure:
             connection.write(data[sent:])
         connection.expect(connection.timeouts.dot_s if behind is None else min(PATIENCE_S, connection.timeouts.dot_s))
+
+    def _may_complete(self) -> bool:
+        assert self._current is not None
+        return self._desk.may_complete(self._current.job)
 
     def _delivered(self, attempt: Attempt) -> None:
         """The server has taken the message. The next one is current, if its envelope has left, or begins."""

@@ -257,7 +257,7 @@ CLUSTER: Final = (
     ),
     Bug(
         "deliveries begin without a lease",
-        "delivery/delivery.py",
+        "delivery/dispatcher.py",
         "        if not (self._node.lease_valid(LEASE_MARGIN_S) and self._node.in_contact()):",
         "        if not self._node.in_contact():",
         needs="exile",

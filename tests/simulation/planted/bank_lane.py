@@ -172,8 +172,8 @@ LANE: Final = (
     Bug(
         "the pipeline sends a final dot without a lease",
         _PIPELINE,
-        "lambda: self._desk.may_complete(attempt.job)",
-        "lambda: True",
+        "return self._desk.may_complete(self._current.job)",
+        "return True",
         needs="exile",
     ),
     Bug(

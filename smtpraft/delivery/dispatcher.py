@@ -1,0 +1,242 @@
+"""Starts and wakes the workers of destinations that have mail due, as far as the limits allow.
+
+No attempt begins without the node lease, contact with a majority, and room for one more uncommitted result.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Coroutine
+from concurrent.futures import ThreadPoolExecutor
+from typing import Final
+
+from smtpraft.delivery.destination import REHEARSING_MAX, DestinationQueue
+from smtpraft.delivery.interfaces import LeaseHolder
+from smtpraft.delivery.maildir import MaildirWriter
+from smtpraft.delivery.outcomes import UNREPORTED_MAX
+from smtpraft.delivery.reporter import Reporter
+from smtpraft.delivery.routes import RouteKind
+from smtpraft.delivery.smtp.session import Timeouts
+from smtpraft.delivery.smtp.worker import SmtpWorker
+from smtpraft.delivery.workers import MAILDIR_THREADS, Desk, DiscardWorker, MaildirWorker, UnroutedWorker
+
+log = logging.getLogger("smtpraft.delivery.delivery")
+
+LEASE_MARGIN_S: Final = 0.1  # nothing is begun in the last moments of a lease
+LEASE_POLL_S: Final = 0.05
+WORKERS_MAX: Final = 4000
+"""At a time, for all destinations: each that is silent keeps one, with its connection, for minutes."""
+SERVING_SHARE: Final = 4  # one part in so many of them is kept for destinations that serve
+BEGUN_AT_ONCE: Final = 8  # workers
+BEGIN_PAUSE_S: Final = 0.01
+
+
+class Dispatcher:
+    """Owns a node's worker tasks, and decides when an attempt may begin."""
+
+    def __init__(self, desk: Desk, node: LeaseHolder, reporter: Reporter, tasks: Tasks) -> None:
+        self._desk = desk
+        self._node = node
+        self._reporter = reporter
+        self._outbox = reporter.outbox
+        self._tasks = tasks
+        self._timeouts = Timeouts(desk.settings.connect_timeout_s, desk.settings.command_timeout_s)
+        self._maildir = MaildirWriter(node.node_id)
+        self._threads: ThreadPoolExecutor | None = None
+        self._crowded_out: dict[DestinationQueue, None] = {}
+        self._paced: dict[DestinationQueue, asyncio.TimerHandle] = {}
+        self._lease_timer: asyncio.TimerHandle | None = None
+        self.workers: set[asyncio.Task[None]] = set()
+        self.turns = Turns(self._begin)
+
+    def start(self) -> None:
+        """Prepare to run workers on the running loop."""
+        self._loop = asyncio.get_running_loop()
+        self._threads = ThreadPoolExecutor(MAILDIR_THREADS, thread_name_prefix="maildir")
+
+    def stop(self) -> None:
+        """Cancel the timers that would start workers."""
+        for timer in (self._lease_timer, *self._paced.values()):
+            if timer is not None:
+                timer.cancel()
+        self.turns.close()
+
+    def close(self) -> None:
+        """Release the Maildir threads. Call it after the workers have ended."""
+        if self._threads is not None:
+            self._threads.shutdown(wait=False)
+
+    def kick(self, queue: DestinationQueue) -> None:
+        """Start or wake workers, if there is work for them and it may be begun: when their destination has its turn."""
+        if queue.ready and not self._desk.draining and not queue.suspended:
+            self.turns.ask(queue)
+
+    def may_begin_any(self) -> bool:
+        """True if a delivery may begin now. If not, whatever ends the hindrance wakes the waiting destinations."""
+        if self.room_for_results() <= 0:
+            return False
+        if not (self._node.lease_valid(LEASE_MARGIN_S) and self._node.in_contact()):
+            if self._lease_timer is None:
+                self._lease_timer = self._loop.call_later(LEASE_POLL_S, self._on_lease_timer)
+            return False
+        return True
+
+    def room_for_results(self) -> int:
+        """Return how many more results may be uncommitted."""
+        return UNREPORTED_MAX - self._outbox.unreported - self._desk.taken_ahead - self._reporter.notices_weight
+
+    def is_too_early(self, queue: DestinationQueue, now: float) -> bool:
+        """True if a message would go faster than it may; the destination has its turn when it is time."""
+        if queue.pace is None or queue.pace.next_at <= now:
+            return False
+        if queue not in self._paced:
+            self._paced[queue] = self._loop.call_at(queue.pace.next_at + 0.001, self._on_paced, queue)
+        return True
+
+    def _begin(self, queue: DestinationQueue) -> int | None:
+        """Start or wake the workers that a destination needs; return how many began, None if nobody may begin now."""
+        now = self._loop.time()
+        due = len(queue.ready)
+        if (
+            self._desk.draining
+            or queue.suspended
+            or not due
+            or (queue.outage is not None and now < queue.outage.retry_at)
+        ):
+            return 0
+        if not self.may_begin_any():
+            return None
+        if queue.rehearsing >= REHEARSING_MAX or self.is_too_early(queue, now):
+            return 0
+        while due and queue.idle:
+            queue.idle.pop()()  # the one that idled least: the others may time out
+            due -= 1
+        begun = 0
+        while due and queue.slots < queue.slots_allowed(now):
+            if not self._has_worker(queue):
+                self._crowded_out[queue] = None
+                break
+            queue.slots += 1
+            due -= 1
+            begun += 1
+            task = self._loop.create_task(self._run_worker(queue), name=f"delivery {queue.destination}")
+            self.workers.add(task)
+            task.add_done_callback(self._on_worker_done)
+        return begun
+
+    def _has_worker(self, queue: DestinationQueue) -> bool:
+        """True if one more worker may run for this destination. The silent leave some to those that serve."""
+        limit = WORKERS_MAX if queue.connections else WORKERS_MAX - WORKERS_MAX // SERVING_SHARE
+        return len(self.workers) < limit
+
+    async def _run_worker(self, queue: DestinationQueue) -> None:
+        try:
+            match queue.destination.transport:
+                case RouteKind.SMTP | RouteKind.LMTP:
+                    await SmtpWorker(self._desk, queue, self._timeouts).run()
+                case RouteKind.MAILDIR:
+                    assert self._threads is not None
+                    await MaildirWorker(self._desk, queue, self._maildir, self._threads).run()
+                case RouteKind.DISCARD:
+                    await DiscardWorker(self._desk, queue).run()
+                case RouteKind.NONE:
+                    await UnroutedWorker(self._desk, queue).run()
+        finally:
+            queue.slots -= 1
+        self.kick(queue)  # something may have come while the last worker was leaving
+
+    def _on_worker_done(self, task: asyncio.Task[None]) -> None:
+        self.workers.discard(task)
+        self._tasks.on_done(task)
+        if self._crowded_out:
+            queue = next(iter(self._crowded_out))
+            del self._crowded_out[queue]
+            self.kick(queue)
+
+    def _on_paced(self, queue: DestinationQueue) -> None:
+        del self._paced[queue]
+        self.kick(queue)
+
+    def _on_lease_timer(self) -> None:
+        self._lease_timer = None
+        self.turns.go_on()
+
+
+class Turns:
+    """Which destinations begin next: those that have something to do, in turn, some at a time.
+
+    A thousand destinations may want to begin at once: after a pause, or because what failed together is due together.
+    Each connection takes the event loop up to a millisecond, so they begin little by little, and heartbeats and
+    sessions come in between.
+    """
+
+    def __init__(self, begin: Callable[[DestinationQueue], int | None]) -> None:
+        """`begin` starts workers of a destination and returns how many, None if nobody may begin now."""
+        self._begin = begin
+        self._waiting: dict[DestinationQueue, None] = {}
+        self._timer: asyncio.TimerHandle | None = None
+        self._left = BEGUN_AT_ONCE
+        self._left_until = 0.0
+
+    def __len__(self) -> int:
+        return len(self._waiting)
+
+    def ask(self, queue: DestinationQueue) -> None:
+        """`queue` has something to do: at once, if it may be."""
+        if queue not in self._waiting:
+            self._waiting[queue] = None
+        self.go_on()
+
+    def go_on(self) -> None:
+        """Let those begin who wait; call it too when a hindrance ends."""
+        if self._timer is not None or not self._waiting:
+            return
+        loop = asyncio.get_running_loop()
+        now = loop.time()
+        if now >= self._left_until:
+            self._left, self._left_until = BEGUN_AT_ONCE, now + BEGIN_PAUSE_S
+        while self._waiting:
+            if self._left <= 0:
+                self._timer = loop.call_at(self._left_until, self._on_timer)
+                return
+            queue = next(iter(self._waiting))
+            begun = self._begin(queue)
+            if begun is None:
+                return
+            del self._waiting[queue]
+            self._left -= begun
+
+    def close(self) -> None:
+        """Nobody begins any more."""
+        if self._timer is not None:
+            self._timer.cancel()
+        self._waiting.clear()
+
+    def _on_timer(self) -> None:
+        self._timer = None
+        self.go_on()
+
+
+class Tasks:
+    """Delivery's background tasks. An exception in one is logged and passed to `on_failure`."""
+
+    def __init__(self, on_failure: Callable[[BaseException], None] | None) -> None:
+        self._on_failure = on_failure
+        self.running: set[asyncio.Task[None]] = set()
+
+    def start(self, work: Coroutine[None, None, None], name: str) -> asyncio.Task[None]:
+        """Run `work` as a task."""
+        task = asyncio.get_running_loop().create_task(work, name=name)
+        self.running.add(task)
+        task.add_done_callback(self.on_done)
+        return task
+
+    def on_done(self, task: asyncio.Task[None]) -> None:
+        """Done callback: report the task's exception, if it has one."""
+        self.running.discard(task)
+        error = None if task.cancelled() else task.exception()
+        if error is not None:
+            log.error("delivery task died task=%s", task.get_name(), exc_info=error)
+            if self._on_failure is not None:
+                self._on_failure(error)

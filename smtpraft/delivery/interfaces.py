@@ -1,0 +1,63 @@
+"""The interfaces that delivery needs from its node: the replicated queue, the node lease and the cluster's records."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Protocol
+
+from smtpraft.spool.records import Space
+from smtpraft.spool.types import Changes, MessageId, MessageInfo, Outcome
+from smtpraft.types import NodeId
+
+
+class MailQueue(Protocol):
+    """What delivery needs of `SpoolClient`."""
+
+    async def report(
+        self, outcomes: Sequence[Outcome], committed: Callable[[int], object] | None = None
+    ) -> list[bool]: ...
+    async def hold(self, ids: Sequence[MessageId]) -> int: ...
+    async def hold_poison(self, message: MessageId, epoch: int, reason: str) -> None: ...
+    async def get(self, message: MessageId, *, linearizable: bool = True) -> MessageInfo | None: ...
+    async def body(self, message: MessageId | MessageInfo) -> list[bytes]: ...
+
+    def body_in_memory(self, message: MessageInfo) -> list[bytes] | None: ...
+    async def owned(
+        self, node: NodeId, after: MessageId | None, limit: int, due_by_ms: int = ...
+    ) -> list[MessageInfo]: ...
+    async def due(self, node: NodeId, until_ms: int, limit: int, after: tuple[int, int] = ...) -> list[MessageInfo]: ...
+    async def numbered(self, numbers: Sequence[int]) -> list[MessageInfo]: ...
+    def now_ms(self) -> int: ...
+    def jumped_since(self, moment_ms: int) -> int: ...
+    def subscribe(self, callback: Callable[[Changes], None]) -> None: ...
+    def subscribe_committed(self, callback: Callable[[Sequence[MessageInfo]], None]) -> None: ...
+
+
+class LeaseHolder(Protocol):
+    """What delivery needs of the node."""
+
+    @property
+    def node_id(self) -> NodeId: ...
+
+    def lease_valid(self, margin_s: float = 0.0) -> bool:
+        """True if this node may work on what it owns for at least `margin_s` more. Any thread may ask."""
+
+    def in_contact(self) -> bool:
+        """Return whether a majority is in reach, so that a result can be recorded. Any thread may ask."""
+
+
+class Remembered(Protocol):
+    """Small records that outlive this node."""
+
+    def of(self, space: Space) -> Mapping[str, bytes]:
+        """Return the records of a space; it changes with them."""
+
+    def subscribe(self, changed: Callable[[Space], None]) -> None:
+        """Have `changed` called after records of a space have changed."""
+
+    async def write(self, space: Space, key: str, value: bytes | None) -> None:
+        """Write a record, or delete it if `value` is None.
+
+        Raises:
+            SmtpRaftError: it is not known to be written.
+        """

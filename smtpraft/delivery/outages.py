@@ -1,0 +1,111 @@
+"""Handles destinations that are down: schedules their probes, and defers their mail if the outage lasts."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from typing import Final
+
+from smtpraft.delivery.destination import DestinationQueue, Job
+from smtpraft.delivery.outcomes import Outbox
+from smtpraft.delivery.schedule import Schedule
+from smtpraft.delivery.workers import Desk
+
+log = logging.getLogger("smtpraft.delivery.delivery")
+
+DEFERRED_IN_TURN: Final = 32
+DEFER_PAUSE_S: Final = 0.05
+
+
+class Outages:
+    """The probe timers of a node's destinations, and the task that defers their mail."""
+
+    def __init__(
+        self,
+        desk: Desk,
+        schedule: Schedule,
+        outbox: Outbox,
+        *,
+        take_due: Callable[[DestinationQueue], Job | None],
+        follow: Callable[[], None],
+    ) -> None:
+        """`take_due` takes a queue's next job even though it is down. `follow` has more of the backlog loaded."""
+        self._desk = desk
+        self._schedule = schedule
+        self._outbox = outbox
+        self._take_due = take_due
+        self._follow = follow
+        self._dead: asyncio.Queue[DestinationQueue] = asyncio.Queue()
+        self._probe_timers: dict[DestinationQueue, asyncio.TimerHandle] = {}
+
+    @property
+    def count(self) -> int:
+        """The number of destinations that wait for a probe."""
+        return len(self._probe_timers)
+
+    def stop(self) -> None:
+        """Cancel the probe timers."""
+        for timer in self._probe_timers.values():
+            timer.cancel()
+
+    def add(self, queue: DestinationQueue) -> None:
+        """Log that `queue` is down and schedule its next probe. If it has been down for long, defer its mail."""
+        outage = queue.outage
+        assert outage is not None
+        now = asyncio.get_running_loop().time()
+        log.log(
+            logging.WARNING if outage.probes == 1 else logging.INFO,
+            "destination down destination=%s for_s=%.0f probe_in_s=%.1f reason=%r",
+            queue.destination,
+            now - outage.since,
+            outage.retry_at - now,
+            outage.answer.text,
+        )
+        self._set_probe_timer(queue, outage.retry_at - now)
+        if queue.gives_up(now) and queue not in self._schedule.deferring:
+            self._schedule.deferring.add(queue)
+            self._dead.put_nowait(queue)
+
+    async def run(self) -> None:
+        """Send what waits for dead destinations back to its schedule, without asking them for each: in turn."""
+        while True:
+            queue = await self._dead.get()
+            if await self._defer_some(queue):
+                self._dead.put_nowait(queue)
+            else:
+                self._schedule.deferring.discard(queue)
+
+    async def _defer_some(self, queue: DestinationQueue) -> bool:
+        """Defer some messages of a dead destination; return whether there are more."""
+        for _ in range(DEFERRED_IN_TURN):
+            await self._outbox.wait_room()
+            outage = queue.outage
+            if outage is None or queue.suspended:
+                return False
+            job = self._take_due(queue)
+            if job is None:
+                if not self._schedule.backlog.count(queue):
+                    return False
+                self._follow()  # the others are to be read first
+                await asyncio.sleep(DEFER_PAUSE_S)
+                return True
+            await self._desk.defer(job, outage.answer)
+        return True
+
+    def _set_probe_timer(self, queue: DestinationQueue, delay_s: float) -> None:
+        if (timer := self._probe_timers.pop(queue, None)) is not None:
+            timer.cancel()
+        self._probe_timers[queue] = asyncio.get_running_loop().call_later(
+            max(0.01, delay_s), self._on_probe_timer, queue
+        )
+
+    def _on_probe_timer(self, queue: DestinationQueue) -> None:
+        del self._probe_timers[queue]
+        if queue.outage is None:
+            return
+        early_s = queue.outage.retry_at - asyncio.get_running_loop().time()
+        if early_s > 0:  # a timer's resolution is not the clock's
+            self._set_probe_timer(queue, early_s)
+        else:
+            self._desk.kick(queue)

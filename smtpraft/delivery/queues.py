@@ -1,0 +1,160 @@
+"""Creates the queue of each destination from the settings, and drops the queues of idle domains.
+
+An `mx:` route has one destination per domain, and its own defaults, which suit other people's servers.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Callable, Mapping, Sequence
+from typing import Final
+
+from smtpraft.config import DeliverySettings
+from smtpraft.delivery.destination import ALL_BYTES_MAX, PROBE_S_MIN, ByteBudget, DestinationQueue
+from smtpraft.delivery.interfaces import Remembered
+from smtpraft.delivery.internet.sites import FIRST, MOST, Sites
+from smtpraft.delivery.pace import Limits
+from smtpraft.delivery.routes import Destination, RouteKind, Routes
+from smtpraft.delivery.schedule import Schedule
+from smtpraft.delivery.smtp.servers import ServerSet
+from smtpraft.delivery.workers import MAILDIR_THREADS
+from smtpraft.spool.records import Space
+
+MESSAGES_PER_CONNECTION: Final = 100  # where it is not set: large providers end a session after so many
+PROBE_S: Final = 30.0
+"""Before a domain that is down is tried again: thousands of strangers' may be, and none of them is our relay."""
+RETRY_S: Final = (300.0, 600.0, 1200.0, 2400.0, 4800.0, 9600.0, 14_400.0)
+"""Where `retry_s` is not set: greylisting wants five minutes; a relay of one's own, that is restarted, one."""
+
+PROBES_PER_S: Final = 50
+"""Of destinations that are down, about: however many they are, the others have the rest of the node."""
+FORGET_EVERY_S: Final = 60.0
+_DEFAULTS: Final = DeliverySettings()
+
+
+class DestinationQueues:
+    """Configures a node's destination queues. `Schedule` holds them."""
+
+    def __init__(
+        self,
+        settings: DeliverySettings,
+        routes: Routes,
+        *,
+        rng: random.Random,
+        now_ms: Callable[[], int],
+        is_us: Callable[[str], bool],
+        nodes: Callable[[], int],
+        records: Remembered | None,
+        down_count: Callable[[], int],
+    ) -> None:
+        """`down_count` returns how many destinations wait for a probe. See `Delivery` for the other arguments."""
+        self.routes = routes
+        self.records = records
+        self.budget = ByteBudget(ALL_BYTES_MAX)
+        self._settings = settings
+        self._rng = rng
+        self._down_count = down_count
+        self._limits = Limits(settings.limits, nodes)
+        self._domains: Domains | None = None
+        if any(destination.mx for destination in routes.destinations):
+            self._domains = Domains(settings, is_us=is_us, rng=rng, now_ms=now_ms, nodes=nodes, records=records)
+        self._forget_timer: asyncio.TimerHandle | None = None
+        self._idle_domains: set[DestinationQueue] = set()
+
+    def start(self, schedule: Schedule) -> None:
+        """Start dropping the queues of idle domains from `schedule`."""
+        self._loop = asyncio.get_running_loop()
+        self._schedule = schedule
+        if self._domains is not None:
+            self._forget_timer = self._loop.call_later(FORGET_EVERY_S, self._forget_domains)
+
+    def stop(self) -> None:
+        """Stop dropping queues."""
+        if self._forget_timer is not None:
+            self._forget_timer.cancel()
+
+    async def close(self) -> None:
+        """Stop the background work of `mx:` routes. Call it after the workers have ended."""
+        if self._domains is not None:
+            await self._domains.close()
+
+    @property
+    def suspended(self) -> Mapping[str, bytes]:
+        """The destinations that an operator has suspended, each with the reason."""
+        return self.records.of(Space.SUSPENDED) if self.records is not None else {}
+
+    def make(self, destination: Destination) -> DestinationQueue:
+        """Return a new queue for `destination`."""
+        connections_max = self._settings.connections_per_route
+        if destination.transport is RouteKind.MAILDIR:
+            connections_max = min(connections_max, MAILDIR_THREADS)
+        servers: ServerSet | None = None
+        if destination.mx:
+            assert self._domains is not None
+            connections_max, servers = connections(self._settings)[1], self._domains.servers(destination.host)
+        queue = DestinationQueue(
+            destination,
+            connections_max=connections_max,
+            probe_s=self._settings.retry_s[0],
+            jitter=lambda: 1 + 0.2 * self._rng.uniform(-1, 1),
+            probe_s_min=lambda: max(PROBE_S if destination.mx else PROBE_S_MIN, self._down_count() / PROBES_PER_S),
+            servers=servers,
+            budget=self.budget,
+        )
+        if destination.mx:
+            queue.pace = self._limits.pace(destination.host)
+            queue.messages_per_connection = messages_per_connection(self._settings)
+        queue.suspended = str(destination) in self.suspended
+        return queue
+
+    def _forget_domains(self) -> None:
+        """Forget domains that nothing was sent to for a minute or two: strangers choose how many there are."""
+        self._forget_timer = self._loop.call_later(FORGET_EVERY_S, self._forget_domains)
+        now, queues, noted = self._loop.time(), self._schedule.queues, self._schedule.backlog.count
+        idle = {q for q in queues.values() if q.destination.mx and q.is_idle and not noted(q) and not q.is_down(now)}
+        for queue in idle & self._idle_domains:
+            del queues[queue.destination]
+        self._idle_domains = idle - self._idle_domains
+
+
+class Domains:
+    """Loop thread only."""
+
+    def __init__(
+        self,
+        settings: DeliverySettings,
+        *,
+        is_us: Callable[[str], bool],
+        rng: random.Random,
+        now_ms: Callable[[], int],
+        nodes: Callable[[], int],
+        records: Remembered | None = None,
+    ) -> None:
+        """`is_us` tells the names and addresses of the cluster, `nodes` how many nodes it has, `now_ms` its time."""
+        import smtpraft.delivery.tls.dane  # noqa: F401 - loaded now, and not when the first server needs it
+        from smtpraft.delivery.internet.servers import DomainServers, internet_of
+
+        sites = Sites(nodes, *connections(settings))
+        internet = internet_of(settings, is_us=is_us, rng=rng, now_ms=now_ms, sites=sites, records=records)
+        self.servers: Callable[[str], ServerSet] = lambda domain: DomainServers(domain, internet)
+        """Returns the servers of a domain."""
+        self.close = internet.close
+        """Stops the work in the background."""
+
+
+def connections(settings: DeliverySettings) -> tuple[int, int]:
+    """Return how many connections a site gets at first, and at most."""
+    given = settings.connections_per_route
+    return (FIRST, MOST) if given == _DEFAULTS.connections_per_route else (given, given)
+
+
+def messages_per_connection(settings: DeliverySettings) -> int:
+    """Return after how many messages a connection is replaced."""
+    given = settings.messages_per_connection
+    return MESSAGES_PER_CONNECTION if given == _DEFAULTS.messages_per_connection else given
+
+
+def retry_s(settings: DeliverySettings) -> Sequence[float]:
+    """Return when mail to a domain is tried again."""
+    return RETRY_S if settings.retry_s == _DEFAULTS.retry_s else settings.retry_s
