@@ -22,12 +22,7 @@ class Extension:
 
 
 EXTENSIONS: Final = (
-    Extension(
-        "smtpraft._fastlog",
-        ("smtpraft/_fastcodec.pxi", "smtpraft/_fastcommands.pxi", "smtpraft/_fastlog.h"),
-        "-O3",
-        True,
-    ),
+    Extension("smtpraft._fastlog", ("smtpraft/_fastcodec.pxi", "smtpraft/_fastlog.h"), "-O3", True),
     # It makes bytes longer in place.
     Extension("smtpraft.smtp.scan._fastscan", ("smtpraft/smtp/scan/_fastscan.h",), "-O3", False),
     Extension("smtpraft.storage._fastwal", ("smtpraft/storage/_fastwal.h", "smtpraft/_fastlog.h"), "-O2", True),
@@ -38,17 +33,10 @@ EXTENSIONS: Final = (
     # It makes texts in place.
     Extension("smtpraft.spool._fastapply", ("smtpraft/spool/_fastapply.h", "smtpraft/_fastlog.h"), "-O2", False),
     Extension(
-        "smtpraft.cluster.commands._lane",
-        ("smtpraft/cluster/commands/_lane.pxd", "smtpraft/cluster/base/_clock.h", "smtpraft/_fastlog.h"),
-        "-O2",
-        False,
-    ),
-    Extension(
         "smtpraft.smtp.fastpath._front",
         (
             "smtpraft/smtp/scan/_fastscan.h",
             "smtpraft/_fastlog.h",
-            "smtpraft/cluster/commands/_lane.pxd",
             "smtpraft/smtp/fastpath/_content.pxi",
             "smtpraft/smtp/fastpath/_payload.pxi",
         ),
@@ -63,7 +51,7 @@ PLAIN: Final = {
     "smtpraft.cluster.base": ("clock",),
     "smtpraft.cluster.state": ("applier",),
     "smtpraft.cluster.replication": ("appends", "driver", "inbound", "quorum_contact", "reads"),
-    "smtpraft.cluster.commands": ("commit_replies", "forwarding", "proposals"),
+    "smtpraft.cluster.commands": ("commit_replies", "forwarding", "lane", "proposals"),
     "smtpraft.cluster.network": ("acknowledging", "connection", "heartbeats", "outbound", "sockets", "wire"),
     "smtpraft.smtp": ("fast", "memory", "protocol"),
 }

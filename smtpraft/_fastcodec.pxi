@@ -1,5 +1,5 @@
-# The compiled implementation of `_purecodec`: checksums, entries, frames, heartbeats and the quorum index. Included by
-# `_fastlog.pyx`, so that everything is one C file and the log's calls can be inlined.
+# The compiled implementation of `_purecodec`: checksums, entries, commands, frames, heartbeats and the quorum index.
+# Included by `_fastlog.pyx`, so that everything is one C file and the log's calls can be inlined.
 
 cdef extern from "_fastlog.h" nogil:
     uint16_t load_u16(const uint8_t *p) noexcept
@@ -21,32 +21,9 @@ cdef extern from "_fastlog.h" nogil:
 cdef extern from "Python.h":
     object PyMemoryView_FromObject(object owner)
 
-cdef enum:
-    HEADER = 36
-    NORMAL = 0
-    COMMAND = 1
-    COMMAND_HEADER = 25
-    TOGETHER = 128
-    FRAME_HEADER = 12
-    VERSION = 1
-    HEARTBEAT = 1
-    HEARTBEAT_RESPONSE = 2
-    HEARTBEAT_FIELDS = 9
-    HEARTBEAT_RESPONSE_FIELDS = 8
-
 cdef uint64_t RECORD_MAX = ENTRY_BYTES_MAX
 cdef uint64_t LAST_INDEX = INDEX_MAX
 cdef uint64_t U64_MAX = 0xFFFFFFFFFFFFFFFF
-
-assert HEADER == ENTRY_HEADER_BYTES
-assert NORMAL == ENTRY_NORMAL
-assert COMMAND == COMMAND_TAG
-assert COMMAND_HEADER == COMMAND_HEADER_BYTES
-assert TOGETHER == COMMANDS_MAX
-assert FRAME_HEADER == FRAME_HEADER_BYTES
-assert VERSION == FRAME_VERSION
-assert HEARTBEAT == FRAME_HEARTBEAT
-assert HEARTBEAT_RESPONSE == FRAME_HEARTBEAT_RESPONSE
 
 _CRC_IN_HARDWARE = bool(crc32c_init())
 
@@ -125,20 +102,20 @@ cdef Flaw _verify(const uint8_t *block, Py_ssize_t size, Range *found) noexcept 
     while at < size:
         found.at = at
         p = block + at
-        if size - at < HEADER:
+        if size - at < fmt.ENTRY_HEADER_BYTES:
             return SHORT
-        record = load_u32(p + 4)
-        if record < HEADER or record > RECORD_MAX or record > <uint64_t>(size - at):
+        record = load_u32(p + fmt.ENTRY_SIZE_AT)
+        if record < fmt.ENTRY_HEADER_BYTES or record > RECORD_MAX or record > <uint64_t>(size - at):
             return BAD_SIZE
         if crc32c_best(0, p + 4, record - 4) != load_u32(p):
             return BAD_CHECKSUM
-        term = load_u64(p + 8)
-        index = load_u64(p + 16)
+        term = load_u64(p + fmt.ENTRY_TERM_AT)
+        index = load_u64(p + fmt.ENTRY_INDEX_AT)
         if index == 0 or index > LAST_INDEX or (at != 0 and index != last_index + 1):
             return BAD_INDEX
         if term < last_term:
             return BAD_TERM
-        if p[33] | p[34] | p[35]:
+        if p[fmt.ENTRY_RESERVED_AT] | p[fmt.ENTRY_RESERVED_AT + 1] | p[fmt.ENTRY_RESERVED_AT + 2]:
             return RESERVED
         if at == 0:
             found.first_index = index
@@ -164,7 +141,7 @@ def survey(spans):
     for span in spans:
         view = span
         views.append(view)
-        room += view.shape[0] // HEADER
+        room += view.shape[0] // fmt.ENTRY_HEADER_BYTES
     cdef bytes found = PyBytes_FromStringAndSize(NULL, room * 4)
     ends = <uint32_t *>PyBytes_AS_STRING(found)
     for span in views:
@@ -175,18 +152,18 @@ def survey(spans):
         start = &view[0]
         at = 0
         while at < size:
-            if size - at < HEADER:
+            if size - at < fmt.ENTRY_HEADER_BYTES:
                 return None
             p = start + at
-            record = load_u32(p + 4)
-            if record < HEADER or record > <uint64_t>(size - at):
+            record = load_u32(p + fmt.ENTRY_SIZE_AT)
+            if record < fmt.ENTRY_HEADER_BYTES or record > <uint64_t>(size - at):
                 return None
             crc = crc32c_best(crc, p, 4)
             if count == 0:
-                first_term = load_u64(p + 8)
-                first_index = load_u64(p + 16)
-            last_term = load_u64(p + 8)
-            last_index = load_u64(p + 16)
+                first_term = load_u64(p + fmt.ENTRY_TERM_AT)
+                first_index = load_u64(p + fmt.ENTRY_INDEX_AT)
+            last_term = load_u64(p + fmt.ENTRY_TERM_AT)
+            last_index = load_u64(p + fmt.ENTRY_INDEX_AT)
             at += <Py_ssize_t>record
             if base + <uint64_t>at > 0xFFFFFFFF:
                 raise OverflowError("more than 4 GiB of entries")
@@ -224,13 +201,13 @@ cdef int _check_block(bytes block, Range *found) except -1:
 
 cdef inline tuple _decode(const uint8_t *p):
     """Return the entry at `p`, which has been verified."""
-    cdef Py_ssize_t size = load_u32(p + 4)
+    cdef Py_ssize_t size = load_u32(p + fmt.ENTRY_SIZE_AT)
     return (
-        load_u64(p + 16),
-        load_u64(p + 8),
-        load_u64(p + 24),
-        p[32],
-        PyBytes_FromStringAndSize(<const char *>(p + HEADER), size - HEADER),
+        load_u64(p + fmt.ENTRY_INDEX_AT),
+        load_u64(p + fmt.ENTRY_TERM_AT),
+        load_u64(p + fmt.ENTRY_STAMP_AT),
+        p[fmt.ENTRY_KIND_AT],
+        PyBytes_FromStringAndSize(<const char *>(p + fmt.ENTRY_HEADER_BYTES), size - fmt.ENTRY_HEADER_BYTES),
     )
 
 
@@ -261,7 +238,7 @@ cdef bytes _encode(
     for payload in payloads:
         if not PyBytes_Check(payload):
             raise TypeError(f"a payload is bytes, not {type(payload).__name__}")
-        size = HEADER + PyBytes_GET_SIZE(payload)
+        size = fmt.ENTRY_HEADER_BYTES + PyBytes_GET_SIZE(payload)
         if <uint64_t>size > RECORD_MAX:
             raise ValueError(f"an entry of {size} bytes is larger than {RECORD_MAX}")
         total += size
@@ -271,9 +248,9 @@ cdef bytes _encode(
         payload = payloads[number]
         size = PyBytes_GET_SIZE(payload)
         write_record(p, term, first_index + <uint64_t>number, stamp, kind, _start(<bytes>payload), size)
-        p += HEADER + size
+        p += fmt.ENTRY_HEADER_BYTES + size
         if ends != NULL:
-            end += <uint64_t>(HEADER + size)
+            end += <uint64_t>(fmt.ENTRY_HEADER_BYTES + size)
             ends[number] = end
     return block
 
@@ -290,7 +267,7 @@ def encode_entries(term, first_index, stamp, kind, payloads):
 def _encode_entry_portable(term, index, stamp, kind, payload):
     """Encode one entry without hardware acceleration. For tests."""
     cdef bytes checked = _as_bytes(payload)
-    cdef bytes block = PyBytes_FromStringAndSize(NULL, HEADER + PyBytes_GET_SIZE(checked))
+    cdef bytes block = PyBytes_FromStringAndSize(NULL, fmt.ENTRY_HEADER_BYTES + PyBytes_GET_SIZE(checked))
     write_record_portable(
         <uint8_t *>_start(block),
         _u64(term),
@@ -315,7 +292,7 @@ def decode_entries(block):
     end = p + PyBytes_GET_SIZE(checked)
     while p < end:
         entries.append(_decode(p))
-        p += load_u32(p + 4)
+        p += load_u32(p + fmt.ENTRY_SIZE_AT)
     return entries
 
 
@@ -327,6 +304,110 @@ def block_range(block):
     return found.first_index, found.first_term, found.last_index, found.last_term
 
 
+# ------------------------------------------------------------------------------------------------------------ commands
+
+
+cdef inline const uint8_t *_record_at(const uint8_t *p, const uint8_t *end) except NULL:
+    """Return the end of the record at `p`. The record was verified earlier, so only its bounds are checked."""
+    cdef uint64_t size = load_u32(p + fmt.ENTRY_SIZE_AT) if end - p >= fmt.ENTRY_HEADER_BYTES else 0
+    if size < fmt.ENTRY_HEADER_BYTES or size > <uint64_t>(end - p):
+        raise CorruptEntry("no whole entry")
+    return p + size
+
+
+cdef inline bint _is_command(const uint8_t *p, const uint8_t *end) noexcept:
+    cdef const uint8_t *payload = p + fmt.ENTRY_HEADER_BYTES
+    if p[fmt.ENTRY_KIND_AT] != fmt.ENTRY_NORMAL or end - payload < fmt.COMMAND_HEADER_BYTES:
+        return False
+    return payload[0] == fmt.COMMAND_TAG and load_u64(payload + fmt.COMMAND_SESSION_AT) != 0
+
+
+cdef object _in_one_piece(object block):
+    """Return `block` as a contiguous buffer, copying it only if it is not contiguous."""
+    if PyBytes_Check(block):
+        return block
+    view = memoryview(block)
+    return view.cast("B") if view.c_contiguous else bytes(view)
+
+
+def commands(block, start=0):
+    """See `_purecodec.commands`."""
+    cdef uint64_t at = _u64(start)
+    cdef const uint8_t[::1] view = _in_one_piece(block)
+    cdef Py_ssize_t size = view.shape[0]
+    cdef const uint8_t *p
+    cdef const uint8_t *end
+    cdef const uint8_t *stop
+    cdef const uint8_t *data
+    cdef uint64_t session, seq, done_below
+    cdef list found = []
+    if at >= <uint64_t>size:
+        return found, at
+    p = &view[0] + at
+    stop = &view[0] + size
+    while p < stop and PyList_GET_SIZE(found) < fmt.COMMANDS_MAX:
+        end = _record_at(p, stop)
+        data = p + fmt.ENTRY_HEADER_BYTES
+        session = seq = done_below = 0
+        if _is_command(p, end):
+            session = load_u64(data + fmt.COMMAND_SESSION_AT)
+            seq = load_u64(data + fmt.COMMAND_SEQ_AT)
+            done_below = load_u64(data + fmt.COMMAND_DONE_BELOW_AT)
+            data += fmt.COMMAND_HEADER_BYTES
+        found.append((
+            load_u64(p + fmt.ENTRY_INDEX_AT),
+            load_u64(p + fmt.ENTRY_TERM_AT),
+            load_u64(p + fmt.ENTRY_STAMP_AT),
+            load_u32(p),
+            p[fmt.ENTRY_KIND_AT],
+            session,
+            seq,
+            done_below,
+            PyBytes_FromStringAndSize(<const char *>data, end - data),
+        ))
+        p = end
+    return found, p - &view[0]
+
+
+def proposed(block, session):
+    """See `_purecodec.proposed`."""
+    cdef uint64_t wanted = _u64(session)
+    cdef const uint8_t[::1] view = _in_one_piece(block)
+    cdef Py_ssize_t size = view.shape[0]
+    cdef const uint8_t *p
+    cdef const uint8_t *end
+    cdef const uint8_t *stop
+    cdef const uint8_t *payload
+    cdef list found = []
+    if size == 0:
+        return found
+    p = &view[0]
+    stop = p + size
+    while p < stop:
+        end = _record_at(p, stop)
+        payload = p + fmt.ENTRY_HEADER_BYTES
+        if not _is_command(p, end):
+            data = PyBytes_FromStringAndSize(<const char *>payload, end - payload)
+            found.append((load_u64(p + fmt.ENTRY_INDEX_AT), p[fmt.ENTRY_KIND_AT], data))
+        elif load_u64(payload + fmt.COMMAND_SESSION_AT) == wanted:
+            found.append((load_u64(p + fmt.ENTRY_INDEX_AT), load_u64(payload + fmt.COMMAND_SEQ_AT), None))
+        p = end
+    return found
+
+
+def fill_command_header(bytes payload not None, session, seq, done_below):
+    """See `_purecodec.fill_command_header`."""
+    cdef uint64_t session_field = _u64(session), seq_field = _u64(seq), done_below_field = _u64(done_below)
+    cdef uint8_t *p = <uint8_t *>PyBytes_AS_STRING(payload)
+    if PyBytes_GET_SIZE(payload) < fmt.COMMAND_HEADER_BYTES:
+        raise ValueError("the payload has no space for a command header")
+    p[0] = fmt.COMMAND_TAG
+    store_u64(p + fmt.COMMAND_SESSION_AT, session_field)
+    store_u64(p + fmt.COMMAND_SEQ_AT, seq_field)
+    store_u64(p + fmt.COMMAND_DONE_BELOW_AT, done_below_field)
+    return payload
+
+
 # -------------------------------------------------------------------------------------------------------------- frames
 
 
@@ -336,7 +417,7 @@ cdef inline void _write_frame_header(
     store_u32(p, length)
     store_u16(p + 4, head_length)
     p[6] = type
-    p[7] = VERSION
+    p[7] = fmt.FRAME_VERSION
     store_u32(p + 8, crc32c_best(crc32c_best(0, p, 8), head, head_length))
 
 
@@ -355,10 +436,10 @@ def encode_frame(type, head, tail_bytes=0):
     length += <uint64_t>size
     if length > 0xFFFFFFFF:
         raise OverflowError(f"a frame of {length} bytes")
-    frame = PyBytes_FromStringAndSize(NULL, FRAME_HEADER + size)
+    frame = PyBytes_FromStringAndSize(NULL, fmt.FRAME_HEADER_BYTES + size)
     p = <uint8_t *>_start(frame)
-    memcpy(p + FRAME_HEADER, PyBytes_AS_STRING(head), size)
-    _write_frame_header(p, <uint32_t>length, <uint16_t>size, checked_type, p + FRAME_HEADER)
+    memcpy(p + fmt.FRAME_HEADER_BYTES, PyBytes_AS_STRING(head), size)
+    _write_frame_header(p, <uint32_t>length, <uint16_t>size, checked_type, p + fmt.FRAME_HEADER_BYTES)
     return frame
 
 
@@ -380,7 +461,7 @@ cdef class FrameDecoder:
     cdef bint _broken
     cdef Stage _stage
     cdef Py_ssize_t _have  # bytes of the header, head or tail that have arrived
-    cdef uint8_t _header[FRAME_HEADER]
+    cdef uint8_t _header[fmt.FRAME_HEADER_BYTES]
     cdef bytes _head
     cdef bytes _tail
 
@@ -404,7 +485,7 @@ cdef class FrameDecoder:
             raise CorruptFrame("the stream was corrupt before")
         while True:
             if self._stage == IN_HEADER:
-                if not self._take(self._header, FRAME_HEADER, &p, &left):
+                if not self._take(self._header, fmt.FRAME_HEADER_BYTES, &p, &left):
                     return frames
                 self._check_header()
                 self._head = PyBytes_FromStringAndSize(NULL, load_u16(self._header + 4))
@@ -459,12 +540,12 @@ cdef class FrameDecoder:
 
 
 cdef bytes _heartbeat_frame(uint8_t type, const uint64_t *fields, Py_ssize_t count):
-    cdef bytes frame = PyBytes_FromStringAndSize(NULL, FRAME_HEADER + 8 * count)
+    cdef bytes frame = PyBytes_FromStringAndSize(NULL, fmt.FRAME_HEADER_BYTES + 8 * count)
     cdef uint8_t *p = <uint8_t *>_start(frame)
     cdef Py_ssize_t number
     for number in range(count):
-        store_u64(p + FRAME_HEADER + 8 * number, fields[number])
-    _write_frame_header(p, <uint32_t>(8 * count), <uint16_t>(8 * count), type, p + FRAME_HEADER)
+        store_u64(p + fmt.FRAME_HEADER_BYTES + 8 * number, fields[number])
+    _write_frame_header(p, <uint32_t>(8 * count), <uint16_t>(8 * count), type, p + fmt.FRAME_HEADER_BYTES)
     return frame
 
 
@@ -472,7 +553,7 @@ def encode_heartbeat(
     term, commit, read_context, retain_index, lease_nonce, lease_session, digest_index, digest, sent_us
 ):
     """Return a complete heartbeat frame: the nine numbers as u64, in this order."""
-    cdef uint64_t fields[HEARTBEAT_FIELDS]
+    cdef uint64_t fields[fmt.HEARTBEAT_FIELDS]
     fields[0] = _u64(term)
     fields[1] = _u64(commit)
     fields[2] = _u64(read_context)
@@ -482,14 +563,14 @@ def encode_heartbeat(
     fields[6] = _u64(digest_index)
     fields[7] = _u64(digest)
     fields[8] = _u64(sent_us)
-    return _heartbeat_frame(HEARTBEAT, fields, HEARTBEAT_FIELDS)
+    return _heartbeat_frame(fmt.FRAME_HEARTBEAT, fields, fmt.HEARTBEAT_FIELDS)
 
 
 def decode_heartbeat(head):
     """Return the nine fields of `encode_heartbeat`, from the head of a heartbeat frame."""
     cdef bytes checked = _as_bytes(head)
     cdef const uint8_t *p = _start(checked)
-    if PyBytes_GET_SIZE(checked) != 8 * HEARTBEAT_FIELDS:
+    if PyBytes_GET_SIZE(checked) != 8 * fmt.HEARTBEAT_FIELDS:
         raise CorruptFrame(f"a heartbeat of {PyBytes_GET_SIZE(checked)} bytes")
     return (
         load_u64(p), load_u64(p + 8), load_u64(p + 16), load_u64(p + 24),
@@ -502,7 +583,7 @@ def encode_heartbeat_response(
     term, read_context, lease_nonce, applied_index, digest_index, digest, disk_lag_ms, echo_us
 ):
     """Return a complete frame that answers a heartbeat: the eight numbers as u64, in this order."""
-    cdef uint64_t fields[HEARTBEAT_RESPONSE_FIELDS]
+    cdef uint64_t fields[fmt.HEARTBEAT_RESPONSE_FIELDS]
     fields[0] = _u64(term)
     fields[1] = _u64(read_context)
     fields[2] = _u64(lease_nonce)
@@ -511,14 +592,14 @@ def encode_heartbeat_response(
     fields[5] = _u64(digest)
     fields[6] = _u64(disk_lag_ms)
     fields[7] = _u64(echo_us)
-    return _heartbeat_frame(HEARTBEAT_RESPONSE, fields, HEARTBEAT_RESPONSE_FIELDS)
+    return _heartbeat_frame(fmt.FRAME_HEARTBEAT_RESPONSE, fields, fmt.HEARTBEAT_RESPONSE_FIELDS)
 
 
 def decode_heartbeat_response(head):
     """Return the eight fields of `encode_heartbeat_response`, from the head of a response frame."""
     cdef bytes checked = _as_bytes(head)
     cdef const uint8_t *p = _start(checked)
-    if PyBytes_GET_SIZE(checked) != 8 * HEARTBEAT_RESPONSE_FIELDS:
+    if PyBytes_GET_SIZE(checked) != 8 * fmt.HEARTBEAT_RESPONSE_FIELDS:
         raise CorruptFrame(f"a heartbeat response of {PyBytes_GET_SIZE(checked)} bytes")
     return (
         load_u64(p), load_u64(p + 8), load_u64(p + 16), load_u64(p + 24),

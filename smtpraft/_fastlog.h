@@ -78,18 +78,20 @@ static uint32_t crc32c_portable(uint32_t value, const uint8_t *p, size_t size) {
     return ~crc;
 }
 
-#define RECORD_HEADER_BYTES 36
+/* The layout of an entry record, as in _formats.pxd. */
+enum { ENTRY_SIZE_AT = 4, ENTRY_TERM_AT = 8, ENTRY_INDEX_AT = 16, ENTRY_STAMP_AT = 24, ENTRY_KIND_AT = 32 };
+enum { ENTRY_HEADER_BYTES = 36 };
 
 /* Write one entry at `p`: 36 + payload_bytes bytes. */
 static void write_record_portable(uint8_t *p, uint64_t term, uint64_t index, uint64_t stamp, uint8_t kind,
                                   const uint8_t *payload, size_t payload_bytes) {
-    size_t size = RECORD_HEADER_BYTES + payload_bytes;
-    store_u32(p + 4, (uint32_t)size);
-    store_u64(p + 8, term);
-    store_u64(p + 16, index);
-    store_u64(p + 24, stamp);
-    store_u32(p + 32, (uint32_t)kind << 24);
-    memcpy(p + RECORD_HEADER_BYTES, payload, payload_bytes);
+    size_t size = ENTRY_HEADER_BYTES + payload_bytes;
+    store_u32(p + ENTRY_SIZE_AT, (uint32_t)size);
+    store_u64(p + ENTRY_TERM_AT, term);
+    store_u64(p + ENTRY_INDEX_AT, index);
+    store_u64(p + ENTRY_STAMP_AT, stamp);
+    store_u32(p + ENTRY_KIND_AT, (uint32_t)kind << 24);
+    memcpy(p + ENTRY_HEADER_BYTES, payload, payload_bytes);
     store_u32(p, crc32c_portable(0, p + 4, size - 4));
 }
 
@@ -140,7 +142,7 @@ static uint32_t crc32c_hardware(uint32_t value, const uint8_t *p, size_t size) {
 __attribute__((target("sse4.2,pclmul")))
 static void write_record_hardware(uint8_t *p, uint64_t term, uint64_t index, uint64_t stamp, uint8_t kind,
                                   const uint8_t *payload, size_t payload_bytes) {
-    size_t size = RECORD_HEADER_BYTES + payload_bytes;
+    size_t size = ENTRY_HEADER_BYTES + payload_bytes;
     /* Four variables, not an array, which would be stored to memory and read back. */
     uint64_t first = __builtin_bswap64((uint64_t)size << 32 | term >> 32);
     uint64_t second = __builtin_bswap64(term << 32 | index >> 32);
@@ -154,7 +156,7 @@ static void write_record_hardware(uint8_t *p, uint64_t term, uint64_t index, uin
     memcpy(p + 12, &second, 8);
     memcpy(p + 20, &third, 8);
     memcpy(p + 28, &fourth, 8);
-    uint8_t *to = p + RECORD_HEADER_BYTES;
+    uint8_t *to = p + ENTRY_HEADER_BYTES;
     if (payload_bytes >= 3 * 64) {
         memcpy(to, payload, payload_bytes);
         crc = ~crc32c_hardware(~(uint32_t)crc, payload, payload_bytes);

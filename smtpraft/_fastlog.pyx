@@ -2,8 +2,8 @@
 # cython: autotestdict=False, auto_pickle=False
 """The compiled hot paths, with the same names, results and errors as their specification, `_purelog`.
 
-This file has the in-memory log. The codecs are in `_fastcodec.pxi` and `_fastcommands.pxi`, and checksums and byte
-order in `_fastlog.h`. There is no Python object per entry: `Log` keeps terms and sizes in C arrays, and the bytes in
+This file has the in-memory log. The codecs are in `_fastcodec.pxi`, and checksums and byte order in
+`_fastlog.h`. There is no Python object per entry: `Log` keeps terms and sizes in C arrays, and the bytes in
 the blocks in which they arrived. Verification is C code that returns an error code, which its caller raises. The GIL is
 never released: the longest call, one block's checksum, takes less time than reacquiring it.
 """
@@ -19,12 +19,11 @@ from libc.stdint cimport uint8_t, uint16_t, uint32_t, uint64_t
 from libc.stdlib cimport qsort
 from libc.string cimport memcpy, memmove
 
+cimport smtpraft._formats as fmt
+
 from operator import index as as_int
 
 from smtpraft._logformat import (
-    COMMANDS_MAX,
-    COMMAND_HEADER_BYTES,
-    COMMAND_TAG,
     ENTRY_BYTES_MAX,
     ENTRY_CONF_CHANGE,
     ENTRY_CONF_CHANGE_V2,
@@ -70,13 +69,13 @@ __all__ = [
     "encode_frame",
     "encode_heartbeat",
     "encode_heartbeat_response",
+    "fill_command_header",
     "proposed",
     "quorum_index",
     "survey",
 ]
 
 include "_fastcodec.pxi"
-include "_fastcommands.pxi"
 
 
 cdef Py_ssize_t _above(const uint64_t *values, Py_ssize_t lo, Py_ssize_t hi, uint64_t limit) noexcept nogil:
@@ -274,9 +273,9 @@ cdef class Log:
             return found.first_index, found.last_index
         p = _start(checked)
         for index in range(found.first_index, found.last_index + 1):
-            if index > self._prev_index and (index > last or self._term(index) != load_u64(p + 8)):
+            if index > self._prev_index and (index > last or self._term(index) != load_u64(p + fmt.ENTRY_TERM_AT)):
                 return index, found.last_index
-            p += load_u32(p + 4)
+            p += load_u32(p + fmt.ENTRY_SIZE_AT)
         return 0, found.last_index
 
     def append_block(self, block, from_index=0):
@@ -289,11 +288,11 @@ cdef class Log:
         cdef Py_ssize_t size = PyBytes_GET_SIZE(checked)
         cdef uint64_t index
         if checked is self._verified:
-            found.first_index = load_u64(start + 16)
+            found.first_index = load_u64(start + fmt.ENTRY_INDEX_AT)
             found.last_index = found.first_index
             p = start
-            while p + load_u32(p + 4) < start + size:
-                p += load_u32(p + 4)
+            while p + load_u32(p + fmt.ENTRY_SIZE_AT) < start + size:
+                p += load_u32(p + fmt.ENTRY_SIZE_AT)
                 found.last_index += 1
         else:
             _check_block(checked, &found)
@@ -306,9 +305,9 @@ cdef class Log:
             raise ValueError(f"entry {first} after {self._last()} leaves a gap")
         p = start
         for index in range(found.first_index, first):
-            p += load_u32(p + 4)
-        if load_u64(p + 8) < self._term(first - 1):
-            raise ValueError(f"entry {first} has term {load_u64(p + 8)} after {self._term(first - 1)}")
+            p += load_u32(p + fmt.ENTRY_SIZE_AT)
+        if load_u64(p + fmt.ENTRY_TERM_AT) < self._term(first - 1):
+            raise ValueError(f"entry {first} has term {load_u64(p + fmt.ENTRY_TERM_AT)} after {self._term(first - 1)}")
         if p != start:
             checked = PyBytes_FromStringAndSize(<const char *>p, size - (p - start))
         self._verified = None
@@ -324,7 +323,7 @@ cdef class Log:
         cdef uint32_t size
         assert first == self._last() + 1
         while p < end:
-            p += load_u32(p + 4)
+            p += load_u32(p + fmt.ENTRY_SIZE_AT)
             count += 1
         self._terms.reserve(count)
         self._ends.reserve(count)
@@ -333,9 +332,9 @@ cdef class Log:
         self._firsts.push(first)
         p = _start(block)
         while p < end:
-            size = load_u32(p + 4)
+            size = load_u32(p + fmt.ENTRY_SIZE_AT)
             sum_bytes += size
-            self._terms.push(load_u64(p + 8))
+            self._terms.push(load_u64(p + fmt.ENTRY_TERM_AT))
             self._ends.push(sum_bytes)
             p += size
         self._check()
@@ -419,7 +418,7 @@ cdef class Log:
             p = _start(block)
             while start < end:
                 entries.append(_decode(p + start))
-                start += load_u32(p + start + 4)
+                start += load_u32(p + start + fmt.ENTRY_SIZE_AT)
         return entries
 
     cdef Py_ssize_t _find(self, uint64_t lo, uint64_t hi) except -1:

@@ -1,7 +1,7 @@
-"""The pure-Python implementation of checksums, entries, frames, heartbeats and the quorum index; see `_purelog`.
+"""The pure-Python implementation of checksums, entries, commands, frames, heartbeats and the quorum index.
 
-CRC-32C comes from `google_crc32c` or `crc32c` if one is installed. Otherwise it is computed with Python's long
-integers, which is slower but fast enough to accept mail.
+It is part of `_purelog`. CRC-32C comes from `google_crc32c`, or from a much slower table lookup on platforms for which
+that library has no wheel.
 """
 
 from __future__ import annotations
@@ -65,74 +65,27 @@ def as_bytes(data: Buffer) -> bytes:
 # ------------------------------------------------------------------------------------------------------------ checksum
 
 
-def _crc32c_table() -> list[int]:
-    table = []
-    for byte in range(256):
-        crc = byte
-        for _ in range(8):
-            crc = crc >> 1 ^ (0x82F63B78 if crc & 1 else 0)
-        table.append(crc)
-    return table
+def _crc32c_of_byte(crc: int) -> int:
+    for _ in range(8):
+        crc = crc >> 1 ^ (0x82F63B78 if crc & 1 else 0)
+    return crc
 
 
-_POWERS: Final = (6777, 484, 100)
-"""x^6777 + x^484 + x^100 + 1 is a multiple of the CRC-32C polynomial, also with all exponents multiplied by 2^n."""
-_PIECE_BYTES: Final = 128 * 1024  # bytes folded at a time, to stay within the CPU cache
+_CRC32C_TABLE: Final = tuple(map(_crc32c_of_byte, range(256)))
 
 
-def _folded(value: int, data: bytes) -> bytes:
-    """Return a shorter byte string with the same CRC remainder as `data` with the initial register `value`.
-
-    `data` becomes one long integer, whose lowest bits are the first bits and stand for the highest powers. Each round
-    removes nearly half of the bits by substituting x^484 + x^100 + 1 for x^6777 (see `_POWERS`).
-    """
-    high, middle, low = _POWERS
-    size = len(data) * 8
-    bits = int.from_bytes(data, "little") ^ value
-    while scale := size // (2 * high - middle):
-        scale = 1 << scale.bit_length() - 1
-        count = (high - middle) * scale & -8
-        first = bits & (1 << count) - 1
-        bits ^= first << high * scale ^ first << (high - middle) * scale ^ first << (high - low) * scale
-        bits >>= count
-        size -= count
-    return bits.to_bytes(size // 8, "little")
+def _extend_by_table(value: int, data: bytes) -> int:
+    crc = value ^ U32_MAX
+    for byte in data:
+        crc = _CRC32C_TABLE[(crc ^ byte) & 0xFF] ^ crc >> 8
+    return crc ^ U32_MAX
 
 
-def _plain_extend() -> Callable[[int, bytes], int]:
-    table = _crc32c_table()
-
-    def extend(value: int, data: bytes) -> int:
-        crc = value ^ U32_MAX
-        for start in range(0, len(data), _PIECE_BYTES):
-            piece = data[start : start + _PIECE_BYTES]
-            if len(piece) * 8 >= 2 * _POWERS[0]:
-                crc, piece = 0, _folded(crc, piece)
-            for byte in piece:
-                crc = table[(crc ^ byte) & 0xFF] ^ crc >> 8
-        return crc ^ U32_MAX
-
-    return extend
-
-
-def _find_extend() -> Callable[[int, bytes], int]:
-    """Return the fastest available implementation of `extend(crc, data)`."""
-    try:
-        import google_crc32c
-    except ImportError:
-        pass
-    else:
-        if google_crc32c.implementation == "c":
-            google_extend: Callable[[int, bytes], int] = google_crc32c.extend
-            return google_extend
-    try:
-        import crc32c as library
-    except ImportError:
-        return _plain_extend()
-    return lambda value, data: int(library.crc32c(data, value))
-
-
-_extend: Final = _find_extend()
+_extend: Callable[[int, bytes], int]
+try:
+    from google_crc32c import extend as _extend
+except ModuleNotFoundError:
+    _extend = _extend_by_table
 
 
 def crc32c(data: Buffer, value: int = 0) -> int:
@@ -320,9 +273,26 @@ def proposed(block: Buffer, session: int) -> list[tuple[int, int, bytes | None]]
     for index, _, _, _, kind, payload, is_command in _walk(block):
         if not is_command:
             found.append((index, kind, bytes(payload)))
-        elif (told := _COMMAND.unpack_from(payload))[1] == session:
-            found.append((index, told[2], None))
+        elif (header := _COMMAND.unpack_from(payload))[1] == session:
+            found.append((index, header[2], None))
     return found
+
+
+def fill_command_header(payload: bytes, session: int, seq: int, done_below: int) -> bytes:
+    """Return `payload` with a command header in place of its first 25 bytes.
+
+    The compiled implementation writes into `payload` itself, to avoid copying a large message. So the caller must have
+    built `payload` for this purpose, and must not have shared or hashed it.
+
+    Raises:
+        ValueError: `payload` is shorter than a command header.
+    """
+    if type(payload) is not bytes:
+        raise TypeError(f"expected bytes, got {type(payload).__name__}")
+    header = _COMMAND.pack(COMMAND_TAG, u64(session), u64(seq), u64(done_below))
+    if len(payload) < COMMAND_HEADER_BYTES:
+        raise ValueError("the payload has no space for a command header")
+    return header + memoryview(payload)[COMMAND_HEADER_BYTES:]
 
 
 # -------------------------------------------------------------------------------------------------------------- frames

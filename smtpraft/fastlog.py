@@ -1,29 +1,17 @@
-"""The hot paths of the log and the codecs: loads the compiled `_fastlog` if it is built, else `_purelog`.
-
-`SMTPRAFT_PURE=1` in the environment selects the pure-Python implementation. A compiled module that exists but fails to
-load is an error: silently falling back would run a hundred times slower.
-"""
+"""The hot paths of the log and the codecs: the compiled `_fastlog` if it is available, else `_purelog`."""
 
 from __future__ import annotations
 
-import os
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
-if TYPE_CHECKING or os.environ.get("SMTPRAFT_PURE", "0") not in ("", "0"):
+from smtpraft import compiled
+
+COMPILED: Final = compiled.load("smtpraft._fastlog") is not None
+
+if TYPE_CHECKING or not COMPILED:
     from smtpraft._purelog import *  # noqa: F403
-
-    COMPILED: bool = False
 else:
-    try:
-        from smtpraft._fastlog import *  # noqa: F403
-
-        COMPILED = True
-    except ModuleNotFoundError as error:
-        if error.name != "smtpraft._fastlog":
-            raise
-        from smtpraft._purelog import *  # noqa: F403
-
-        COMPILED = False
+    from smtpraft._fastlog import *  # noqa: F403
 
 __all__ = [  # noqa: F405
     "COMPILED",
@@ -54,6 +42,7 @@ __all__ = [  # noqa: F405
     "encode_frame",
     "encode_heartbeat",
     "encode_heartbeat_response",
+    "fill_command_header",
     "proposed",
     "quorum_index",
     "survey",

@@ -9,7 +9,7 @@ check counts only for `VALID_S`:
 
 The compiled calls (`_laststep.pyx`) read the clock after they have released the GIL. That order matters: the release
 wakes another thread, which is where a busy machine takes the processor away. A few instructions remain between the
-clock and the kernel; no lease can exclude a pause there. The plain twins leave the release inside that gap.
+clock and the kernel; no lease can exclude a pause there. In pure Python, the release is inside that gap.
 """
 
 from __future__ import annotations
@@ -18,21 +18,22 @@ import asyncio
 import os
 from typing import TYPE_CHECKING, Final
 
-from smtpraft import fastlog
+from smtpraft import compiled
 from smtpraft.cluster.base.clock import passed_s
 
 VALID_S: Final = 0.02  # several switch intervals of the GIL: a node that is only busy seldom has to check again
 
 
 def deadline() -> float:
-    """Return until when a check of the lease that follows now allows the last step."""
+    """Return the deadline for the last step. Call this immediately before checking the lease."""
     return passed_s() + VALID_S
 
 
 def write(transport: asyncio.Transport, fd: int, data: bytes, deadline: float) -> int:
-    """Write to `fd` what the kernel takes of `data` at once, and return how many bytes that is.
+    """Write `data` to `fd` with one non-blocking call, and return the number of bytes written.
 
-    0 if the deadline has passed, the kernel is full, the connection is broken, or the transport holds bytes back.
+    Returns 0 if the deadline has passed, the socket buffer is full, the connection is broken, or the transport has
+    buffered data.
     """
     if transport.is_closing() or transport.get_write_buffer_size():
         return 0
@@ -40,7 +41,7 @@ def write(transport: asyncio.Transport, fd: int, data: bytes, deadline: float) -
 
 
 def plain_write_before(fd: int, data: bytes, deadline: float) -> int:
-    """Return how many bytes one write took; 0 if it failed or the deadline has passed."""
+    """Write once and return the number of bytes written; 0 if the write failed or the deadline has passed."""
     try:
         return os.write(fd, data) if passed_s() < deadline else 0
     except OSError:
@@ -55,10 +56,9 @@ def plain_rename_before(old: str, new: str, deadline: float) -> bool:
     return True
 
 
-write_before, rename_before = plain_write_before, plain_rename_before
-if fastlog.COMPILED and not TYPE_CHECKING:
-    try:
-        from smtpraft.delivery._laststep import rename_before, write_before  # noqa: F401
-    except ModuleNotFoundError as error:
-        if error.name != "smtpraft.delivery._laststep":
-            raise
+COMPILED: Final = compiled.load("smtpraft.delivery._laststep") is not None
+
+if TYPE_CHECKING or not COMPILED:
+    write_before, rename_before = plain_write_before, plain_rename_before
+else:
+    from smtpraft.delivery._laststep import rename_before, write_before  # noqa: F401

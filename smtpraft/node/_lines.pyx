@@ -1,10 +1,10 @@
 # cython: language_level=3, boundscheck=False, wraparound=False, cdivision=True, initializedcheck=False
 # cython: autotestdict=False, auto_pickle=False
-"""The log lines of usual mail, written into one buffer without an object for each.
+"""The compiled fast path for message events: formats their log lines into one buffer, without an object per line.
 
-The plain twins are `event_line` of the two formatters in `logs.py`. An event is usual if none of its values needs an
-escape: printable ASCII without quotes or backslashes, whole numbers, and tenths. All other events go to the plain twin,
-so a stranger's text is never escaped here.
+The pure-Python implementation is `event_line` of the two formatters in `logs.py`. The fast path handles only values
+that need no escaping: printable ASCII without quotes or backslashes, non-negative integers, and floats with one
+decimal. It declines all other events, so untrusted text is never escaped here.
 """
 
 from __future__ import annotations
@@ -16,6 +16,8 @@ from libc.stdint cimport uint64_t
 from libc.string cimport memcpy, strchr, strlen, strncmp
 from libc.time cimport strftime, time_t, tm
 from posix.time cimport CLOCK_REALTIME, clock_gettime, timespec
+
+cimport smtpraft._formats as fmt
 
 __all__ = ["EventLines"]
 
@@ -29,27 +31,28 @@ cdef extern from "Python.h":
 
 cdef enum:
     BUFFER_BYTES = 256 * 1024
-    ID_CHARS = 12  # as in `spool/types.py`
-    ORDINAL_BITS = 12
 
 cdef const char *ID_DIGITS = b"0123456789ABCDEFGHJKMNPQRSTVWXYZ"
 
 
 @cython.final
 cdef class EventLines:
-    """A sink of `messagelog`. Any thread may call it: no Python runs while a line is written."""
+    """A `messagelog.Sink`. Thread-safe, because no Python code runs while a line is written."""
 
     cdef public bint as_json
     cdef public object node_and_term
     cdef object _thread, _wake, _decline
     cdef time_t _second
     cdef char _second_text[32]
-    cdef bint _usual  # the line that is being written, so far
+    cdef bint _ok  # False once the current line needs escaping or does not fit
     cdef Py_ssize_t _filled
     cdef char _buffer[BUFFER_BYTES]
 
     def __init__(self, node_and_term, thread, wake, decline):
-        """`thread.name` names who calls. `wake` hears of the first line after a `take`; `decline` gets all others."""
+        """`thread.name` is the name of the calling thread.
+
+        `wake` is called for the first line after a `take`. `decline` is the sink for events that are not handled here.
+        """
         self.node_and_term = node_and_term
         self._thread = thread
         self._wake = wake
@@ -64,13 +67,13 @@ cdef class EventLines:
             self._decline(name, event)
 
     def take(self):
-        """Return the lines so far, without the last line end, and forget them."""
+        """Return the buffered lines without the final newline, and empty the buffer."""
         text = PyUnicode_DecodeASCII(self._buffer, max(self._filled - 1, 0), NULL)
         self._filled = 0
         return text
 
     cpdef bint add(self, double created, name, event, node_and_term, thread) except -1:
-        """Write the line that `event_line` returns; False if it is not usual, or there is no room."""
+        """Append the line that `event_line` would return. Return False if it needs escaping or does not fit."""
         cdef tuple values = event.values
         shape = event.shape
         cdef tuple keys = shape.keys
@@ -79,7 +82,7 @@ cdef class EventLines:
         cdef Py_ssize_t place, before = self._filled
         if not index or len(keys) != len(values) or created < 0 or not (is_ascii(template) and is_ascii(name)):
             return False
-        self._usual = True
+        self._ok = True
         if self.as_json:
             self._put('{"time":"')
             self._put_stamp(created)
@@ -110,7 +113,7 @@ cdef class EventLines:
             self._put(" index=")
             self._put_number(index)
             self._put("\n")
-        if not self._usual:
+        if not self._ok:
             self._filled = before
             return False
         if not before:
@@ -119,7 +122,7 @@ cdef class EventLines:
 
     cdef void _put_bytes(self, const char *text, Py_ssize_t size) noexcept:
         if size > BUFFER_BYTES - self._filled:
-            self._usual = False
+            self._ok = False
         else:
             memcpy(self._buffer + self._filled, text, size)
             self._filled += size
@@ -157,7 +160,7 @@ cdef class EventLines:
         for place in range(size):
             octet = text[place]
             if octet < 32 or octet == 127 or octet == c'"' or octet == c"'" or octet == c"\\":
-                self._usual = False
+                self._ok = False
         self._put_bytes(text, size)
 
     cdef int _put_value(self, value, const char *quote) except -1:
@@ -170,26 +173,26 @@ cdef class EventLines:
             self._put(quote)
         elif type(value) is int:
             number = PyLong_AsLongLongAndOverflow(value, &overflow)
-            self._usual &= number >= 0  # an overflow returns -1
+            self._ok &= number >= 0  # an overflow returns -1
             self._put_number(<uint64_t>number)
         elif type(value) is float:
             real = value
             number = <long long>(real * 10 + 0.5) if 0 <= real < 1e12 else -1
-            self._usual &= number >= 0 and number / 10.0 == real and 1 / real > 0  # the last rules -0.0 out
+            self._ok &= number >= 0 and number / 10.0 == real and 1 / real > 0  # the last rules -0.0 out
             self._put_number(<uint64_t>number // 10)
             self._put(".")
             self._put_number(<uint64_t>number % 10)
         else:
-            self._usual = False
+            self._ok = False
         return 0
 
     cdef int _put_message(self, const char *template, tuple values) except -1:
-        """As `template % values`, for a template of `Shape`: one `%s` or `%r` for each value."""
+        """Like `template % values`, for a `Shape` template, which has one `%s` or `%r` for each value."""
         cdef const char *mark
         for value in values:
             mark = strchr(template, c"%")
             if mark == NULL or mark[1] not in b"rs":
-                self._usual = False
+                self._ok = False
                 return 0
             self._put_bytes(template, mark - template)
             self._put_value(value, "'" if mark[1] == c"r" else "")
@@ -208,15 +211,15 @@ cdef inline bint is_ascii(value) noexcept:
 
 
 cdef uint64_t index_of(message) noexcept:
-    """As `MessageEvent.index`."""
+    """Like `MessageEvent.index`."""
     cdef uint64_t number = 0
     cdef const char *digit
     cdef Py_ssize_t place
-    if not is_ascii(message) or PyUnicode_GET_LENGTH(message) != ID_CHARS:
+    if not is_ascii(message) or PyUnicode_GET_LENGTH(message) != fmt.MESSAGE_ID_CHARS:
         return 0
-    for place in range(ID_CHARS):
+    for place in range(fmt.MESSAGE_ID_CHARS):
         digit = strchr(ID_DIGITS, ascii_of(message)[place])
         if digit == NULL or not digit[0]:
             return 0
         number = number << 5 | <uint64_t>(digit - ID_DIGITS)
-    return number >> ORDINAL_BITS
+    return number >> fmt.ORDINAL_BITS

@@ -1,9 +1,10 @@
-"""Which parts run compiled, and whether that is all that could.
+"""Reports which parts of a node run compiled, for `smtpraft version`, the status and the metrics.
 
-Each part has a plain twin that does the same; what is there is decided where each is imported (`fastlog`, `smtp.scan`,
-`storage.fastwriter`, and `compiled` for the core, its driver and the session). A wheel for all CPythons from 3.12 on
-(abi3) has the log and its writer only, for the limited API makes the others no faster: such a node is as compiled as
-it can be.
+Each part also has a pure-Python implementation; `compiled` chooses between the two. An installation counts as fully
+compiled even if it lacks the parts that are absent on purpose:
+
+- The abi3 wheel, for CPython 3.12 and later, has only the parts that are faster through the limited API.
+- `SMTPRAFT_LANE=0` disables the parts of the fast path.
 """
 
 from __future__ import annotations
@@ -12,39 +13,55 @@ from collections.abc import Mapping
 from importlib.util import find_spec
 from typing import Final
 
-from smtpraft import consensus, fastlog, smtp
-from smtpraft.smtp import scan
-from smtpraft.storage import fastwriter
+from smtpraft import compiled, consensus, smtp
+from smtpraft.cluster.commands import lane
 
-IN_ABI3: Final = frozenset({"log", "writer"})
+IN_ABI3: Final = frozenset({"log", "writer", "laststep"})
+IN_FAST_PATH: Final = frozenset({"front", "lane", "fastready", "fastapply", "lines"})
 
 
 def parts() -> dict[str, bool]:
-    """Return each part that has a compiled half, and whether that half runs."""
+    """Return, for each part that has a compiled implementation, whether that implementation is in use."""
     return {
-        "log": fastlog.COMPILED,
+        "log": _loads("smtpraft._fastlog"),
         "core": consensus.COMPILED,
-        "scanner": scan.COMPILED,
+        "scanner": _loads("smtpraft.smtp.scan._fastscan"),
         "session": smtp.COMPILED,
-        "writer": fastwriter.COMPILED,
+        "writer": _loads("smtpraft.storage._fastwal"),
+        "front": _loads("smtpraft.smtp.fastpath._front", fast_path=True),
+        "lane": lane.COMPILED,
+        "fastready": _loads("smtpraft.cluster.replication._fastready", fast_path=True),
+        "fastapply": _loads("smtpraft.spool._fastapply", fast_path=True),
+        "lines": _loads("smtpraft.node._lines", fast_path=True),
+        "laststep": _loads("smtpraft.delivery._laststep"),
     }
 
 
 def complete(found: Mapping[str, bool], *, abi3: bool | None = None) -> bool:
-    """True if all parts that this installation could compile run compiled.
+    """True if every part runs compiled, except those that are absent on purpose.
 
-    `abi3`: is it of the wheel for all CPythons? As it is, if not told.
+    `abi3` says whether this is the abi3 wheel; by default that is detected.
     """
     abi3 = _is_abi3() if abi3 is None else abi3
-    return all(runs for name, runs in found.items() if name in IN_ABI3 or not abi3)
+    return all(runs for name, runs in _enabled(found).items() if name in IN_ABI3 or not abi3)
 
 
 def words(found: Mapping[str, bool]) -> str:
-    """Return `yes`, `no` or `log, writer but not core, scanner, session`."""
-    compiled, plain = ([name for name, runs in found.items() if runs is which] for which in (True, False))
-    if compiled and plain:
-        return f"{', '.join(compiled)} but not {', '.join(plain)}"
-    return "yes" if compiled else "no"
+    """Return `yes`, `no`, or a list such as `log, writer but not core, scanner`. Disabled parts are left out."""
+    enabled = _enabled(found)
+    running = [name for name, runs in enabled.items() if runs]
+    missing = [name for name, runs in enabled.items() if not runs]
+    if running and missing:
+        return f"{', '.join(running)} but not {', '.join(missing)}"
+    return "yes" if running else "no"
+
+
+def _enabled(found: Mapping[str, bool]) -> dict[str, bool]:
+    return {name: runs for name, runs in found.items() if compiled.FAST_PATH or name not in IN_FAST_PATH}
+
+
+def _loads(extension: str, *, fast_path: bool = False) -> bool:
+    return compiled.load(extension, fast_path=fast_path) is not None
 
 
 def _is_abi3() -> bool:

@@ -18,11 +18,13 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from smtpraft import lane
+from smtpraft import compiled
 from smtpraft.spool import messagelog
 from smtpraft.spool.messagelog import MessageEvent
 
-if TYPE_CHECKING:
+COMPILED: Final = compiled.load("smtpraft.node._lines", fast_path=True) is not None
+
+if TYPE_CHECKING or COMPILED:
     from smtpraft.node._lines import EventLines
 
 log = logging.getLogger("smtpraft.cli.logs")
@@ -82,19 +84,6 @@ class _ThreadName(threading.local):
 _THREAD: Final = _ThreadName()
 
 
-def _compiled_lines(wake: Callable[[], None], decline: messagelog.Sink) -> EventLines | None:
-    """Return what writes the lines of usual mail; None if there is no compiled lane in this process."""
-    if not lane.ENABLED:
-        return None
-    try:
-        from smtpraft.node._lines import EventLines
-    except ModuleNotFoundError as error:
-        if error.name != "smtpraft.node._lines":
-            raise
-        return None
-    return EventLines(NodeAndTerm, _THREAD, wake, decline)
-
-
 class BackgroundHandler(logging.Handler):
     """Formats at once, but for events of messages, and writes to `fd` from a thread.
 
@@ -116,8 +105,8 @@ class BackgroundHandler(logging.Handler):
         self._closing = False
         self.shared = False
         """True if other processes write to `fd` too. Then no line may be torn by theirs."""
-        self._usual = _compiled_lines(self._some.set, self.take_event)
-        self.sink: messagelog.Sink = self.take_event if self._usual is None else self._usual
+        self._fast_lines = EventLines(NodeAndTerm, _THREAD, self._some.set, self.take_event) if COMPILED else None
+        self.sink: messagelog.Sink = self.take_event if self._fast_lines is None else self._fast_lines
         """Takes events of level INFO: the compiled lane writes the usual ones, and leaves others to `take_event`."""
         self._thread = threading.Thread(target=self._run, name="log", daemon=True)
         self._thread.start()
@@ -125,8 +114,8 @@ class BackgroundHandler(logging.Handler):
     def setFormatter(self, fmt: logging.Formatter | None) -> None:  # noqa: N802 -- the standard library's name
         """Write lines in this form from now on."""
         super().setFormatter(fmt)
-        if self._usual is not None and isinstance(fmt, _Formatter):
-            self._usual.as_json, self._usual.node_and_term = isinstance(fmt, JsonFormatter), fmt.node_and_term
+        if self._fast_lines is not None and isinstance(fmt, _Formatter):
+            self._fast_lines.as_json, self._fast_lines.node_and_term = isinstance(fmt, JsonFormatter), fmt.node_and_term
 
     def emit(self, record: logging.LogRecord) -> None:
         """Put the line in the queue."""
@@ -162,7 +151,7 @@ class BackgroundHandler(logging.Handler):
 
     def _collect(self) -> None:
         """Move the lines of the compiled lane into the queue, so that all lines keep their order. Under the guard."""
-        if self._usual is None or not (lines := self._usual.take()):
+        if self._fast_lines is None or not (lines := self._fast_lines.take()):
             return
         if self._waiting_bytes > WAITING_BYTES_MAX:
             self._dropped += lines.count("\n") + 1

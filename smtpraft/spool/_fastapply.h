@@ -1,10 +1,10 @@
-/* The C beneath _fastapply.pyx: what it reads of MessagePack, and the texts that it makes.
+/* C helpers for _fastapply.pyx: MessagePack readers and string builders.
  *
- * A reader returns where its value ends, and NULL if there is no such value at `p`, or if `p` is NULL: so readers can be
- * put into each other, and the last result says whether all was there.
+ * A reader returns the end of its value, or NULL if `p` is NULL or does not point to such a value. So calls can be
+ * nested, and only the last result needs a check.
  */
-#ifndef SMTPRAFT_LEDGER_H
-#define SMTPRAFT_LEDGER_H
+#ifndef SMTPRAFT_FASTAPPLY_H
+#define SMTPRAFT_FASTAPPLY_H
 
 #include <time.h>
 #include <unistd.h>
@@ -14,10 +14,10 @@
 typedef struct {
     const uint8_t *at;
     uint32_t size;
-    int escaped; /* JSON has more characters for it */
+    int escaped; /* contains a character that JSON must escape */
 } Text;
 
-/* An unsigned integer. */
+/* Read an unsigned integer. */
 static inline const uint8_t *number_at(const uint8_t *p, const uint8_t *end, uint64_t *value) {
     if (p == NULL || p >= end) return NULL;
     if (p[0] < 0x80) {
@@ -43,7 +43,7 @@ static inline const uint8_t *number_at(const uint8_t *p, const uint8_t *end, uin
     return NULL;
 }
 
-/* A str of printable ASCII. */
+/* Read a string of printable ASCII. */
 static inline const uint8_t *text_at(const uint8_t *p, const uint8_t *end, Text *text) {
     if (p == NULL || p >= end) return NULL;
     if (p[0] >> 5 == 5) {
@@ -70,7 +70,7 @@ static inline const uint8_t *text_at(const uint8_t *p, const uint8_t *end, Text 
 
 static PyObject *string(const Text *text) { return PyUnicode_DecodeASCII((const char *)text->at, text->size, NULL); }
 
-/* As `id_of_number` in types.py. */
+/* Like `id_of_number` in types.py. */
 static PyObject *id_of_number(uint64_t number) {
     char id[12];
     for (int place = 0; place < 12; place++) {
@@ -82,7 +82,7 @@ static PyObject *id_of_number(uint64_t number) {
 #define PUT(characters, count) (memcpy(to, characters, count), to += (count))
 #define PUT_LITERAL(literal) PUT(literal, sizeof literal - 1)
 
-/* A recipient that has its message, as `Queue._end` encodes a list of one. No text may be `escaped`. */
+/* The JSON that `Queue._end` writes for a single delivered recipient. No text may be `escaped`. */
 static PyObject *delivered_json(const Text *address, uint64_t at_ms, const Text *status, const Text *reply) {
     static const char address_follows[] = "[{\"ordinal\":0,\"address\":\"";
     static const char time_follows[] =

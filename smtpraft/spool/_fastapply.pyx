@@ -1,16 +1,17 @@
 # cython: language_level=3, boundscheck=False, wraparound=False, cdivision=True, initializedcheck=False
 # cython: autotestdict=False, auto_pickle=False
-"""What usual mail does to the queue, in compiled runs: a message accepted for one recipient, and its delivery.
+"""The compiled fast path of the mail queue: accepts a message with one recipient, and records its delivery.
 
-`queue.py` is the specification, and does all that is unusual. Within one transaction a usual message is a row of
-numbers here, with places in the entry that brought it; it costs no Python object. If it is delivered in the same
-transaction, what is left of it is a row of the history and a part of the digest. If it lives on, or something unusual
-concerns it, it becomes a `QueuedMessage` and is the queue's from then on.
+`queue.py` is the specification, and handles every other case. Within one transaction, a fast-path message is a C struct
+that points into its log entry, not a Python object. If it is delivered in the same transaction, it leaves only a
+history row and its part of the digest. If it outlives the transaction, or another command refers to it, it is converted
+to a `QueuedMessage` and handed over to `Queue`.
 
     log      ACCEPT 1   ACCEPT 2   OUTCOMES 1   HOLD 2             end of the transaction
-    ledger   row 1      row 2      history      row 2 ─▶ queue     rows that live ─▶ queue
+    ledger   row 1      row 2      history      row 2 ─▶ queue     remaining rows ─▶ queue
 
-A command is taken whole or not at all: what is not known here is left, before anything has changed, to the queue.
+A command is applied completely or not at all: one that the fast path does not cover goes to `Queue` before anything
+has changed.
 """
 cimport cython
 from cpython.buffer cimport PyBUF_SIMPLE, PyBuffer_Release, PyObject_GetBuffer
@@ -20,12 +21,13 @@ from libc.stdint cimport int32_t, uint8_t, uint32_t, uint64_t
 from libc.stdlib cimport free, realloc
 from libc.string cimport memcpy, memset
 
+cimport smtpraft._formats as fmt
+
 import hashlib
 
 import msgspec
 
 from smtpraft.cluster.base.machine import Command
-from smtpraft.spool.commands import OUTCOMES_MAX
 from smtpraft.spool.message import QueuedMessage
 from smtpraft.spool.types import Recipient, RecipientState
 
@@ -51,31 +53,17 @@ cdef extern from "_fastapply.h":
     object delivered_json(const Text *, uint64_t, const Text *, const Text *)
 
 cdef enum:
-    RECORD = 36         # bytes before an entry's payload: see `_logformat.py`
-    NORMAL = 0
-    ENVELOPE = 25       # bytes before a command, with `COMMAND` and a session: see `cluster/base/envelope.py`
-    COMMAND = 1
-    PREFIX = 6          # bytes before a command's header: see `commands.py`
-    ACCEPT = 1
-    CHUNK = 2
-    FORGET_UPLOAD = 3
-    OUTCOMES = 4
-    VERSION = 1
-    CLIENT_FLAGS = 3    # SMTPUTF8, 8BITMIME
-    DELIVERED = 2
-    ORDINAL_BITS = 12
-    POINT_INTERVAL = 64      # see `digest.py`
-    HISTORY_MESSAGES = 10000
-    KIND_COMMAND = 1         # see `machine.py`
-    RECORDED_AND_DONE = 5    # the effect of an outcome: see `Queue._record_one`
-    SPEAKERS_MAX = 16
-    TOGETHER = 16            # commands between two looks at the clock
-    HELD_NS_MAX = 250000     # the loop's heartbeats wait for the interpreter's lock no longer than that
+    COMMAND_AT = fmt.ENTRY_HEADER_BYTES + fmt.COMMAND_HEADER_BYTES  # the offset of a queue command in its record
+    FIXARRAY = 0x90  # MessagePack: an array of up to 15 items, with their number in the low bits
+    ARRAY_16 = 0xDC
+    SESSIONS_MAX = 16
+    YIELD_INTERVAL = 16            # commands between two readings of the clock
+    HELD_NS_MAX = 250000     # the longest that the event loop, and so a heartbeat, waits for the GIL
 
 cdef enum State:
     LIVE = 0
-    ENDED = 1    # here, and the queue never knew it
-    HANDED = 2   # the queue has it
+    ENDED = 1    # delivered here; `Queue` never saw it
+    HANDED = 2   # handed over to `Queue`
 
 cdef struct Row:     # a message that was accepted in this transaction
     uint64_t index
@@ -83,7 +71,7 @@ cdef struct Row:     # a message that was accepted in this transaction
     uint64_t size
     uint32_t offset
     uint32_t flags
-    int owner        # place in `Ledger.nodes`
+    int owner        # index into `Ledger.nodes`
     State state
     Text sender
     Text recipient
@@ -97,15 +85,35 @@ cdef struct Outcome:
     Text reply
 
 cdef struct Place:
-    uint32_t at      # of a record in its block
-    int speaker
+    uint32_t at      # the offset of a record in its block
+    int slot
+
+
+cdef inline uint64_t seq_of(const uint8_t *record) noexcept:
+    return load_u64(record + fmt.ENTRY_HEADER_BYTES + fmt.COMMAND_SEQ_AT)
+
+
+cdef inline bint read_accept_header(Row *row, const uint8_t *at, const uint8_t *end) noexcept:
+    """Decode a `commands.AcceptHeader` into `row`. Return False unless it has one recipient and no chunks."""
+    cdef uint64_t flags = 0
+    if end - at < 2 or at[0] != FIXARRAY | fmt.ACCEPT_FIELDS:
+        return False
+    at = text_at(at + 1, end, &row.sender)
+    if at == NULL or at >= end or at[0] != FIXARRAY | 1:
+        return False
+    at = number_at(text_at(at + 1, end, &row.recipient), end, &flags)
+    at = text_at(text_at(text_at(at, end, &row.client), end, &row.helo), end, &row.auth)
+    if at == NULL or flags > fmt.FLAGS_FROM_CLIENT:
+        return False
+    row.flags = <uint32_t>flags
+    return end - at == 3 and at[0] == at[1] == at[2] == 0  # upload, chunk_count and chunk_bytes
 
 
 @cython.final
 cdef class Run:
-    """Commands in a row, as they stand in the log. Each counts: its session is open, and its number was new."""
+    """Consecutive encoded commands. Each is to be applied: its session is open, and its seq is not a duplicate."""
 
-    cdef bytes block      # what `base` points into
+    cdef bytes block      # keeps the memory at `base` alive
     cdef const uint8_t *base
     cdef Place *places
     cdef Py_ssize_t room
@@ -113,18 +121,18 @@ cdef class Run:
     cdef readonly uint64_t index
     cdef readonly uint64_t stamp
     cdef readonly int level
-    cdef list speakers                    # (session, node), by place
-    cdef uint64_t sessions[SPEAKERS_MAX]
-    cdef uint64_t below[SPEAKERS_MAX]
+    cdef list slots                    # (session, its applied seqs), by slot
+    cdef uint64_t sessions[SESSIONS_MAX]
+    cdef uint64_t below[SESSIONS_MAX]
 
     def __dealloc__(self):
         free(self.places)
 
     cdef Py_ssize_t hold(self, block) except -1:
-        """Keep the bytes of `block` where they are; return how many there are.
+        """Keep a reference to the bytes of `block`, without copying if possible, and return their length.
 
-        A view's own buffer is not held: a view that the garbage collector finds in a cycle while somebody holds it
-        crashes CPython 3.11.
+        A memoryview's buffer is released at once: CPython 3.11 crashes if the garbage collector finds an exported
+        view in a cycle.
         """
         cdef Py_buffer buffer
         if not isinstance(block, bytes):
@@ -139,21 +147,21 @@ cdef class Run:
         self.base = <const uint8_t *>PyBytes_AS_STRING(block)
         return len(block)
 
-    cdef int speaker(self, uint64_t session, open_sessions) except -2:
-        """Return the place of an open session; -1 if it is not open, or there are too many."""
-        cdef int place, count = len(self.speakers)
+    cdef int slot_of(self, uint64_t session, open_sessions) except -2:
+        """Return the slot of a session in this run; -1 if the session is not open, or all slots are taken."""
+        cdef int place, count = len(self.slots)
         for place in range(count):
             if self.sessions[place] == session:
                 return place
         found = open_sessions.of_id(session)
-        if found is None or count == SPEAKERS_MAX:
+        if found is None or count == SESSIONS_MAX:
             return -1
         self.sessions[count] = session
         self.below[count] = found.done_below
-        self.speakers.append((found, found.done))
+        self.slots.append((found, found.done))
         return count
 
-    cdef int add(self, uint32_t at, int speaker) except -1:
+    cdef int add(self, uint32_t at, int slot) except -1:
         cdef Place *places
         if self.count == self.room:
             self.room = self.room * 2 or 32
@@ -162,34 +170,35 @@ cdef class Run:
                 raise MemoryError
             self.places = places
         self.places[self.count].at = at
-        self.places[self.count].speaker = speaker
+        self.places[self.count].slot = slot
         self.count += 1
         return 0
 
     def command(self, Py_ssize_t place):
-        """Return one of them as `Sessions.admit_command` does; and (session, number) as it was proposed."""
+        """Return (command, session, seq) for the command at `place`, decoded as by `Sessions.admit_command`."""
         if not 0 <= place < self.count:
             raise IndexError(place)
         cdef const uint8_t *p = self.base + self.places[place].at
-        cdef const uint8_t *data = p + RECORD + ENVELOPE
-        cdef Py_ssize_t size = load_u32(p + 4) - RECORD - ENVELOPE
-        node = self.speakers[self.places[place].speaker][0].node
+        cdef const uint8_t *data = p + COMMAND_AT
+        cdef Py_ssize_t size = load_u32(p + fmt.ENTRY_SIZE_AT) - COMMAND_AT
+        node = self.slots[self.places[place].slot][0].node
         content = PyBytes_FromStringAndSize(<const char *>data, size)
-        item = Command(load_u64(p + 16), load_u64(p + 8), load_u64(p + 24), load_u32(p), node, content, self.level)
-        return item, self.sessions[self.places[place].speaker], load_u64(p + RECORD + 9)
+        index, term = load_u64(p + fmt.ENTRY_INDEX_AT), load_u64(p + fmt.ENTRY_TERM_AT)
+        item = Command(index, term, load_u64(p + fmt.ENTRY_STAMP_AT), load_u32(p), node, content, self.level)
+        return item, self.sessions[self.places[place].slot], seq_of(p)
 
 
 @cython.final
 cdef class Ledger:
-    """The usual messages of the transaction that is under way."""
+    """The fast-path messages of the current transaction."""
 
     cdef Row *rows
     cdef Py_ssize_t row_count, row_room
-    cdef int32_t *by_index                # row of the message that the entry `base + place` accepted; -1: none here
+    cdef int32_t *by_index                # by log index minus `base`: the row of that entry's message, or -1
     cdef Py_ssize_t index_room, index_count
     cdef uint64_t base
     cdef Outcome *outcomes
-    cdef bint gives_way
+    cdef bint yields_gil
     cdef uint64_t held_since
     cdef object own_node
     cdef list nodes
@@ -203,11 +212,11 @@ cdef class Ledger:
     cdef readonly uint64_t accepted
     cdef readonly uint64_t delivered
 
-    def __init__(self, node, *, gives_way=True):
+    def __init__(self, node, *, yields_gil=True):
         self.own_node = node
-        self.gives_way = gives_way
+        self.yields_gil = yields_gil
         self.nodes = []
-        self.outcomes = <Outcome *>realloc(self.outcomes, OUTCOMES_MAX * sizeof(Outcome))
+        self.outcomes = <Outcome *>realloc(self.outcomes, fmt.OUTCOMES_MAX * sizeof(Outcome))
         if self.outcomes == NULL:
             raise MemoryError
 
@@ -216,20 +225,19 @@ cdef class Ledger:
         free(self.by_index)
         free(self.outcomes)
 
-    cdef int give_way(self) except -1:
-        """Let others have the interpreter's lock, if this thread has held it for long. To release it is not enough: who
-        waits for it has to wake up first."""
-        if self.gives_way and now_ns() - self.held_since >= HELD_NS_MAX:
+    cdef int yield_gil(self) except -1:
+        """Yield the GIL if this thread has held it for long. It sleeps, so that a waiting thread has time to wake."""
+        if self.yields_gil and now_ns() - self.held_since >= HELD_NS_MAX:
             with nogil:
                 usleep(1)
             self.held_since = now_ns()
         return 0
 
     def read(self, block, Py_ssize_t start, sessions):
-        """Take the commands that count, from `start` of `block` on and in a row, and note them in `sessions`.
+        """Collect the consecutive commands at offset `start` that are to be applied, and record them in `sessions`.
 
-        Return (run, where the next entry begins); None if there is no such command at `start`. `block` is encoded
-        entries that were verified before.
+        Returns (run, offset of the next entry), or None if there is no such command at `start`. `block` must consist
+        of verified entries.
         """
         cdef Run run = Run.__new__(Run)
         cdef Py_ssize_t length = run.hold(block)
@@ -237,66 +245,71 @@ cdef class Ledger:
         cdef const uint8_t *stop = run.base + length
         cdef const uint8_t *data
         cdef uint64_t size, number, done_below
-        cdef int speaker
-        run.speakers = []
+        cdef int slot
+        run.slots = []
         if not 0 <= start <= length or length > 0xFFFFFFFF:
             return None
-        while stop - p >= RECORD + ENVELOPE + PREFIX:
-            size = load_u32(p + 4)
-            data = p + RECORD
-            if size < RECORD + ENVELOPE + PREFIX or size > <uint64_t>(stop - p) or p[32] != NORMAL or data[0] != COMMAND:
+        while stop - p >= COMMAND_AT + fmt.PREFIX_BYTES:
+            size = load_u32(p + fmt.ENTRY_SIZE_AT)
+            data = p + fmt.ENTRY_HEADER_BYTES
+            if size < COMMAND_AT + fmt.PREFIX_BYTES or size > <uint64_t>(stop - p):
                 break
-            speaker = run.speaker(load_u64(data + 1), sessions)
-            if speaker < 0:
+            if p[fmt.ENTRY_KIND_AT] != fmt.ENTRY_NORMAL or data[0] != fmt.COMMAND_TAG:
                 break
-            number = load_u64(data + 9)
-            done = <set>(<tuple>run.speakers[speaker])[1]
-            if number < run.below[speaker] or PySet_Contains(done, number):
+            slot = run.slot_of(load_u64(data + fmt.COMMAND_SESSION_AT), sessions)
+            if slot < 0:
                 break
-            run.add(<uint32_t>(p - run.base), speaker)
+            number = load_u64(data + fmt.COMMAND_SEQ_AT)
+            done = <set>(<tuple>run.slots[slot])[1]
+            if number < run.below[slot] or PySet_Contains(done, number):
+                break
+            run.add(<uint32_t>(p - run.base), slot)
             PySet_Add(done, number)
-            done_below = load_u64(data + 17)
-            if done_below > run.below[speaker]:
-                run.below[speaker] = done_below
-            run.index = load_u64(p + 16)
-            run.stamp = load_u64(p + 24)
+            done_below = load_u64(data + fmt.COMMAND_DONE_BELOW_AT)
+            if done_below > run.below[slot]:
+                run.below[slot] = done_below
+            run.index = load_u64(p + fmt.ENTRY_INDEX_AT)
+            run.stamp = load_u64(p + fmt.ENTRY_STAMP_AT)
             p += size
         if not run.count:
             return None
-        for speaker in range(len(run.speakers)):
-            session = (<tuple>run.speakers[speaker])[0]
-            if run.below[speaker] > session.done_below:
-                sessions.forget_below(session, run.below[speaker])
+        for slot in range(len(run.slots)):
+            session = (<tuple>run.slots[slot])[0]
+            if run.below[slot] > session.done_below:
+                sessions.forget_below(session, run.below[slot])
         run.level = sessions.machine_level
-        self.give_way()
+        self.yield_gil()
         return run, p - run.base
 
     @staticmethod
     def is_urgent(block):
-        """Return whether there is a command in `block` that is neither mail on its way in nor a report of its delivery.
+        """True if `block` has a command other than incoming mail and delivery outcomes.
 
-        An operator's, above all: the node that delivers a message must hear soon that it is held, or deleted.
+        These are mostly operator commands: the node that delivers a message must learn soon that it is held or deleted.
+        
         """
         cdef Run run = Run.__new__(Run)
         cdef Py_ssize_t length = run.hold(block)
         cdef const uint8_t *p = run.base
         cdef const uint8_t *stop = p + length
         cdef uint64_t size
-        while stop - p > RECORD:
-            size = load_u32(p + 4)
-            if size < RECORD or size > <uint64_t>(stop - p):
+        while stop - p > fmt.ENTRY_HEADER_BYTES:
+            size = load_u32(p + fmt.ENTRY_SIZE_AT)
+            if size < fmt.ENTRY_HEADER_BYTES or size > <uint64_t>(stop - p):
                 break
-            if size > RECORD + ENVELOPE and p[32] == NORMAL and p[RECORD] == COMMAND:
-                if not ACCEPT <= p[RECORD + ENVELOPE] <= OUTCOMES:
+            if size > COMMAND_AT and p[fmt.ENTRY_KIND_AT] == fmt.ENTRY_NORMAL:
+                if p[fmt.ENTRY_HEADER_BYTES] == fmt.COMMAND_TAG and not fmt.ACCEPT <= p[COMMAND_AT] <= fmt.OUTCOMES:
                     return True
             p += size
         return False
 
-    def begin(self, bytes digest, uint64_t now_ms, uint64_t first, uint64_t last, uint64_t ended, list history, dict done):
-        """A transaction begins, of the entries `first` to `last`.
+    def begin(
+        self, bytes digest, uint64_t now_ms, uint64_t first, uint64_t last, uint64_t ended, list history, dict done
+    ):
+        """Begin a transaction for the entries `first` to `last`.
 
-        `ended` is how many messages have left before it; `history` gets the rows of those that leave now, and `done`
-        the numbers of this node's own.
+        `ended` is the number of messages that have left the queue so far. Each message that leaves now gets a row in
+        `history`, and its number is added to `done` if this node owns it.
         """
         cdef Py_ssize_t count = <Py_ssize_t>(last - first + 1)
         cdef void *room
@@ -322,8 +335,10 @@ cdef class Ledger:
         self.index_count = count
         memset(self.by_index, 0xFF, count * sizeof(int32_t))
 
-    cdef int extend(self, uint64_t index, uint64_t term, uint32_t crc, int kind, const void *effect, Py_ssize_t size) except -1:
-        """As `RollingDigest.extended`, of one entry."""
+    cdef int extend(
+        self, uint64_t index, uint64_t term, uint32_t crc, int kind, const void *effect, Py_ssize_t size
+    ) except -1:
+        """Add one entry to the digest, like `RollingDigest.extended`."""
         cdef bytes part = PyBytes_FromStringAndSize(NULL, 53 + size)
         cdef uint8_t *to = <uint8_t *>PyBytes_AS_STRING(part)
         if index != self.last + 1 or index - self.base >= <uint64_t>self.index_count:
@@ -335,13 +350,13 @@ cdef class Ledger:
         to[52] = <uint8_t>kind
         memcpy(to + 53, effect, size)
         self.digest = sha256(part).digest()
-        if index % POINT_INTERVAL == 0:
+        if index % fmt.POINT_INTERVAL == 0:
             self.points.append((index, self.digest))
         self.last = index
         return 0
 
     def applied(self, item, int kind, bytes effect):
-        """The queue has applied an item."""
+        """Add an item that `Queue` has applied to the digest."""
         self.extend(item.index, item.term, item.crc, kind, PyBytes_AS_STRING(effect), len(effect))
 
     cdef int node_place(self, node) except -1:
@@ -353,53 +368,56 @@ cdef class Ledger:
         return len(self.nodes) - 1
 
     def apply(self, Run run, Py_ssize_t place, list mine):
-        """Apply the usual commands of `run` from `place` on; return the place of the first other one, or their number.
+        """Apply the commands of `run` from `place` on. Return the position of the first declined one, or `run.count`.
 
-        `mine` gets (session, number, answer) of those that this node proposed.
+        Appends (session, seq, result) to `mine` for each command that this node proposed.
         """
         cdef const uint8_t *p
         cdef const uint8_t *end
         cdef const uint8_t *head
         cdef const uint8_t *body
-        cdef int speaker, count = len(run.speakers)
-        cdef int nodes[SPEAKERS_MAX]
-        cdef bint own[SPEAKERS_MAX]
-        cdef uint64_t before, stamp
-        for speaker in range(count):
-            node = (<tuple>run.speakers[speaker])[0].node
-            nodes[speaker] = self.node_place(node)
-            own[speaker] = node == self.own_node
+        cdef int slot, count = len(run.slots)
+        cdef int nodes[SESSIONS_MAX]
+        cdef bint own[SESSIONS_MAX]
+        cdef uint64_t before, stamp, header_bytes
+        cdef uint8_t version
+        for slot in range(count):
+            node = (<tuple>run.slots[slot])[0].node
+            nodes[slot] = self.node_place(node)
+            own[slot] = node == self.own_node
         while 0 <= place < run.count:
             p = run.base + run.places[place].at
-            end = p + load_u32(p + 4)
-            head = p + RECORD + ENVELOPE
-            if head[1] != VERSION or load_u32(head + 2) > <uint64_t>(end - head - PREFIX):
+            end = p + load_u32(p + fmt.ENTRY_SIZE_AT)
+            head = p + COMMAND_AT
+            version, header_bytes = head[fmt.PREFIX_VERSION_AT], load_u32(head + fmt.PREFIX_HEADER_SIZE_AT)
+            if header_bytes > <uint64_t>(end - head - fmt.PREFIX_BYTES):
                 break
-            body = head + PREFIX + load_u32(head + 2)
-            speaker = run.places[place].speaker
+            body = head + fmt.PREFIX_BYTES + header_bytes
+            slot = run.places[place].slot
             before = self.now_ms
-            stamp = load_u64(p + 24)
+            stamp = load_u64(p + fmt.ENTRY_STAMP_AT)
             if stamp > self.now_ms:
                 self.now_ms = stamp
             answer = None
-            if head[0] == ACCEPT:
-                answer = self.accept(p, nodes[speaker], own[speaker], head, body, end)
-            elif head[0] == OUTCOMES and body == end:
-                answer = self.record(p, nodes[speaker], own[speaker], head + PREFIX, end)
+            if head[0] == fmt.ACCEPT and version == fmt.ACCEPT_VERSION:
+                answer = self.accept(p, nodes[slot], own[slot], head, body, end)
+            elif head[0] == fmt.OUTCOMES and version == fmt.OUTCOMES_VERSION and body == end:
+                answer = self.record(p, nodes[slot], own[slot], head + fmt.PREFIX_BYTES, end)
             if answer is None:
                 self.now_ms = before
                 break
-            if own[speaker]:
-                mine.append((run.sessions[speaker], load_u64(p + RECORD + 9), answer))
+            if own[slot]:
+                mine.append((run.sessions[slot], seq_of(p), answer))
             place += 1
-            if place % TOGETHER == 0:
-                self.give_way()
+            if place % YIELD_INTERVAL == 0:
+                self.yield_gil()
         return place
 
-    cdef object accept(self, const uint8_t *p, int node, bint own, const uint8_t *head, const uint8_t *body, const uint8_t *end):
-        """As `Queue._accept`; None if it is not usual. Only who proposed it gets an answer: others get True."""
-        cdef uint64_t flags = 0, index = load_u64(p + 16)
-        cdef const uint8_t *at = head + PREFIX
+    cdef object accept(
+        self, const uint8_t *p, int node, bint own, const uint8_t *head, const uint8_t *body, const uint8_t *end
+    ):
+        """Like `Queue._accept`. Return the message id on the proposing node, True on the others, or None to decline."""
+        cdef uint64_t index = load_u64(p + fmt.ENTRY_INDEX_AT)
         cdef uint8_t applied = 1
         cdef Row *row
         if self.row_count == self.row_room:
@@ -409,47 +427,39 @@ cdef class Ledger:
                 raise MemoryError
             self.rows = row
         row = &self.rows[self.row_count]
-        if body - at < 2 or at[0] != 0x99:
+        if not read_accept_header(row, head + fmt.PREFIX_BYTES, body):
             return None
-        at = text_at(at + 1, body, &row.sender)
-        if at == NULL or at >= body or at[0] != 0x91:
-            return None
-        at = number_at(text_at(at + 1, body, &row.recipient), body, &flags)
-        at = text_at(text_at(text_at(at, body, &row.client), body, &row.helo), body, &row.auth)
-        if at == NULL or flags > CLIENT_FLAGS or body - at != 3 or at[0] or at[1] or at[2]:  # it has chunks
-            return None
-        self.extend(index, load_u64(p + 8), load_u32(p), KIND_COMMAND, &applied, 1)
+        self.extend(index, load_u64(p + fmt.ENTRY_TERM_AT), load_u32(p), fmt.KIND_COMMAND, &applied, 1)
         row.index = index
         row.accepted_ms = self.now_ms
         row.size = end - body
         row.offset = <uint32_t>(body - head)
-        row.flags = <uint32_t>flags
         row.owner = node
         row.state = LIVE
         self.by_index[index - self.base] = <int32_t>self.row_count
         self.row_count += 1
         self.accepted += 1
-        return id_of_number(index << ORDINAL_BITS) if own else True
+        return id_of_number(index << fmt.ORDINAL_BITS) if own else True
 
     cdef object record(self, const uint8_t *p, int node, bint own, const uint8_t *at, const uint8_t *end):
-        """As `Queue._record`, if each outcome is the delivery of a message that is here; None if not."""
-        cdef uint64_t count, index = load_u64(p + 16)
+        """Like `Queue._record`. Return None to decline, unless each outcome is the delivery of a message with a row."""
+        cdef uint64_t count, index = load_u64(p + fmt.ENTRY_INDEX_AT)
         cdef uint64_t place
-        cdef uint8_t effect[4 + 1000]
+        cdef uint8_t effect[4 + fmt.OUTCOMES_MAX]
         cdef Outcome *outcome
         cdef Row *row
         cdef list counted
-        if end - at < 4 or at[0] != 0x91:
+        if end - at < 4 or at[0] != FIXARRAY | 1:
             return None
-        if at[1] >> 4 == 9:
+        if at[1] & 0xF0 == FIXARRAY:
             count = at[1] & 15
             at += 2
-        elif at[1] == 0xDC:
+        elif at[1] == ARRAY_16:
             count = (<uint64_t>at[2] << 8) | at[3]
             at += 4
         else:
             return None
-        if count > OUTCOMES_MAX or count > 1000:
+        if count > fmt.OUTCOMES_MAX:
             return None
         for place in range(count):
             at = self.outcome(at, end, node, &self.outcomes[place])
@@ -464,84 +474,86 @@ cdef class Ledger:
             outcome = &self.outcomes[place]
             row = &self.rows[outcome.row]
             counted.append(row.state == LIVE)
-            if row.state == ENDED:  # it was reported before
+            if row.state == ENDED:  # a repeated report
                 effect[4 + place] = 0
                 continue
-            effect[4 + place] = RECORDED_AND_DONE
+            effect[4 + place] = fmt.EFFECT_RECORDED | fmt.EFFECT_DONE
             row.state = ENDED
-            number = row.index << ORDINAL_BITS
+            number = row.index << fmt.ORDINAL_BITS
             self.history.append((
-                self.ended % HISTORY_MESSAGES, number, index, node_name, "done", row.accepted_ms, self.now_ms,
+                self.ended % fmt.HISTORY_MESSAGES, number, index, node_name, "done", row.accepted_ms, self.now_ms,
                 string(&row.sender), row.size, 0, self.recipients(row, outcome),
             ))
             self.ended += 1
             self.delivered += 1
             if own:
                 self.done[number] = None
-        self.extend(index, load_u64(p + 8), load_u32(p), KIND_COMMAND, effect, 4 + <Py_ssize_t>count)
+        self.extend(index, load_u64(p + fmt.ENTRY_TERM_AT), load_u32(p), fmt.KIND_COMMAND, effect, 4 + count)
         return tuple(counted)
 
     cdef const uint8_t *outcome(self, const uint8_t *at, const uint8_t *end, int node, Outcome *outcome) noexcept:
-        """Read the delivery, at the first attempt, of a message that is here and its owner's; NULL: it is not that."""
+        """Decode an outcome and return its end; NULL unless a row's owner reports a delivery at the first attempt."""
         cdef uint64_t number = 0, epoch = 0, ordinal = 1, attempt = 0, state = 0, delay = 0, bounce = 1, flags = 1
-        cdef uint64_t place
         cdef Row *row
-        if at >= end or at[0] != 0x95:
+        if at >= end or at[0] != FIXARRAY | fmt.OUTCOME_FIELDS:
             return NULL
         at = number_at(number_at(at + 1, end, &number), end, &epoch)
-        if at == NULL or end - at < 3 or at[0] != 0x91 or at[1] != 0x96:
+        if at == NULL or end - at < 3 or at[0] != FIXARRAY | 1 or at[1] != FIXARRAY | fmt.RESULT_FIELDS:
             return NULL
         at = number_at(number_at(at + 2, end, &ordinal), end, &attempt)
         at = number_at(number_at(at, end, &state), end, &delay)
         at = text_at(text_at(at, end, &outcome.status), end, &outcome.reply)
         at = number_at(number_at(at, end, &bounce), end, &flags)
-        if at == NULL or ordinal or attempt != 1 or state != DELIVERED or delay or bounce or flags:
+        if at == NULL or ordinal or attempt != 1 or state != fmt.STATE_DELIVERED or delay or bounce or flags:
             return NULL
-        place = (number >> ORDINAL_BITS) - self.base
-        if number & ((1 << ORDINAL_BITS) - 1) or place >= <uint64_t>self.index_count or self.by_index[place] < 0:
+        outcome.row = self.row_of(number)
+        if outcome.row < 0:
             return NULL
-        outcome.row = self.by_index[place]
         row = &self.rows[outcome.row]
         if row.state == HANDED or row.owner != node or epoch != row.index:
             return NULL
         return at
 
     cdef object recipients(self, const Row *row, const Outcome *outcome):
-        """Return the recipient as the history has it."""
+        """Return the JSON for the recipients column of the history."""
         if not (row.recipient.escaped or outcome.status.escaped or outcome.reply.escaped):
             return delivered_json(&row.recipient, self.now_ms, &outcome.status, &outcome.reply)
-        recipient = Recipient(
-            0, string(&row.recipient), DELIVERED_STATE, 1, 0, self.now_ms, string(&outcome.status), string(&outcome.reply)
-        )
+        status, reply = string(&outcome.status), string(&outcome.reply)
+        recipient = Recipient(0, string(&row.recipient), DELIVERED_STATE, 1, 0, self.now_ms, status, reply)
         return encode_json([recipient]).decode()
 
     def hand_over(self, numbers=None):
-        """Return the messages that live, or those of `numbers` that do; they are the queue's from now on."""
+        """Remove and return the undelivered messages: all of them, or those in `numbers`. `Queue` takes them over."""
         cdef list found = []
-        cdef uint64_t number, place
+        cdef uint64_t number
         cdef Py_ssize_t row
         if numbers is None:
             for row in range(self.row_count):
                 if self.rows[row].state == LIVE:
                     found.append(self.message(&self.rows[row]))
-                    if len(found) % TOGETHER == 0:
-                        self.give_way()
+                    if len(found) % YIELD_INTERVAL == 0:
+                        self.yield_gil()
             return found
         for number in numbers:
-            place = (number >> ORDINAL_BITS) - self.base
-            if number & ((1 << ORDINAL_BITS) - 1) or place >= <uint64_t>self.index_count or self.by_index[place] < 0:
-                continue
-            if self.rows[self.by_index[place]].state == LIVE:
-                found.append(self.message(&self.rows[self.by_index[place]]))
+            row = self.row_of(number)
+            if row >= 0 and self.rows[row].state == LIVE:
+                found.append(self.message(&self.rows[row]))
         return found
 
+    cdef inline int32_t row_of(self, uint64_t number) noexcept:
+        """Return the row of the message with this number, or -1 if it has none."""
+        cdef uint64_t place = (number >> fmt.ORDINAL_BITS) - self.base
+        if number & ((1 << fmt.ORDINAL_BITS) - 1) or place >= <uint64_t>self.index_count:
+            return -1
+        return self.by_index[place]
+
     cdef object message(self, Row *row):
-        """As `QueuedMessage.accepted`."""
+        """Convert a row, like `QueuedMessage.accepted`."""
         row.state = HANDED
         node = self.nodes[row.owner]
         return QueuedMessage(
-            row.index << ORDINAL_BITS, node, row.index, 0, 0, row.flags, row.accepted_ms, row.size, row.offset, row.size,
-            node, string(&row.sender), string(&row.client), string(&row.helo), string(&row.auth),
+            row.index << fmt.ORDINAL_BITS, node, row.index, 0, 0, row.flags, row.accepted_ms, row.size, row.offset,
+            row.size, node, string(&row.sender), string(&row.client), string(&row.helo), string(&row.auth),
             [Recipient(0, string(&row.recipient))], 1,
         )
 

@@ -75,7 +75,7 @@ FLAG_BOUNCE: Final = 4
 FLAG_CHUNKED: Final = 8
 FLAG_EXTRAS: Final = 16
 FLAG_WARNED: Final = 32
-_FLAGS_FROM_CLIENT: Final = FLAG_SMTPUTF8 | FLAG_8BITMIME
+FLAGS_FROM_CLIENT: Final = FLAG_SMTPUTF8 | FLAG_8BITMIME
 
 STATES: Final = tuple(RecipientState)
 """Recipient states in the order of their numbers, in commands and in the database. Only ever append."""
@@ -394,7 +394,7 @@ def encode_record(space: int, key: str, value: bytes | None, expected: int | Non
 
 def message_flags(flags: int) -> int:
     """Return what of a command's flags the proposer may set; the others are the machine's to say."""
-    return flags & _FLAGS_FROM_CLIENT
+    return flags & FLAGS_FROM_CLIENT
 
 
 def _utf8(text: str) -> str:

@@ -17,6 +17,12 @@ from smtpraft.cluster.base.machine import Item
 POINT_INTERVAL: Final = 64  # every node passes these indexes, whatever its batches
 POINTS_MAX: Final = 1024
 
+KIND_SKIPPED: Final = 0
+KIND_COMMAND: Final = 1
+KIND_NODE_UP: Final = 2
+KIND_NODE_DOWN: Final = 3
+KIND_RAISED: Final = 4  # Differs from KIND_SKIPPED, so the digest exposes a node that skipped a level change.
+
 _PART: Final = struct.Struct(">QQIB")
 
 

@@ -26,4 +26,4 @@ def open_ledger(node: NodeId, *, gives_way: bool = True) -> Ledger | None:
 
     `gives_way`: it pauses now and then, so that other threads get the interpreter's lock.
     """
-    return Ledger(node, gives_way=gives_way) if COMPILED and lane.ENABLED else None
+    return Ledger(node, yields_gil=gives_way) if COMPILED and lane.ENABLED else None

@@ -12,13 +12,13 @@ import logging
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from typing import Final, cast
+from typing import TYPE_CHECKING, Final, cast
 
 import apsw
 
+from smtpraft import compiled
 from smtpraft.cluster.base.level import LEVEL
 from smtpraft.cluster.base.machine import Applied, Command, Item, NodeDown, NodeUp, Raised, Skipped
-from smtpraft.spool import ledger
 from smtpraft.spool.commands import OF_NAMED_MESSAGES, NewerCommand
 from smtpraft.spool.counters import decode_counters
 from smtpraft.spool.database.checkpointer import Checkpointer
@@ -26,19 +26,19 @@ from smtpraft.spool.database.reader import Reader
 from smtpraft.spool.database.snapshot import group_parts, put_bodies, replace_database, write_copy
 from smtpraft.spool.database.store import DAMAGE, Store
 from smtpraft.spool.database.vacuum import shrink
-from smtpraft.spool.digest import RollingDigest
+from smtpraft.spool.digest import KIND_COMMAND, KIND_NODE_DOWN, KIND_NODE_UP, KIND_RAISED, KIND_SKIPPED, RollingDigest
 from smtpraft.spool.errors import SpoolDamaged, SpoolFull, SpoolNewer, forget_damaged
 from smtpraft.spool.queue import Queue
 from smtpraft.spool.types import ORDINAL_BITS, Changes
 from smtpraft.types import NodeId
 
-log = logging.getLogger(__name__)
+COMPILED: Final = compiled.load("smtpraft.spool._fastapply", fast_path=True) is not None
+"""True if ordinary mail is applied by the compiled `Ledger`. `Queue` alone gives the same tables and digest."""
 
-_KIND_SKIPPED: Final = 0
-_KIND_COMMAND: Final = 1
-_KIND_NODE_UP: Final = 2
-_KIND_NODE_DOWN: Final = 3
-_KIND_RAISED: Final = 4  # not as what skips it: a node that did, and went on, is found out
+if TYPE_CHECKING or COMPILED:
+    from smtpraft.spool._fastapply import Ledger, Run
+
+log = logging.getLogger(__name__)
 
 
 class SpoolMachine:
@@ -81,7 +81,7 @@ class SpoolMachine:
         self._clock = (0, monotonic())  # stamp last applied, and when that was
         self._counters_json = b"{}"
         self._installed = False  # a snapshot is in place that nobody was told of
-        self._ledger = ledger.open_ledger(node_id, gives_way=background)
+        self._ledger = Ledger(node_id, yields_gil=background) if COMPILED else None
         self.read_run = None if self._ledger is None else self._ledger.read
         """Takes commands from the log together: see `StateMachine`, for `is_urgent` too."""
         self.is_urgent = None if self._ledger is None else self._ledger.is_urgent
@@ -134,7 +134,7 @@ class SpoolMachine:
         counters = decode_counters(self._counters_json)
         self._queue = Queue(self._store, self.node_id, counters, meta.copied_index)
 
-    def apply(self, items: Sequence[Item | ledger.Run], notes: bytes) -> Sequence[object]:
+    def apply(self, items: Sequence[Item | Run], notes: bytes) -> Sequence[object]:
         """Apply `items`, which follow the last applied one, in one transaction; return one result an item.
 
         A command's result: ACCEPT the message id, CHUNK its bytes, FORGET_UPLOAD a count, OUTCOMES a tuple of which
@@ -204,45 +204,45 @@ class SpoolMachine:
         return results, *self._digest.extended(items, kinds, effects), now_ms
 
     def _apply_runs(
-        self, items: Sequence[Item | ledger.Run], usual: ledger.Ledger
+        self, items: Sequence[Item | Run], ledger: Ledger
     ) -> tuple[list[object], bytes, Sequence[tuple[int, bytes]], int]:
         """As `_apply_each`; what is usual in runs is the ledger's, as long as it lasts."""
         queue = self._queue
         counters = queue.counters
         first, last = self._applied_index + 1, items[-1].index if items else self._applied_index
-        usual.begin(self._digest.current[0], self._clock[0], first, last, counters.ended, *queue.leavers())
-        queue.elsewhere = usual.hand_over
+        ledger.begin(self._digest.current[0], self._clock[0], first, last, counters.ended, *queue.leavers())
+        queue.elsewhere = ledger.hand_over
         results: list[object] = []
 
         def apply_one(item: Item) -> object:
-            now_ms = usual.now_ms = max(usual.now_ms, item.stamp)
-            counters.ended = usual.ended
+            now_ms = ledger.now_ms = max(ledger.now_ms, item.stamp)
+            counters.ended = ledger.ended
             if not (isinstance(item, Skipped) or (isinstance(item, Command) and item.data[:1] in OF_NAMED_MESSAGES)):
-                queue.take_over(usual.hand_over())
+                queue.take_over(ledger.hand_over())
             result, kind, effect = self._apply_one(item, now_ms)
-            usual.applied(item, kind, effect)
-            usual.ended = counters.ended
+            ledger.applied(item, kind, effect)
+            ledger.ended = counters.ended
             return result
 
         for item in items:
-            if not isinstance(item, ledger.Run):
+            if not isinstance(item, Run):
                 results.append(apply_one(item))
                 continue
             mine: list[tuple[int, int, object]] = []
             place = 0
-            while (place := usual.apply(item, place, mine)) < item.count:
+            while (place := ledger.apply(item, place, mine)) < item.count:
                 command, session, number = item.command(place)
                 result = apply_one(command)
                 if command.node == self.node_id:
                     mine.append((session, number, result))
                 place += 1
             results.append(mine)
-        queue.take_over(usual.hand_over())
+        queue.take_over(ledger.hand_over())
         queue.elsewhere = None
-        counters.ended = usual.ended
-        counters.accepted += usual.accepted
-        counters.delivered += usual.delivered
-        return results, usual.digest, usual.points, usual.now_ms
+        counters.ended = ledger.ended
+        counters.accepted += ledger.accepted
+        counters.delivered += ledger.delivered
+        return results, ledger.digest, ledger.points, ledger.now_ms
 
     def _apply_one(self, item: Item, now_ms: int) -> tuple[object, int, bytes]:
         """Return the result of an item, its kind and its effect."""
@@ -251,17 +251,17 @@ class SpoolMachine:
         match item:
             case Command():
                 result, effect = queue.command(item)
-                return result, _KIND_COMMAND, effect
+                return result, KIND_COMMAND, effect
             case NodeUp():
                 result, effect = queue.node_up(item)
-                return result, _KIND_NODE_UP, effect
+                return result, KIND_NODE_UP, effect
             case NodeDown():
                 result, effect = queue.node_down(item)
-                return result, _KIND_NODE_DOWN, effect
+                return result, KIND_NODE_DOWN, effect
             case Raised():
-                return None, _KIND_RAISED, b""
+                return None, KIND_RAISED, b""
             case Skipped():
-                return None, _KIND_SKIPPED, b""
+                return None, KIND_SKIPPED, b""
 
     def _undo(self) -> None:
         self._store.rollback()

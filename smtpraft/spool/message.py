@@ -124,6 +124,31 @@ class QueuedMessage(msgspec.Struct, gc=False):
             message.flags |= FLAG_EXTRAS
         return message
 
+    @classmethod
+    def bounce(
+        cls, number: int, *, owner: NodeId, to: str, flags: int, now_ms: int, offset: int, size_bytes: int
+    ) -> QueuedMessage:
+        """Return a delivery status notification whose body is at `offset` of an OUTCOMES command from `owner`."""
+        return cls(
+            number=number,
+            owner=owner,
+            epoch=number >> ORDINAL_BITS,
+            held=0,
+            due_ms=0,
+            flags=flags,
+            accepted_ms=now_ms,
+            size_bytes=size_bytes,
+            body_offset=offset,
+            body_bytes=size_bytes,
+            accepted_by=owner,
+            sender="",
+            client_host="",
+            helo="",
+            auth="",
+            recipients=[Recipient(0, to)],
+            open_count=1,
+        )
+
     @property
     def parts(self) -> tuple[BodyPart, ...]:
         """Where its body is, in order."""

@@ -29,6 +29,7 @@ from smtpraft.spool.commands import (
     FLAG_WARNED,
     FLUSH,
     HOLD,
+    KEY_PUT,
     RELEASE,
     STATE_NUMBERS,
     AcceptHeader,
@@ -45,7 +46,7 @@ from smtpraft.spool.commands import (
 )
 from smtpraft.spool.counters import Counters
 from smtpraft.spool.database.store import HISTORY_MESSAGES, HistoryRow, Store, recipient_row
-from smtpraft.spool.keymap import change_key
+from smtpraft.spool.keyvalues import ABSENT, KEYS_MAX, MAP_BYTES_MAX, VALUE_BYTES_MAX, KeyResult, key_problem
 from smtpraft.spool.message import HELD_AS_POISON, QueuedMessage
 from smtpraft.spool.records import change_record
 from smtpraft.spool.types import (
@@ -71,7 +72,13 @@ HISTORY_RECIPIENTS: Final = 20  # of one message in the history: failures first
 DONE: Final = "done"
 DELETED: Final = "deleted"
 
+# The bits of an outcome's effect, which is part of the digest.
+EFFECT_RECORDED: Final = 1
+EFFECT_BOUNCED: Final = 2
+EFFECT_DONE: Final = 4
+
 _COUNT: Final = struct.Struct(">I")
+_KEY_EFFECT: Final = struct.Struct(">BQ")  # done | revision
 _REFUSED: Final = {refusal: b"\x00" + bytes([refusal]) for refusal in Refusal}
 _APPLIED: Final = b"\x01"
 _DELIVERED: Final = STATE_NUMBERS[RecipientState.DELIVERED]
@@ -127,7 +134,7 @@ class Queue:
             case PoisonHeader():
                 return self._hold_poison(item, header)
             case KeyHeader():
-                return change_key(self._store, self.counters, item, op, header, body_offset)
+                return self._change_key(item, op, header, body_offset)
             case RecordHeader():
                 result, changed, effect = change_record(self._store.cursor(), item, header, body_offset)
                 self._touched.records += changed
@@ -225,10 +232,10 @@ class Queue:
                 case RecipientState.EXPIRED:
                     counters.expired += 1
                     gave_up = True
-        effect = 1
+        effect = EFFECT_RECORDED
         # Never an answer to a null reverse-path: that would be a bounce of a bounce (RFC 5321 §6.1).
         if outcome.bounce_bytes and message.sender and (gave_up or _is_notice(item, message, outcome)):
-            effect |= 2
+            effect |= EFFECT_BOUNCED
             self._bounce(item, message, outcome, ordinal, offset)
         if message.open_count:
             self._change(message, changed)
@@ -236,7 +243,7 @@ class Queue:
             if message.owner == self._node:
                 self._touched.deferred[number] = None
         else:
-            effect |= 4
+            effect |= EFFECT_DONE
             self._end(item, message, DONE)
             if message.owner == self._node:
                 self._touched.done[number] = None
@@ -255,35 +262,21 @@ class Queue:
         self._end(item, message, DONE)
         if message.owner == self._node:
             self._touched.done[message.number] = None
-        return 1 | 4
+        return EFFECT_RECORDED | EFFECT_DONE
 
     def _bounce(self, item: Command, about: QueuedMessage, outcome: OutcomeHeader, ordinal: int, offset: int) -> None:
         number = item.index << ORDINAL_BITS | ordinal
         flags = FLAG_BOUNCE | (outcome.bounce_flags & (FLAG_SMTPUTF8 | FLAG_8BITMIME))
-        size = outcome.bounce_bytes
-        recipients = [Recipient(0, about.sender)]
-        node = item.node
-        self._add(
-            QueuedMessage(
-                number,
-                node,
-                item.index,
-                0,
-                0,
-                flags,
-                self.now_ms,
-                size,
-                offset,
-                size,
-                node,
-                "",
-                "",
-                "",
-                "",
-                recipients,
-                1,
-            )
+        bounce = QueuedMessage.bounce(
+            number,
+            owner=item.node,
+            to=about.sender,
+            flags=flags,
+            now_ms=self.now_ms,
+            offset=offset,
+            size_bytes=outcome.bounce_bytes,
         )
+        self._add(bounce)
         self.counters.bounces += 1
 
     def _operate(self, item: Command, op: int, header: OperatorHeader) -> tuple[object, bytes]:
@@ -398,6 +391,36 @@ class Queue:
             )
         )
         self.counters.ended += 1
+
+    # The key-value map
+
+    def _change_key(self, item: Command, op: int, header: KeyHeader, body_offset: int) -> tuple[object, bytes]:
+        """Put or delete one key, if it is at the expected revision. Repeats the checks that the proposer makes."""
+        store, counters = self._store, self.counters
+        key, expected = header.key, header.expected
+        size_bytes = len(item.data) - body_offset
+        if key_problem(key) or size_bytes > (VALUE_BYTES_MAX if op == KEY_PUT else 0):
+            return _refused(Refusal.MALFORMED)
+        revision, old_bytes = store.key_facts(key)
+        if expected is not None and expected != revision:
+            return KeyResult(False, revision), _KEY_EFFECT.pack(0, revision)
+        key_bytes = len(key.encode())
+        if op == KEY_PUT:
+            keys, size = counters.keys, counters.key_bytes + size_bytes
+            if revision == ABSENT:
+                keys, size = keys + 1, size + key_bytes
+            else:
+                size -= old_bytes
+            if keys > KEYS_MAX or size > MAP_BYTES_MAX:
+                return _refused(Refusal.MAP_FULL)
+            store.put_key(key, memoryview(item.data)[body_offset:], item.index)
+            counters.keys, counters.key_bytes = keys, size
+            return KeyResult(True, item.index), _APPLIED
+        if revision != ABSENT:
+            store.delete_key(key)
+            counters.keys -= 1
+            counters.key_bytes -= key_bytes + old_bytes
+        return KeyResult(True, revision), _KEY_EFFECT.pack(1, revision)
 
     # Nodes
 

@@ -96,14 +96,14 @@ def test_an_entry_is_the_same_written_with_and_without_the_processors_help_and_i
         assert fastlog._encode_entry_portable(*numbers, data[:length]) == expected
 
 
-def test_the_table_of_the_plain_half_is_crc32c() -> None:
-    """What the plain half falls back to where no library for the checksum is installed."""
+def test_the_table_lookup_is_crc32c() -> None:
+    """The fallback for platforms without `google_crc32c`."""
     from smtpraft import _purecodec
 
-    extend = _purecodec._plain_extend()
+    extend = _purecodec._extend_by_table
     assert extend(0, b"123456789") == 0xE3069283
     source = random.Random(1)
-    for size in (0, 1, 1694, 1695, 3390, 5000, 131_072, 300_001):
+    for size in (0, 1, 255, 5000):
         data, value = source.randbytes(size), source.getrandbits(32)
         assert extend(value, data) == _purecodec.crc32c(data, value), size
 

@@ -116,6 +116,13 @@ def test_readers_of_commands_agree(block: object, session: object) -> None:
     assert outcome(_fastlog.proposed, block, session) == outcome(_purelog.proposed, block, session)
 
 
+@given(st.one_of(st.binary(min_size=20, max_size=40), DATA), st.tuples(NUMBERS, NUMBERS, NUMBERS))
+def test_writers_of_command_headers_agree(payload: object, fields: tuple[object, ...]) -> None:
+    expected = outcome(_purelog.fill_command_header, payload, *fields)
+    own_copy = bytes(bytearray(payload)) if isinstance(payload, bytes) else payload
+    assert outcome(_fastlog.fill_command_header, own_copy, *fields) == expected
+
+
 @given(st.tuples(NUMBERS, st.one_of(st.binary(max_size=90), DATA), NUMBERS))
 def test_encoders_of_frames_agree(arguments: tuple[object, ...]) -> None:
     assert outcome(_fastlog.encode_frame, *arguments) == outcome(_purelog.encode_frame, *arguments)

@@ -1,25 +1,32 @@
-"""The fast path for commands whose result is predictable: its pure-Python implementation, and the loader for `_lane`.
+"""The fast path for commands whose result is predictable, from the proposal to the reply at commit.
 
 Each `Proposals` owns one `Lane`. The lane only queues commands and replies to them at commit. `Proposals` assigns
 sequence numbers, computes `done_below`, and takes over the pending commands after a leader change, at the end of the
-session, or when a commit is late. `PlainLane` is used if `_lane` is not built or is disabled.
+session, or when a commit is late.
 
-`Node.propose` and the simulator work with either implementation, and a seed gives the same history with both. The SMTP
-fast path needs the compiled one.
+`Node.propose` and the simulator use this module compiled or not. The SMTP fast path subclasses `LaneProposal` in C, so
+it needs the compiled module.
 """
 
 from __future__ import annotations
 
-from collections import deque
+import sys
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from math import inf
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol
 
-from smtpraft import fastlog, lane
-from smtpraft.cluster.base import envelope
+from smtpraft import compiled
 from smtpraft.cluster.base.clock import passed_s
-from smtpraft.cluster.base.durations import Durations
+from smtpraft.cluster.base.envelope import COMMAND_HEADER_BYTES, OF_SESSIONS
+from smtpraft.fastlog import ENTRY_NORMAL, fill_command_header, proposed
+from smtpraft.histogram import Histogram
+
+__all__ = ["COMPILED", "Lane", "LaneProposal"]
+
+COMPILED: Final = compiled.FAST_PATH and compiled.is_compiled(sys.modules[__name__])
+"""True if the SMTP fast path can use this module: it is compiled, and the fast path is enabled."""
+
+_EMPTY_HEADER: Final = bytes(COMMAND_HEADER_BYTES)
 
 _Done = Callable[[object, Exception | None], None]
 _Foreseen = Callable[[int], object]
@@ -28,33 +35,64 @@ _Foreseen = Callable[[int], object]
 class LaneOwner(Protocol):
     """The part of `Proposals` that `Lane` uses."""
 
-    commit_times: Durations
+    @property
+    def commit_times(self) -> Histogram:
+        """The seconds from proposal to commit."""
 
     def number_for_lane(self, lane_bytes: int) -> int:
         """Return the next seq, or 0 to refuse the command. `lane_bytes` is the lane's size including that command."""
 
 
-@dataclass(slots=True)
 class LaneProposal:
-    """A command on the fast path. Times are in seconds, on the node's clock."""
+    """One command on the fast path. A subclass adds the caller that waits for it. Times are on the node's clock."""
 
-    seq: int
-    command: bytes
-    began: float
-    deadline_s: float
-    """Seconds after `began` at which the command is cancelled."""
-    _done: _Done
-    _foreseen: _Foreseen
-    handed_out_at: float = 0.0
-    """When the command was sent to the leader; 0 if it has not been sent."""
+    def __init__(self, payload: bytes, deadline_s: float) -> None:
+        self.payload = payload
+        """Space for the command header, then the command. Not shared: `Lane.hand_out` fills the header in place."""
+        self.deadline_s = deadline_s
+        """Seconds after `began` at which the command is cancelled."""
+        self.seq = 0
+        self.began = 0.0
+        self.handed_out_at = 0.0
+        """When the command was sent to the leader; 0 if it has not been sent."""
+
+    @property
+    def command(self) -> bytes:
+        """The command for the state machine, without its header."""
+        return self.payload[COMMAND_HEADER_BYTES:]
+
+    def commit(self, index: int) -> object:
+        """Reply to the caller and return the predicted result: the command is committed at `index` and will apply.
+
+        This runs inside a driver turn, so it must be quick, must not raise, and must not propose anything.
+        """
+        raise NotImplementedError
 
     def waiter(self) -> tuple[_Done, _Foreseen]:
         """Return the `done` and `foreseen` callbacks for `Proposals.propose`."""
+        raise NotImplementedError
+
+
+class _Submitted(LaneProposal):
+    """A command that Python code passed to `Lane.submit`."""
+
+    def __init__(self, command: bytes, done: _Done, foreseen: _Foreseen, deadline_s: float) -> None:
+        self.payload = b"".join((_EMPTY_HEADER, command))
+        self.deadline_s = deadline_s
+        self._done = done
+        self._foreseen = foreseen
+
+    def commit(self, index: int) -> object:
+        result = self._foreseen(index)
+        self._done(result, None)
+        return result
+
+    def waiter(self) -> tuple[_Done, _Foreseen]:
         return self._done, self._foreseen
 
 
-class PlainLane:
-    """One node's fast path for commands, in pure Python."""
+class Lane:
+    """One node's fast path for commands."""
 
     def __init__(
         self, proposals: LaneOwner, foreseen: dict[int, tuple[int, object]], clock: Callable[[], float] = passed_s
@@ -67,8 +105,8 @@ class PlainLane:
         self._clock = clock
         self._proposals = proposals
         self._foreseen = foreseen
-        self._open: dict[int, LaneProposal] = {}
-        self._outbox: deque[LaneProposal] = deque()
+        self._open: dict[int, LaneProposal] = {}  # uncommitted proposals by seq, oldest first
+        self._outbox: list[LaneProposal] = []
         self._closed = False
         self.pending_bytes = 0
         """The total payload size of the uncommitted commands."""
@@ -84,40 +122,56 @@ class PlainLane:
     @property
     def has_some(self) -> bool:
         """True if a command is waiting to be sent to the leader."""
-        return bool(self._outbox)
+        return len(self._outbox) > 0
 
     @property
     def first_open(self) -> int:
         """The lowest seq of an uncommitted fast-path command, or 0 if there is none."""
-        return next(iter(self._open), 0)
+        for seq in self._open:
+            return seq
+        return 0
 
     @property
     def first_began(self) -> float:
         """The time at which the oldest uncommitted command was proposed; infinity if there is none."""
         return self._open[self.first_open].began if self._open else inf
 
+    def now(self) -> float:
+        """Return the time of the node's clock, in seconds."""
+        return self._clock()
+
     def submit(self, command: bytes, done: _Done, foreseen: _Foreseen, deadline_s: float) -> bool:
+        """Like `propose`, for a command with the callbacks of `Proposals.propose`."""
+        return self.propose(_Submitted(command, done, foreseen, deadline_s))
+
+    def propose(self, proposal: LaneProposal) -> bool:
         """Queue a command and return True, or change nothing and return False if it must go through `Proposals`."""
         if self._closed or self.want_turn is None:
             return False
-        pending_bytes = self.pending_bytes + envelope.COMMAND_HEADER_BYTES + len(command)
-        if not (seq := self._proposals.number_for_lane(pending_bytes)):
+        pending_bytes = self.pending_bytes + len(proposal.payload)
+        seq = self._proposals.number_for_lane(pending_bytes)
+        if not seq:
             return False
+        proposal.seq = seq
+        proposal.began = self.now()
+        proposal.handed_out_at = 0.0
+        self._open[seq] = proposal
         self.pending_bytes = pending_bytes
-        self._open[seq] = LaneProposal(seq, command, self._clock(), deadline_s, done, foreseen)
         if not self._outbox:
             self.want_turn()
-        self._outbox.append(self._open[seq])
+        self._outbox.append(proposal)
         return True
 
     def hand_out(self, session: int, done_below: int, now: float, bytes_max: int) -> list[bytes]:
         """Dequeue the payloads to propose, oldest first, until their total size reaches `bytes_max`."""
         payloads = []
-        while self._outbox and bytes_max > 0:
-            proposal = self._outbox.popleft()
+        for proposal in self._outbox:
+            if bytes_max <= 0:
+                break
             proposal.handed_out_at = now
-            payloads.append(envelope.encode_command(session, proposal.seq, done_below, proposal.command))
-            bytes_max -= len(payloads[-1])
+            payloads.append(fill_command_header(proposal.payload, session, proposal.seq, done_below))
+            bytes_max -= len(proposal.payload)
+        del self._outbox[: len(payloads)]
         return payloads
 
     def committed(self, span: bytes | memoryview, session: int) -> Sequence[tuple[int, int, bytes | None]]:
@@ -125,32 +179,30 @@ class PlainLane:
 
         Commands that follow an OPEN, CANCEL or DOWN entry are returned too, for `CommitReplies` to decide.
         """
-        entries = fastlog.proposed(span, session)
+        entries = proposed(span, session)
         if not self._open:
             return entries
-        others, certain = [], True
-        for index, number, payload in entries:
-            if payload is None and certain and number in self._open:
-                self._answer(self._open.pop(number), index)
+        others = []
+        certain = True
+        now = self.now()
+        for entry in entries:
+            index, number, payload = entry
+            proposal = self._open.pop(number, None) if certain and payload is None else None
+            if proposal is not None:
+                self.pending_bytes -= len(proposal.payload)
+                self._foreseen[number] = index, proposal.commit(index)
+                observe(self._proposals.commit_times, now - proposal.began)
                 continue
-            others.append((index, number, payload))
-            if payload and number == fastlog.ENTRY_NORMAL and payload[0] in envelope.OF_SESSIONS:
+            others.append(entry)
+            if payload and number == ENTRY_NORMAL and payload[0] in OF_SESSIONS:
                 certain = False
         return others
-
-    def _answer(self, proposal: LaneProposal, index: int) -> None:
-        self.pending_bytes -= envelope.COMMAND_HEADER_BYTES + len(proposal.command)
-        done, foreseen = proposal.waiter()
-        answer = foreseen(index)
-        done(answer, None)
-        self._foreseen[proposal.seq] = index, answer
-        self._proposals.commit_times.add(self._clock() - proposal.began)
 
     def give_back(self) -> Sequence[LaneProposal]:
         """Remove and return all uncommitted commands, oldest first."""
         given = list(self._open.values())
-        self._open.clear()
-        self._outbox.clear()
+        self._open = {}
+        self._outbox = []
         self.pending_bytes = 0
         return given
 
@@ -159,18 +211,17 @@ class PlainLane:
         self._closed = True
 
 
-if TYPE_CHECKING:
-    Lane = PlainLane
-else:
-    Lane = PlainLane
-    if lane.ENABLED:
-        try:
-            from smtpraft.cluster.commands._lane import Lane
-        except ModuleNotFoundError as error:
-            if error.name != "smtpraft.cluster.commands._lane":
-                raise
+PlainLane = Lane
 
-COMPILED: Final = Lane is not PlainLane
-"""True if `Lane` is the compiled implementation, which the SMTP fast path needs."""
 
-__all__ = ["COMPILED", "Lane", "LaneProposal", "PlainLane"]
+def observe(histogram: Histogram, value: float) -> int:
+    """Do what `Histogram.observe` does, without a Python call when compiled. Returns 0, as C's success."""
+    counts = histogram.counts
+    place = 0
+    for bound in histogram.bounds:
+        if value <= bound:
+            break
+        place += 1
+    counts[place] += 1
+    histogram.sum += value
+    return 0

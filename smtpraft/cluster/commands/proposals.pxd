@@ -2,6 +2,8 @@
 
 import cython
 
+from smtpraft.cluster.commands.lane cimport Lane
+
 
 cdef class Proposals:
     cdef public object commit_times
@@ -29,7 +31,7 @@ cdef class Proposals:
     cdef public dict _foreseen
     cdef public dict _certain
     cdef public object session
-    cdef public object lane
+    cdef public Lane lane
     cdef public bint _ordered_in_lane
     cdef public Py_ssize_t failed_count
 

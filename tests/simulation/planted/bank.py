@@ -537,8 +537,8 @@ BANK: Final = (
     Bug(
         "a clock in the machine",
         "spool/machine.py",
-        "max(usual.now_ms, item.stamp)",
-        'max(usual.now_ms, item.stamp, __import__("time").time_ns() // 10**6)',
+        "max(ledger.now_ms, item.stamp)",
+        'max(ledger.now_ms, item.stamp, __import__("time").time_ns() // 10**6)',
     ),
     Bug(
         "which node it is decides what it stores",

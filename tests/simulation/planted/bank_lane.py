@@ -9,7 +9,7 @@ from .bug import Bug
 _FRONT: Final = "smtp/fastpath/_front.pyx"
 _CONTENT: Final = "smtp/fastpath/_content.pxi"
 _LETTERS: Final = "smtp/fastpath/_payload.pxi"
-_LANE: Final = "cluster/commands/_lane.pyx"
+_LANE: Final = "cluster/commands/lane.py"
 _ROUND: Final = "cluster/replication/_fastready.pyx"
 _LEDGER: Final = "spool/_fastapply.pyx"
 _PIPELINE: Final = "delivery/smtp/pipeline.py"
@@ -91,21 +91,25 @@ LANE: Final = (
     Bug(
         "the lane answers at the commit of another node's command",
         _LANE,
-        "            elif load_u64(payload + 1) == session:\n",
-        "            elif load_u64(payload + 1) == session or (certain and load_u64(payload + 9) in self._open):\n",
+        "        entries = proposed(span, session)\n",
+        "        entries = proposed(span, session)\n"
+        "        for other in sys.modules['smtpraft.fastlog'].commands(span)[0]:\n"
+        "            if other[5] not in (0, session) and other[6] in self._open:\n"
+        "                entries.append((other[0], other[6], None))\n"
+        "        entries.sort()\n",
     ),
     Bug(
         "the lane answers behind the end of its session",
         _LANE,
-        "                    certain = False\n",
-        "                    pass\n",
+        "                certain = False\n",
+        "                pass\n",
         needs="mute",
     ),
     Bug(
         "a command of the lane calls all before it done",
         _LANE,
-        "store_u64(at + 17, done_below)",
-        "store_u64(at + 17, proposal.seq)",
+        "proposal.seq, done_below)",
+        "proposal.seq, proposal.seq)",
     ),
     Bug(
         "the lane forgets that it has handed a command out",
@@ -147,7 +151,7 @@ LANE: Final = (
     ),
     # The ledger.
     Bug("the ledger applies a repeat", _LEDGER, " or PySet_Contains(done, number):", ":"),
-    Bug("the ledger applies a repeat that is long done", _LEDGER, "if number < run.below[speaker] or ", "if "),
+    Bug("the ledger applies a repeat that is long done", _LEDGER, "if number < run.below[slot] or ", "if "),
     Bug(
         "the ledger records a delivery for the newest message",
         _LEDGER,
@@ -155,7 +159,7 @@ LANE: Final = (
         "        if row.state == HANDED or row.owner != node or epoch != row.index:\n            return NULL\n"
         "        if self.rows[self.row_count - 1].state == LIVE:\n            outcome.row = self.row_count - 1\n",
     ),
-    Bug("the ledger takes a deferral for a delivery", _LEDGER, " or state != DELIVERED or delay or ", " or "),
+    Bug("the ledger takes a deferral for a delivery", _LEDGER, " or state != fmt.STATE_DELIVERED or delay or ", " or "),
     Bug(
         "the ledger leaves a delivered message in the queue",
         _LEDGER,

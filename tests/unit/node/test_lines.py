@@ -15,9 +15,7 @@ from smtpraft.node.logs import BackgroundHandler, JsonFormatter, NodeAndTerm, Te
 from smtpraft.spool.messagelog import DEAD_LETTER, DELIVERY, RECEPTION, USER_RECEPTION, MessageEvent
 from smtpraft.spool.types import INDEX_MAX, RecipientState, message_id
 
-pytestmark = pytest.mark.skipif(
-    logs._compiled_lines(None, None) is None, reason="the lane is switched off, or not compiled"
-)
+pytestmark = pytest.mark.skipif(not logs.COMPILED, reason="the fast path is disabled or not built")
 
 AREA = "smtpraft.smtp.handler"
 USUAL = st.one_of(
@@ -47,7 +45,7 @@ def events(draw, odd):
 
 def both(form, created, event):
     """Return the compiled line, None if it declines, and how the plain one is made."""
-    lines = logs._compiled_lines(lambda: None, None)
+    lines = logs.EventLines(logs.NodeAndTerm, logs._THREAD, lambda: None, None)
     lines.as_json = form is JsonFormatter
     facts = (created, AREA, event, NodeAndTerm("node-3", 5), "MainThread")
     taken, text = lines.add(*facts), lines.take()

@@ -16,13 +16,14 @@ from typing import Final
 import apsw
 import pytest
 
-from smtpraft import fastlog, lane
+from smtpraft import fastlog
 from smtpraft.cluster.base import envelope
 from smtpraft.cluster.base.level import LEVEL, Level, mark
 from smtpraft.cluster.base.machine import NoRoom
 from smtpraft.cluster.state.applier import LAZY_S, Applier, ApplyResult, Batch
 from smtpraft.cluster.state.members import Member, encode_found
-from smtpraft.spool import commands, ledger
+from smtpraft.spool import commands
+from smtpraft.spool import machine as spool_machine
 from smtpraft.spool.machine import SpoolMachine
 from smtpraft.spool.types import (
     Changes,
@@ -40,7 +41,7 @@ from smtpraft.types import NodeId
 
 from .journal import START_MS, A, B, C, outcomes_command, tables
 
-pytestmark = pytest.mark.skipif(not ledger.COMPILED, reason="the compiled half is not built")
+pytestmark = pytest.mark.skipif(not spool_machine.COMPILED, reason="the fast path is disabled or not built")
 
 NODES: Final = (A, B, C)
 DELIVERED: Final = RecipientState.DELIVERED
@@ -177,7 +178,7 @@ class Node:
 
     def start(self, summon: Callable[[], object] = lambda: None) -> None:
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(lane, "ENABLED", self.compiled)
+            patch.setattr(spool_machine, "COMPILED", self.compiled)
             self.machine = SpoolMachine(self.path, self.name, background=False)
         assert (self.machine.read_run is not None) == self.compiled
         self.machine.on_changes = self.changes.append

@@ -9,7 +9,7 @@ import apsw
 import pytest
 
 from smtpraft.errors import NotReplicated
-from smtpraft.spool import commands, keymap
+from smtpraft.spool import commands, queue
 from smtpraft.spool.commands import KEY_DELETE, KEY_PUT, Refusal, encode_key
 from smtpraft.spool.keyclient import KeyValues
 from smtpraft.spool.keyvalues import (
@@ -105,8 +105,8 @@ async def test_limits_hold_to_the_byte(keys: KeyValues) -> None:
 async def test_a_full_map_takes_no_more_but_lets_go(
     keys: KeyValues, bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(keymap, "KEYS_MAX", 3)
-    monkeypatch.setattr(keymap, "MAP_BYTES_MAX", 100)
+    monkeypatch.setattr(queue, "KEYS_MAX", 3)
+    monkeypatch.setattr(queue, "MAP_BYTES_MAX", 100)
     for name in "abc":
         await keys.put(name, b"x" * 20)
     with pytest.raises(MapFull, match="delete something first"):

@@ -1,0 +1,60 @@
+# The format constants that compiled code needs, as C constants: `cimport smtpraft._formats as fmt`.
+#
+# The Python modules named below define and document the formats; tests/unit/test_formats.py compares the values.
+# A name that ends in `_AT` is the offset of a field, in bytes.
+
+cdef enum:
+    # An entry record: `_logformat.py`. C headers cannot read this file, so `_fastlog.h` repeats the offsets.
+    ENTRY_SIZE_AT = 4
+    ENTRY_TERM_AT = 8
+    ENTRY_INDEX_AT = 16
+    ENTRY_STAMP_AT = 24
+    ENTRY_KIND_AT = 32
+    ENTRY_RESERVED_AT = 33
+    ENTRY_HEADER_BYTES = 36
+    ENTRY_NORMAL = 0
+
+    # The envelope of a command, at the start of an entry's payload: `cluster/base/envelope.py`.
+    COMMAND_TAG = 1
+    COMMAND_SESSION_AT = 1
+    COMMAND_SEQ_AT = 9
+    COMMAND_DONE_BELOW_AT = 17
+    COMMAND_HEADER_BYTES = 25
+    COMMANDS_MAX = 128
+
+    # Frames: `_logformat.py` and `cluster/network/wire.py`.
+    FRAME_HEADER_BYTES = 12
+    FRAME_VERSION = 1
+    FRAME_HEARTBEAT = 1
+    FRAME_HEARTBEAT_RESPONSE = 2
+    HEARTBEAT_FIELDS = 9
+    HEARTBEAT_RESPONSE_FIELDS = 8
+    APP_HEAD_BYTES = 32
+    APP_RESP_HEAD_BYTES = 41
+
+    # The commands of the mail queue, after the envelope: `spool/commands.py`.
+    PREFIX_VERSION_AT = 1
+    PREFIX_HEADER_SIZE_AT = 2
+    PREFIX_BYTES = 6
+    ACCEPT = 1
+    ACCEPT_VERSION = 1
+    ACCEPT_FIELDS = 9
+    OUTCOMES = 4
+    OUTCOMES_VERSION = 1
+    OUTCOMES_MAX = 1000
+    OUTCOME_FIELDS = 5
+    RESULT_FIELDS = 6
+    FLAG_8BITMIME = 2
+    FLAGS_FROM_CLIENT = 3
+    STATE_DELIVERED = 2
+
+    # Message ids: `spool/types.py`.
+    MESSAGE_ID_CHARS = 12
+    ORDINAL_BITS = 12
+
+    # The state digest and the history: `spool/digest.py`, `spool/queue.py` and `spool/database/store.py`.
+    POINT_INTERVAL = 64
+    KIND_COMMAND = 1
+    EFFECT_RECORDED = 1
+    EFFECT_DONE = 4
+    HISTORY_MESSAGES = 10000
