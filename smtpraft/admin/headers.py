@@ -1,7 +1,7 @@
-"""A message's header for people: fields unfolded, encoded words (RFC 2047) decoded.
+"""Formats a message's header for display: unfolds the fields and decodes encoded words (RFC 2047).
 
-The time it takes grows with the length alone, whatever a stranger wrote. The standard library's decoder needs the
-square of it, in one step that no other thread of the process interrupts.
+It takes linear time on any input. The standard library's decoder takes quadratic time, in a single call that blocks all
+other threads.
 """
 
 from __future__ import annotations
@@ -14,12 +14,12 @@ from typing import Final
 from smtpraft.mail import header
 
 FIELDS_MAX: Final = 200
-CHARSETS_MAX: Final = 16  # in one message; what else it names is shown as it was written
+CHARSETS_MAX: Final = 16  # per message; words in further charsets are shown undecoded
 
-# No part holds a "?", so a word that is never finished is given up at the next one.
+# No part of a word may contain "?", so matching an unterminated word stops at the next "?".
 _WORD: Final = re.compile(rb"=\?([^?*\s]{1,64})(?:\*[^?\s]{0,64})?\?([BbQq])\?([^?]*)\?=")
 _SLOW: Final = frozenset({"idna", "punycode", "raw-unicode-escape", "unicode-escape", "undefined"})
-"""Codecs that no mail uses, and of which some take time with the square of the length."""
+"""Python codecs that mail never uses. Some of them take quadratic time."""
 
 
 def readable_fields(block: bytes) -> list[list[str]]:
@@ -39,9 +39,9 @@ def readable_fields(block: bytes) -> list[list[str]]:
 
 
 def _decoded(value: bytes, charsets: dict[bytes, str | None]) -> str:
-    """Return `value` with its encoded words decoded; one that cannot be stays as it is."""
+    """Return `value` with its encoded words decoded. A word that cannot be decoded is left unchanged."""
     texts: list[str] = []
-    run: list[bytes] = []  # adjacent words in one charset: some senders cut a character in two
+    run: list[bytes] = []  # adjacent words in one charset: some senders split a character across two
     run_charset: str | None = None
     end = 0
     for word in _WORD.finditer(value):
@@ -75,14 +75,14 @@ def _content(word: re.Match[bytes]) -> bytes | None:
 
 
 def _charset(name: bytes, known: dict[bytes, str | None]) -> str | None:
-    """Return the codec for a charset's name, None if there is none to be used."""
+    """Return the codec for a charset name, or None if it is unknown, unsafe or over `CHARSETS_MAX`."""
     name = name.lower()
     if name not in known:
         if len(known) == CHARSETS_MAX:
             return None
         try:
             codec = codecs.lookup(name.decode("ascii"))
-            b"a".decode(codec.name, "replace")  # a LookupError for what is no charset, such as `hex`
+            b"a".decode(codec.name, "replace")  # raises LookupError for a non-text codec such as `hex`
             known[name] = None if codec.name.replace("_", "-") in _SLOW else codec.name
         except (LookupError, UnicodeError, ValueError):
             known[name] = None

@@ -1,4 +1,4 @@
-"""Mail out: schedule, routes, SMTP and LMTP client, Maildir, bounces."""
+"""Outgoing mail: scheduling, routes, the SMTP and LMTP client, Maildir delivery and bounces."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Mail addresses on their way out: split, compared, made safe for an SMTP command and for a file name.
+"""Checks and converts outgoing addresses, so that they are safe in an SMTP command or a file name.
 
-An address reaches this room as the client gave it. Whatever checked it on the way in, it is checked again here before
-it is written anywhere: a line end or a `>` in an address would be a command of its own to the next server.
+Addresses arrive here as the client sent them. They are checked again before use, whatever checked them on the way in: a
+line end or a `>` in an address would inject a command at the next server.
 """
 
 from __future__ import annotations
@@ -30,14 +30,14 @@ _PATH_SAFE: Final = frozenset(b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUV
 
 
 class BadAddress(ValueError):
-    """The address cannot be written to a command or a path; the text says why and is safe to log."""
+    """The address is not safe in a command or a path. The message says why, and is safe to log."""
 
 
 def check(address: str) -> str:
-    """Return `address`, which is safe between `<` and `>` in a command.
+    """Return `address` if it is safe between `<` and `>` in a command.
 
     Raises:
-        BadAddress: a control character, white space or an angle bracket outside quotes, or half a surrogate pair.
+        BadAddress: it has a control character, a lone surrogate, or white space or an angle bracket outside quotes.
     """
     if _PLAIN.fullmatch(address):
         return address
@@ -48,7 +48,7 @@ def check(address: str) -> str:
 
 
 def downgraded(address: str) -> str | None:
-    """Return `address` with its domain in A-labels, or None if it stays non-ASCII: the local part has no such form."""
+    """Return `address` with its domain in A-labels, or None if it has no ASCII form."""
     local, domain = split(address)
     if not local.isascii():
         return None
@@ -57,13 +57,13 @@ def downgraded(address: str) -> str | None:
 
 
 def path_piece(text: str) -> str:
-    """Return `text` as one component of a path; different texts give different components.
+    """Encode `text` as a single path component. Different texts give different components.
 
-    Letters, digits and `-_+=@.` stand for themselves; every other byte, and a dot that comes first, is `%XX`: no slash,
-    no NUL, no `..`, nothing hidden, and no Maildir++ folder.
+    Letters, digits and `-_+=@.` are kept. Every other byte, and a leading dot, becomes `%XX`. So the result has no
+    slash or NUL, and is never `..`, a hidden file or a Maildir++ folder.
 
     Raises:
-        BadAddress: it is empty or becomes longer than 200 bytes.
+        BadAddress: `text` is empty, or the result would exceed 200 bytes.
     """
     if not text:
         raise BadAddress("an empty name is no path component")
@@ -80,13 +80,13 @@ def path_piece(text: str) -> str:
 
 
 def mailbox_pieces(address: str, local_domain: str) -> tuple[str, str]:
-    """Return (domain, local part) of `address` as path components, for a mailbox that is ours.
+    """Return (domain, local part) of a local address as path components.
 
-    The domain is canonical. The local part is unquoted and lowered: at the final host `User@` and `user@` are one
-    person (RFC 5321 §2.4 leaves that to us). An address without domain belongs to `local_domain`.
+    The domain is canonical, and defaults to `local_domain`. The local part is unquoted and lower-cased, so `User@` and
+    `user@` share a mailbox (RFC 5321 §2.4 leaves that to the final host).
 
     Raises:
-        BadAddress: it cannot be made a path.
+        BadAddress: a part cannot be encoded as a path component.
     """
     local, domain = split(address)
     return path_piece(canonical_domain(domain) or canonical_domain(local_domain)), path_piece(

@@ -1,4 +1,7 @@
-"""One attempt: a message, its recipients at one destination, what the far side replied, and what that means."""
+"""The types of a delivery attempt, and the classification of a server's replies.
+
+An attempt sends one message to its recipients at one destination.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,7 @@ from smtpraft.spool.types import DsnRequest
 GONE_STATUS: Final = "4.4.2"  # RFC 3463: bad connection
 LOOKUP_STATUS: Final = "4.4.3"  # RFC 3463: directory server failure
 CONNECT_STATUS: Final = "4.4.1"  # RFC 3463: no answer from host
-TEXT_CHARS_MAX: Final = 1000  # what is kept of a reply; it travels in a log entry and in the bounce
+TEXT_CHARS_MAX: Final = 1000  # how much of a reply is kept for the log entry and the bounce
 MAIL: Final = "MAIL FROM"
 RCPT: Final = "RCPT TO"
 DATA: Final = "DATA"
@@ -32,47 +35,47 @@ class Reply(NamedTuple):
 
     @property
     def enhanced(self) -> str:
-        """The enhanced status code (RFC 2034) if the text begins with one of the reply's class, else ''."""
+        """The enhanced status code (RFC 2034) at the start of the text, or "" if none matches the reply's class."""
         match = _ENHANCED.match(self.text)
         return match[1] if match and match[1][0] == str(self.code)[0] else ""
 
 
 class Verdict(enum.Enum):
-    """What one recipient's answer means to the queue."""
+    """The result of an attempt for one recipient."""
 
     DELIVERED = "delivered"
     DEFERRED = "deferred"
     FAILED = "failed"
     NOT_NOW = "not now"
-    """The server wants this recipient in another transaction (RFC 5321 §4.5.3.1.10), right after this one."""
+    """Too many recipients (RFC 5321 §4.5.3.1.10): send to this one in another transaction, right away."""
 
 
 class Concern(enum.Enum):
-    """What an answer is about."""
+    """The scope of a failure, which decides whether to retry at once."""
 
     SESSION = "session"
-    """This connection: a new one, to whatever server, may take the message at once."""
+    """Only this connection failed. A new one, to any server, may take the message at once."""
     SERVER = "server"
-    """This server at this time: another one of the destination may take it at once."""
+    """This server has a problem. Another server of the destination may take the message at once."""
     MESSAGE = "message"
     RECIPIENT = "recipient"
 
 
 class RemoteHost(NamedTuple):
-    """The server that an attempt spoke to; nothing is known if there was none."""
+    """The server that an attempt talked to. All fields are empty if there was none."""
 
     address: str = ""
     security: str = ""
-    """What the connection had reached (`SmtpSession.security`)."""
+    """The connection's TLS level (`OutgoingSession.security`)."""
     host: str = ""
-    """Its name, if DNS led to it."""
+    """The host name, if it came from an MX lookup."""
 
 
 NOBODY: Final = RemoteHost()
 
 
 class Answer(NamedTuple):
-    """What became of one recipient. `code` is 0 when the words are ours and not a server's."""
+    """The result of an attempt for one recipient, with its reason. `code` is 0 if the text is ours, not a server's."""
 
     verdict: Verdict
     code: int
@@ -80,7 +83,7 @@ class Answer(NamedTuple):
     """Enhanced status code, RFC 3463."""
     text: str
     command: str = ""
-    """The command that was answered, `RCPT TO`, or what we did."""
+    """The command that was answered, such as `RCPT TO`, or the step that we took."""
     concern: Concern = Concern.MESSAGE
     reports: bool = False
     """True if the next server will notify the sender itself."""
@@ -88,26 +91,27 @@ class Answer(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class OutgoingMail:
-    """What a transport needs to know of a message."""
+    """A message as a transport needs it."""
 
     id: str
     sender: str
     recipients: Sequence[str]
     text: MailText
     may_send: Callable[[], bool]
-    """True if this node may still deliver the message. Asked after every wait and right before the last step."""
+    """True if this node may still deliver the message. Called after every wait, and right before the last step."""
     in_contact: Callable[[], bool]
-    """True if a result could be recorded now. If not, the last step waits: others may take the message over."""
+    """True if a result could be recorded now. If not, the last step waits, as another node may take the message over.
+    """
     dsn: DsnRequest | None = None
-    """Of these recipients, in their order."""
+    """The DSN parameters of `recipients`, in the same order."""
 
 
 class Abandoned(SmtpRaftError):
-    """We may not work on the message any more. Nothing that completes it was sent; nothing is to be reported."""
+    """This node may no longer deliver the message. The last step was not taken, and there is no result to report."""
 
 
 class DestinationFailed(SmtpRaftError):
-    """No session could be had: this says something of the destination, and nothing of any message."""
+    """No session could be opened. The failure concerns the destination, not any message."""
 
     def __init__(self, answer: Answer) -> None:
         super().__init__(answer.text)
@@ -115,7 +119,7 @@ class DestinationFailed(SmtpRaftError):
 
 
 class Undeliverable(SmtpRaftError):
-    """The destination takes no mail: its answer for every recipient there, now."""
+    """The destination accepts no mail. `answer` applies to all of its recipients in this attempt."""
 
     def __init__(self, answer: Answer) -> None:
         super().__init__(answer.text)
@@ -123,7 +127,7 @@ class Undeliverable(SmtpRaftError):
 
 
 def answer_of(reply: Reply, command: str) -> Answer:
-    """Return what `reply` to `command` means where 2yz is success; a 3yz is a server that lost its place."""
+    """Classify `reply` to a `command` whose success reply is 2yz. A 3yz means that the session is out of step."""
     text = reply.text[:TEXT_CHARS_MAX]
     if reply.code < 300:
         return Answer(Verdict.DELIVERED, reply.code, reply.enhanced or "2.0.0", text, command)
@@ -136,11 +140,11 @@ def answer_of(reply: Reply, command: str) -> Answer:
 
 
 def concern_of(code: int, status: str, command: str) -> Concern:
-    """Return what a refusal is about; `status` is its enhanced code, "" if it has none.
+    """Return the scope of a failure reply. `status` is its enhanced status code, or "".
 
     421                             the session, which the server closes (RFC 5321 §3.8)
-    500 to 504                      the session: one of the two has lost its place
-    4yz to MAIL, but for X.1.Z      the session: of the message the server knows the sender alone
+    500 to 504                      the session: client and server are out of step
+    4yz to MAIL, except X.1.Z       the session: so far the server knows only the sender
     4yz with X.3.Z or X.4.Z         the server: its storage, load or network (RFC 3463 §3.4, §3.5)
     any other to RCPT               that recipient
     any other                       the message
@@ -153,22 +157,22 @@ def concern_of(code: int, status: str, command: str) -> Concern:
 
 
 def gone(text: str, command: str) -> Answer:
-    """Return the answer of a server that left, or fell silent, before it had the whole message."""
+    """Return the answer for a connection that was lost or timed out before the server had the whole message."""
     return Answer(Verdict.DEFERRED, 0, GONE_STATUS, text, command, Concern.SESSION)
 
 
 def deferred(status: str, text: str, command: str = "") -> Answer:
-    """Return a temporary failure in our own words."""
+    """Return a temporary failure that is not a server's reply."""
     return Answer(Verdict.DEFERRED, 0, status, text, command)
 
 
 def failed(status: str, text: str, command: str = "") -> Answer:
-    """Return a permanent failure in our own words."""
+    """Return a permanent failure that is not a server's reply."""
     return Answer(Verdict.FAILED, 0, status, text, command)
 
 
 def clipped(text: str, bytes_max: int) -> str:
-    """Return the beginning of a server's words, `bytes_max` long at most in UTF-8."""
+    """Return `text` truncated to `bytes_max` bytes of UTF-8."""
     if len(text) <= bytes_max and text.isascii():
         return text
     return text.encode("utf-8", "replace")[:bytes_max].decode("utf-8", "ignore")

@@ -1,12 +1,12 @@
-"""What this node has to deliver and does not hold in memory: where it is found again. No I/O, no clock.
+"""Tracks the messages that this node must deliver but does not keep in memory. No I/O, no clock.
 
-Every message of ours that is not held, and not in memory, is found in one of three ways:
+Invariant: each owned message that is neither held nor in memory is in one of three sets:
 
-    noted      it is due: each of its destinations has its number, eight bytes      read by number
-    horizon    it waits for its time, which is after the horizon                    read by time
-    unseen     nobody has looked since the start, or a take-over: a later id        read by id
+    noted      due now; each of its destinations lists its number (8 bytes)     read by number
+    horizon    due later than the horizon                                       read by time
+    unseen     not scanned since the start or a takeover; above a given id      read by id
 
-So a destination gets its next messages without a search, however many others wait, and however long.
+So a destination gets its next messages without a scan, however many others are waiting.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ from typing import Final, NamedTuple
 from smtpraft.delivery.destination import DestinationQueue
 
 NOTED_MAX: Final = 1_000_000
-"""So many numbers are kept. What finds no room is unseen again, and read when there is some."""
+"""The limit on noted numbers. Further messages count as unseen, and are scanned when there is room."""
 
 Key = tuple[int, int]
-"""(when it is due, number): the order in which messages wait."""
+"""(due time, message number): the order of waiting messages."""
 
 
 class ByNumber(NamedTuple):
-    """Read these messages, noted for destinations that have little else to do."""
+    """A request to read the given noted messages, for destinations that have few messages in memory."""
 
     asked: dict[DestinationQueue, list[int]]
 
@@ -35,7 +35,7 @@ class ByNumber(NamedTuple):
 
 
 class ByTime(NamedTuple):
-    """Read up to `limit` messages that are due by `until_ms`, the soonest after `after` first."""
+    """A request to read up to `limit` messages that come after `after` and are due by `until_ms`, earliest first."""
 
     after: Key
     until_ms: int
@@ -43,7 +43,7 @@ class ByTime(NamedTuple):
 
 
 class ById(NamedTuple):
-    """Read up to `limit` messages with numbers above `after` that were due by `due_by_ms`, in their order."""
+    """A request to read up to `limit` messages numbered above `after` that were due by `due_by_ms`, by number."""
 
     after: int
     due_by_ms: int
@@ -69,12 +69,12 @@ class Numbers:
         self._items.append(number)
 
     def put_first(self, numbers: Sequence[int]) -> None:
-        """Put these, in this order, before all others."""
+        """Insert `numbers` at the front, in order."""
         self._items[: self._first] = array("q", numbers)
         self._first = 0
 
     def take(self, count: int) -> list[int]:
-        """Remove the first `count`, or all; return them."""
+        """Remove and return up to `count` numbers from the front."""
         end = min(self._first + count, len(self._items))
         taken = self._items[self._first : end].tolist()
         self._first = end
@@ -85,20 +85,20 @@ class Numbers:
 
 
 class Backlog:
-    """The three places. Whoever puts something into memory, or lets go of it, keeps them right."""
+    """The noted, horizon and unseen sets. `Schedule` updates them whenever it loads or evicts a message."""
 
     def __init__(self) -> None:
         self.unseen: int | None = None
-        """Messages with numbers above this may be ours, and due, and in no other place; None: there are none."""
+        """Messages numbered above this may be owned, due and in no other set. None if all have been scanned."""
         self.unseen_due_ms = 0
-        """Those were due by this time. What becomes due later is found by time."""
+        """The unseen messages were due by this time. Those due later are found by time."""
         self.horizon: Key | None = None
-        """What waits and is not in memory comes after this; None: there is nothing."""
+        """Every waiting message that is not in memory comes after this key. None if there are none."""
         self.noted = 0
         self._noted: dict[DestinationQueue, Numbers] = {}
 
     def forget(self, now_ms: int) -> None:
-        """Everything may have changed: nobody has looked."""
+        """Reset the backlog so that the whole queue is read again."""
         self._noted.clear()
         self.noted = 0
         self.unseen, self.unseen_due_ms = 0, now_ms
@@ -109,19 +109,19 @@ class Backlog:
         return self.horizon is not None and (due_ms, number) > self.horizon
 
     def draw_in(self, due_ms: int, number: int) -> None:
-        """A message that waits until `due_ms` is not in memory: the horizon is no further than that."""
+        """Move the horizon back, if necessary, to cover a message that is due at `due_ms` and is not in memory."""
         before = (due_ms, number - 1)
         if self.horizon is None or before < self.horizon:
             self.horizon = before
 
     def look_after(self, number: int, due_by_ms: int) -> None:
-        """Messages with numbers above `number` that were due by `due_by_ms` may be in no other place."""
+        """Mark as unseen the messages numbered above `number` that were due by `due_by_ms`."""
         self.unseen = number if self.unseen is None else min(self.unseen, number)
         self.unseen_due_ms = max(self.unseen_due_ms, due_by_ms)
 
     @property
     def destinations(self) -> int:
-        """How many have something noted."""
+        """The number of destinations that have noted messages."""
         return len(self._noted)
 
     def count(self, queue: DestinationQueue) -> int:
@@ -130,9 +130,9 @@ class Backlog:
         return len(numbers) if numbers is not None else 0
 
     def note(self, number: int, due_ms: int, queues: Iterable[DestinationQueue], now_ms: int) -> None:
-        """A message that is due at these destinations is not in memory."""
+        """Record that a message is due at `queues` but is not in memory."""
         if self.unseen is not None and number > self.unseen and due_ms <= self.unseen_due_ms:
-            return  # it is found when somebody looks there
+            return  # the scan of unseen messages will find it
         if self.noted >= NOTED_MAX:
             self.look_after(number - 1, now_ms)
             return
@@ -144,13 +144,13 @@ class Backlog:
             self.noted += 1
 
     def note_first(self, queue: DestinationQueue, numbers: Sequence[int]) -> None:
-        """These messages, due at a destination before all that it has noted, are not in memory any more."""
+        """Note messages that were evicted from memory, ahead of those already noted for `queue`."""
         if numbers:
             self._noted.setdefault(queue, Numbers()).put_first(numbers)
             self.noted += len(numbers)
 
     def take(self, queue: DestinationQueue, count: int) -> list[int]:
-        """Remove the first `count` numbers that are noted for a destination; return them."""
+        """Remove and return up to `count` of the numbers noted for `queue`."""
         numbers = self._noted.get(queue)
         if numbers is None:
             return []

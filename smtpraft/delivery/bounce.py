@@ -1,17 +1,15 @@
-"""The notification that a message could not be delivered, is late, or was delivered (RFC 3464; RFC 6533 where an
-address is not ASCII).
+"""Builds delivery status notifications for failed, delayed and delivered mail (RFC 3464; RFC 6533 for UTF-8).
 
     multipart/report
-      text/plain                       for the person
-      message/delivery-status          for programs; message/global-delivery-status if an address is not ASCII
-      message/rfc822                   the message, if it is small; else text/rfc822-headers
+      text/plain                       the human-readable explanation
+      message/delivery-status          the report; message/global-delivery-status if an address is not ASCII
+      message/rfc822                   the original message if it is small, otherwise text/rfc822-headers
 
-All of it is in 7 bits, the copy of the message too (RFC 6522 §3), so that any server takes it: nobody would hear of a
-notification that came back. Only to a sender who has no ASCII address it goes as UTF-8, as his message came.
+A notification is 7-bit, including the returned message (RFC 6522 §3), so that every server accepts it. It uses UTF-8
+only if the sender's address has no ASCII form.
 
-Its envelope sender is <>, it goes to the sender of the message, and there is none about a message from <>: nobody is
-told that a notification could not be delivered (RFC 5321 §6.1). It is built before the failure is proposed to the
-cluster and travels in the same command, so there is exactly one.
+Its envelope sender is <>, and a message from <> never gets one (RFC 5321 §6.1), so a notification that fails is lost.
+It is built before the failure is proposed to the cluster and travels in the same command, so there is exactly one.
 """
 
 from __future__ import annotations
@@ -37,30 +35,30 @@ from smtpraft.mail.header import fields, section_of
 RETURNED_BYTES_MAX: Final = 50_000  # Postfix: bounce_size_limit
 HEADER_BYTES_MAX: Final = 16_000
 TEXT_BYTES_MAX: Final = 500
-ALL_TEXT_BYTES_MAX: Final = 100_000  # as many failed recipients as an attempt may have must fit a log entry
-PEOPLE_RECIPIENTS_MAX: Final = 100  # explained to the person; programs are told of all
+ALL_TEXT_BYTES_MAX: Final = 100_000  # the report on all recipients of an attempt must fit into one log entry
+PEOPLE_RECIPIENTS_MAX: Final = 100  # in the human-readable part; the report lists all
 
 _HEX: Final = re.compile(r"\+([0-7][0-9A-F])")
 _CONTROL: Final = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029\ud800-\udfff]+")
 
 
 class Action(enum.StrEnum):
-    """What became of a recipient (RFC 3464 §2.3.3)."""
+    """The `Action` field of a recipient (RFC 3464 §2.3.3)."""
 
     FAILED = "failed"
     DELAYED = "delayed"
     DELIVERED = "delivered"
     RELAYED = "relayed"
-    """Handed to a server that reports no deliveries."""
+    """Handed to a server that does not send delivery notifications."""
 
 
 @dataclass(frozen=True, slots=True)
 class Undelivered:
-    """A recipient who will not get the message, and why; or, by its `action`, one who does."""
+    """One recipient in a notification. Unless `action` says otherwise, its delivery has failed."""
 
     address: str
     answer: Answer
-    """The last one that there was."""
+    """The answer to the last attempt."""
     status: str
     expired: bool
     remote: str
@@ -71,7 +69,7 @@ class Undelivered:
     ordinal: int = 0
 
 
-_SUBJECTS: Final = {  # the first that applies
+_SUBJECTS: Final = {  # the first matching action decides
     Action.FAILED: "Undelivered Mail Returned to Sender",
     Action.DELAYED: "Delayed Mail (still being retried)",
     Action.DELIVERED: "Successful Mail Delivery Report",
@@ -96,7 +94,7 @@ _WORDS: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Returned:
-    """The message that comes back."""
+    """The message that a notification is about."""
 
     id: str
     sender: str
@@ -106,12 +104,12 @@ class Returned:
     """ENVID, as the sender wrote it."""
     only_header: bool = False
     expires_ms: int = 0
-    """When it is given up; 0 = that is not told."""
+    """When the message expires; 0 omits that from the notification."""
 
 
 @dataclass(frozen=True, slots=True)
 class Notification:
-    """What is queued to the sender: headers and body with CRLF line ends."""
+    """A notification ready to be queued. `content` has CRLF line ends."""
 
     content: bytes
     smtputf8: bool
@@ -120,9 +118,9 @@ class Notification:
 def notification(
     returned: Returned, recipients: Sequence[Undelivered], *, hostname: str, now_ms: int, token: str
 ) -> Notification | None:
-    """Return the notification about `recipients`, or None if nobody can be told.
+    """Return the notification about `recipients`, or None if the sender is null or not a usable address.
 
-    `token` is a text that no message can guess; it becomes the boundary. Times are milliseconds since 1970.
+    `token` becomes part of the MIME boundary, so it must be unguessable. Times are milliseconds since the epoch.
     """
     if not returned.sender:
         return None
@@ -137,7 +135,7 @@ def notification(
     people = _for_people(returned, recipients, hostname, limit)
     report, programs = _for_programs(returned, recipients, hostname, now_ms, limit)
     has_failed = Action.FAILED in actions
-    # RFC 3461 §4.3: all of the message comes back with a failure alone.
+    # RFC 3461 §4.3: only a failure returns the whole message.
     kind, original = _original(returned.content, utf8, only_header=returned.only_header or not has_failed)
     boundary = f"{returned.id}.{token}"
     blocks: list[bytes] = []
@@ -199,7 +197,7 @@ def _explained(recipients: Sequence[Undelivered], limit: int) -> list[str]:
 def _for_programs(
     returned: Returned, recipients: Sequence[Undelivered], hostname: str, now_ms: int, limit: int
 ) -> tuple[str, bytes]:
-    """Return the report and its subtype, which is also the `report-type` of the whole (RFC 6522 §3)."""
+    """Return the report's subtype, which is also the notification's `report-type` (RFC 6522 §3), and its text."""
     lines = [
         f"Reporting-MTA: dns; {hostname}",
         f"X-Smtpraft-Queue-Id: {returned.id}",
@@ -209,7 +207,7 @@ def _for_programs(
     if returned.envelope_id:
         lines.insert(0, f"Original-Envelope-Id: {_decoded(returned.envelope_id)}")
     for recipient in recipients:
-        # RFC 3464 §2.3.6: `smtp` is for what an SMTP server said.
+        # RFC 3464 §2.3.6: the type `smtp` is only for replies of an SMTP server.
         kind = "smtp" if recipient.answer.code else "x-smtpraft"
         kind_of_original, _, original = recipient.original.partition(";")
         lines += [
@@ -231,7 +229,7 @@ def _for_programs(
 
 
 def _decoded(text: str) -> str:
-    """Return what stands in xtext (RFC 3461 §4)."""
+    """Decode xtext (RFC 3461 §4) into a single line."""
     return _one_line(_HEX.sub(lambda code: chr(int(code[1], 16)), text))
 
 
@@ -242,7 +240,7 @@ def _typed(address: str) -> str:
 
 
 def _mta(remote: str) -> str:
-    """Return a server's name with its type: an IP address in brackets is a domain too (RFC 3464 §2.1.2)."""
+    """Return a server's name with its type. An IP address becomes an address literal (RFC 3464 §2.1.2)."""
     if remote.startswith("/"):
         return f"x-unix; {remote}"
     try:
@@ -253,7 +251,7 @@ def _mta(remote: str) -> str:
 
 
 def _original(content: Sequence[bytes], utf8: bool, *, only_header: bool) -> tuple[str, bytes]:
-    """Return the third part's type and what goes into it."""
+    """Return the content type and the body of the part that holds the original message."""
     content = mended(content)
     section = section_of(content, RETURNED_BYTES_MAX + 1)
     international = utf8 and not section.isascii()

@@ -1,7 +1,7 @@
-"""What waits for one destination, in which order it is taken, and whether the destination is worth trying. No I/O.
+"""The state of one destination: its due jobs, their order, and whether it is up. No I/O.
 
-A message in memory is an `Item`; its recipients at one destination are a `Job`, in the `DestinationQueue` of that.
-`Turns` says which destinations begin next, `MessageMemory` how many bytes of large messages may be under way.
+A message in memory is an `Item`. Its recipients at one destination are a `Job` in that destination's
+`DestinationQueue`. `MessageMemory` limits the bytes of large messages in flight.
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ from smtpraft.spool.types import MessageInfo, Outcome, Recipient
 
 PROBE_S_MIN: Final = 1.0
 PROBE_S_MAX: Final = 60.0
-KEEP_WAITING_S: Final = 15.0  # a server's restart; longer, and its mail goes back to its schedule
-STRIKES_MAX: Final = 3  # sessions in a row that broke before they achieved anything
-LIMIT_RESTORE_S: Final = 60.0  # for so long we open no more connections than the server let us have
-BOUNCE_EVERY: Final = 10  # of the messages taken, while there are others
-REHEARSING_MAX: Final = 32  # jobs of one destination
+KEEP_WAITING_S: Final = 15.0  # enough for a server restart; after that, the destination's mail is deferred
+STRIKES_MAX: Final = 3  # consecutive broken sessions after which a destination is down
+LIMIT_RESTORE_S: Final = 60.0  # how long we keep to the number of connections that the server allowed
+BOUNCE_EVERY: Final = 10  # while other mail waits, one job in this many is a bounce
+REHEARSING_MAX: Final = 32  # jobs per destination
 SMALL_BYTES: Final = 256 * 1024
-ALL_BYTES_MAX: Final = 64 * 1024 * 1024  # of large messages, at all destinations
+ALL_BYTES_MAX: Final = 64 * 1024 * 1024  # large messages in flight, for all destinations together
 
 
 class FailureEffect(enum.Enum):
@@ -36,13 +36,13 @@ class FailureEffect(enum.Enum):
 
     STILL_UP = enum.auto()
     CROWDED = enum.auto()
-    """It serves other connections of ours: it wants no more of them."""
+    """The server has other sessions with us open, and refuses more."""
     DOWN = enum.auto()
 
 
 @dataclass(frozen=True, slots=True)
 class Outage:
-    """Since when, what was said last, and when the next probe may be made. Seconds, monotonic."""
+    """A destination's downtime: its start, the last answer, and the time of the next probe. In monotonic seconds."""
 
     since: float
     answer: Answer
@@ -51,14 +51,14 @@ class Outage:
 
 
 class DestinationQueue:
-    """One destination: messages that are due, and its state. The caller says what time it is.
+    """One destination's due jobs and its state. The caller passes the time.
 
-        up ── no session can be had ──▶ down: one probe each time the back-off is over, and nothing else
-         ▲                               │
-         └────── a probe succeeds ◀──────┘
+        up ── no session can be opened ──▶ down: only one probe after each back-off
+         ▲                                  │
+         └────── a probe succeeds ◀─────────┘
 
-    A dead destination costs one connection attempt and one message's attempt at a time, however much waits for it. What
-    waits is kept a moment, for most outages are a restart; after that it goes back to its schedule, all at once.
+    A destination that is down costs one connection attempt at a time, however much mail waits. Its jobs stay due for
+    `KEEP_WAITING_S`, because most outages are restarts. After that they are all deferred.
     """
 
     def __init__(
@@ -72,33 +72,33 @@ class DestinationQueue:
         servers: ServerSet | None = None,
         budget: ByteBudget | None = None,
     ) -> None:
-        """The pause before a probe doubles from `probe_s_min()`, asked each time, to `probe_s` seconds.
+        """The back-off between probes doubles from `probe_s_min()` up to `probe_s` seconds.
 
-        `servers`: where its connections lead; None: to the addresses of its host. `budget`: shared with others.
+        `servers` defaults to the addresses of the destination's host. `budget` is shared with other destinations.
         """
         self.destination = destination
         self.servers: ServerSet = servers or Servers(destination)
-        """SMTP and LMTP: where its connections lead."""
+        """The servers to connect to, for SMTP and LMTP."""
         self.memory = MessageMemory(budget or ByteBudget(ALL_BYTES_MAX))
-        """What its messages take their memory from."""
+        """The memory budget for this destination's messages."""
         self.ready = Ready()
         self.loaded = 0
-        """Jobs in memory."""
+        """The number of jobs in memory."""
         self.rehearsing = 0
-        """Jobs that wait for the rehearsal of their message. At `REHEARSING_MAX`, no more are taken."""
+        """The number of jobs that wait for their message's rehearsal. At `REHEARSING_MAX`, no more are taken."""
         self.slots = 0
-        """Workers running."""
+        """The number of running workers."""
         self.connections = 0
-        """Sessions that got past EHLO and are open."""
+        """The number of open sessions that got past EHLO."""
         self.idle: list[Callable[[], None]] = []
-        """Workers that wait with an open connection: call the last to wake it."""
+        """One callback per idle worker with an open connection; calling it wakes the worker."""
         self.outage: Outage | None = None
         self.suspended = False
-        """An operator has stopped it: nothing is begun."""
+        """True if an operator has suspended the destination, so that no attempt begins."""
         self.blocked = False
-        """It waits for a connection at its site."""
+        """True while the destination waits for a free connection at its `Site`."""
         self.messages_per_connection = 0
-        """0: as `delivery.messages_per_connection` says."""
+        """Overrides `delivery.messages_per_connection`, unless it is 0."""
         self.pace: Pace | None = None
         self.strikes = 0
         self._connections_max = connections_max
@@ -110,17 +110,17 @@ class DestinationQueue:
 
     @property
     def is_idle(self) -> bool:
-        """True if it has no messages in memory, no workers and no connections."""
+        """True if the destination has no jobs in memory, no workers and no connections."""
         return not self.loaded and not self.slots and not self.connections
 
     def is_down(self, now: float) -> bool:
-        """True if it is not to be tried yet."""
+        """True if the destination is down and its next probe is not due yet."""
         return self.outage is not None and now < self.outage.retry_at
 
     def slots_allowed(self, now: float) -> int:
         """Return how many workers may run now.
 
-        While nobody is connected only one tries, so a dead host is not asked eight times for what one can find out.
+        Until a session is open only one worker runs, so that a dead host costs one connection attempt.
         """
         if self.blocked:
             return 0
@@ -132,15 +132,15 @@ class DestinationQueue:
         return limit if self.pace is None else min(limit, self.pace.connections)
 
     def connected(self) -> None:
-        """A session is there."""
+        """Count a session that was opened."""
         self.connections += 1
 
     def disconnected(self) -> None:
-        """A session is over."""
+        """Count a session that was closed."""
         self.connections -= 1
 
     def session_failed(self, answer: Answer, now: float) -> FailureEffect:
-        """No session could be had."""
+        """Record that no session could be opened. The destination goes down unless it has other sessions open."""
         if self.connections > 0:
             self._crowded_at = self.connections
             self._crowded_until = now + LIMIT_RESTORE_S
@@ -149,7 +149,7 @@ class DestinationQueue:
         return FailureEffect.DOWN
 
     def session_broke(self, answer: Answer, now: float) -> FailureEffect:
-        """A session ended in the middle of a message. That may be the message; three in a row are the destination."""
+        """Record a session that broke during a message. One may be the message's fault; three in a row are an outage."""
         self.strikes += 1
         if self.strikes < STRIKES_MAX:
             return FailureEffect.STILL_UP
@@ -157,14 +157,14 @@ class DestinationQueue:
         return FailureEffect.DOWN
 
     def succeeded(self) -> bool:
-        """A transaction came to a regular end, whatever it was. Return whether that ends an outage."""
+        """Record a transaction that ended normally, whatever its result. Return whether that ends an outage."""
         self.strikes = 0
         ended = self.outage is not None
         self.outage = None
         return ended
 
     def hurry(self) -> None:
-        """An operator wants it tried now."""
+        """Allow the next probe at once, for an operator's flush."""
         if self.outage is not None:
             self.outage = Outage(self.outage.since, self.outage.answer, 0, 0.0)
 
@@ -180,23 +180,23 @@ class DestinationQueue:
 
 
 class Ready:
-    """What is due at one destination, in the order in which it is taken: senders take turns.
+    """The due jobs of one destination, taken round-robin by sender.
 
         anna     1 ──▶ 4 ──▶ 5
         shop     2 ──▶ 3 ──▶ 6 … 40,000        taken: 1 2 4 3 5 6 …
-        bounces  7                             after those, but for one in ten
+        bounces  7                             last, except for one job in ten
 
-    So a newsletter does not hold up a new password. A sender is a user who logged in, else a client's address. Messages
-    of one sender keep their order. Nothing here depends on how many senders there are.
+    So a newsletter does not delay a password reset. The sender is the authenticated user, or else the client's address.
+    Each sender's messages keep their order. Adding and taking a job cost the same for any number of senders.
 
-    It may hold jobs that have left since, which `Schedule.take` skips.
+    The queue may hold stale jobs, which `Schedule.take` skips.
     """
 
     __slots__ = ("_bounces", "_count", "_resumed", "_senders", "_taken")
 
     def __init__(self) -> None:
         self._senders: dict[str, deque[Job]] = {}
-        """By sender, whose turn is next first; none is empty."""
+        """The jobs of each sender, in the order of the senders' turns. No deque is empty."""
         self._bounces: deque[Job] = deque()
         self._resumed: deque[Job] = deque()
         self._count = 0
@@ -206,7 +206,7 @@ class Ready:
         return self._count
 
     def has(self, info: MessageInfo) -> bool:
-        """Return whether a message of the same sender is due here."""
+        """True if a message from the same sender is due here."""
         return (info.auth or info.client_host) in self._senders
 
     def append(self, job: Job) -> None:
@@ -242,7 +242,7 @@ class Ready:
         self._senders = {sender: jobs, **self._senders}
 
     def resume(self, job: Job) -> None:
-        """Put back a job that has had its turn. Such jobs are taken first, in the order of these calls."""
+        """Put back a job that has already had its turn. Such jobs are taken first, in the order of these calls."""
         self._count += 1
         self._resumed.append(job)
 
@@ -262,11 +262,11 @@ class Ready:
             del senders[sender]
         elif len(senders) > 1:
             del senders[sender]
-            senders[sender] = jobs  # its next turn comes after the others'
+            senders[sender] = jobs  # move the sender to the back
         return job
 
     def newest(self, count: int) -> list[Job]:
-        """Remove `count` jobs, those behind most others of the same sender first; return them."""
+        """Remove and return `count` jobs, taking from the end of the longest per-sender queues."""
         groups = (self._bounces, *self._senders.values(), self._resumed)
         longest = [(-len(jobs), place, jobs) for place, jobs in enumerate(groups)]
         heapq.heapify(longest)
@@ -281,7 +281,7 @@ class Ready:
 
 
 class JobState(enum.Enum):
-    """Where a job stands; `Schedule` moves it on.
+    """The state of a job. `Schedule` makes the transitions; "shown" means that the message reflects the result.
 
     WAITING ──due──▶ READY ──take──▶ BUSY ──reported──▶ REPORTED ──shown──▶ WAITING, READY or GONE
                        ▲              │                    ├─ counted ───▶ COUNTED ──shown──▶ the same
@@ -289,13 +289,13 @@ class JobState(enum.Enum):
     """
 
     IDLE = enum.auto()
-    """In nobody's hands for a moment; `Schedule` gives it its place."""
+    """Transient: `Schedule` is about to give the job its next state."""
     WAITING = enum.auto()
     READY = enum.auto()
     BUSY = enum.auto()
     REPORTED = enum.auto()
     COUNTED = enum.auto()
-    """Reported, and the cluster has taken it; the message does not show it yet."""
+    """The cluster has accepted the result, but the message does not reflect it yet."""
     VOID = enum.auto()
     GONE = enum.auto()
 
@@ -309,15 +309,15 @@ class Item:
         self.info = info
         self.jobs: dict[DestinationQueue, Job] = {}
         self.gone = False
-        """Not ours to deliver any more; kept only for the attempts that still run."""
+        """True if this node no longer has to deliver the message. The item is kept only for running attempts."""
         self.unsure = False
-        """It may have changed hands, and we have not read it again yet."""
+        """True if the message may have changed owner, and has not been read again yet."""
         self.rehearsed = False
-        """True if it has passed a rehearsal in the sandbox."""
+        """True if the message has passed a rehearsal in the sandbox."""
 
 
 class Job:
-    """The recipients of one message at one destination: worked on by one attempt at a time."""
+    """The recipients of one message at one destination. A job has at most one running attempt."""
 
     __slots__ = ("due_ms", "epoch", "item", "ordinals", "outcome", "queue", "recipients", "reported", "state")
 
@@ -325,26 +325,26 @@ class Job:
         self.item = item
         self.queue = queue
         self.ordinals = ordinals
-        """Which of the message's recipients, in order; some may be final by now."""
+        """The indexes of the job's recipients in the message, in order. Some may be final by now."""
         self.state = JobState.IDLE
         self.due_ms = 0
         self.epoch = 0
         self.recipients: tuple[Recipient, ...] = ()
-        """While BUSY: whom the attempt is for."""
+        """While BUSY: the recipients of the running attempt."""
         self.reported: dict[int, int] = {}
-        """While REPORTED: the attempt that was reported, by ordinal."""
+        """While REPORTED: the reported attempt number of each recipient, by ordinal."""
         self.outcome: Outcome | None = None
-        """What was reported last and is not answered. The message may show it, and be tried again, before that."""
+        """The last reported outcome, until the cluster answers. It may be applied, and the job retried, before that."""
 
     @property
     def current(self) -> bool:
-        """True if the running attempt may go on: its message is known to be ours, in the epoch it began in."""
+        """True if the running attempt may continue: the message is known to be ours, in the attempt's epoch."""
         item = self.item
         return not item.gone and not item.unsure and item.info.epoch == self.epoch
 
     @property
     def recorded(self) -> bool:
-        """True if the message shows the reported results, or later ones."""
+        """True if the message reflects the reported results, or later ones."""
         recipients = self.item.info.recipients
         return all(
             recipients[ordinal].state.final or recipients[ordinal].attempts >= attempt
@@ -352,7 +352,7 @@ class Job:
         )
 
     def due(self, now_ms: int, count_max: int) -> tuple[Recipient, ...]:
-        """Return whom an attempt is for now, no more than `count_max`."""
+        """Return up to `count_max` recipients that are due now."""
         recipients = self.item.info.recipients
         if len(self.ordinals) == 1:  # nearly all messages
             recipient = recipients[self.ordinals[0]]
@@ -367,7 +367,7 @@ class Job:
         return tuple(found)
 
     def next_due_ms(self) -> int | None:
-        """Return when the first of its open recipients is due, by the message as it is now; None: none is open."""
+        """Return when the job's first open recipient is due, or None if all are final."""
         recipients = self.item.info.recipients
         if len(self.ordinals) == 1:
             recipient = recipients[self.ordinals[0]]
@@ -379,7 +379,7 @@ class Job:
 
 
 class ByteBudget:
-    """`limit` bytes for whoever comes first. What is larger than all of it gets it all, alone."""
+    """A FIFO semaphore for `limit` bytes. A larger request is granted when nothing else is held."""
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
@@ -387,7 +387,7 @@ class ByteBudget:
         self.used = 0
 
     async def acquire(self, size_bytes: int) -> None:
-        """Wait for room and take it; give it back with `release`."""
+        """Wait until `size_bytes` are free and reserve them. Free them with `release`."""
         if not self._waiters and self._fits(size_bytes):
             self.used += size_bytes
             return
@@ -405,7 +405,7 @@ class ByteBudget:
             raise
 
     def release(self, size_bytes: int) -> None:
-        """Give back what `acquire` took."""
+        """Free bytes that `acquire` reserved."""
         self.used -= size_bytes
         self._grant()
 
@@ -421,10 +421,10 @@ class ByteBudget:
 
 
 class MessageMemory:
-    """One destination's part of the bytes of messages under way.
+    """One destination's share of the memory for messages in flight.
 
-    Small messages do not wait: the number of workers bounds them. Large ones share a budget of which one destination
-    gets half at most, so that a destination which hangs in the middle of large messages leaves the others theirs.
+    Small messages never wait: the number of workers bounds them. Large ones share a budget, of which one destination
+    gets at most half, so that a destination that hangs during large messages cannot block the others.
     """
 
     def __init__(self, shared: ByteBudget) -> None:
@@ -432,7 +432,7 @@ class MessageMemory:
         self._own = ByteBudget(ALL_BYTES_MAX // 2)
 
     async def acquire(self, size_bytes: int) -> None:
-        """Wait until messages of `size_bytes` in all may be read into memory; give it back with `release`."""
+        """Wait until `size_bytes` of messages may be read into memory. Free them with `release`."""
         if size_bytes <= SMALL_BYTES:
             return
         await self._own.acquire(size_bytes)
@@ -443,7 +443,7 @@ class MessageMemory:
             raise
 
     def release(self, size_bytes: int) -> None:
-        """Give back what `acquire` took."""
+        """Free bytes that `acquire` reserved."""
         if size_bytes > SMALL_BYTES:
             self._shared.release(size_bytes)
             self._own.release(size_bytes)

@@ -1,6 +1,7 @@
-"""Mail to `discard:`, which ends where it is committed: usual mail is reported without a schedule, a queue or a worker.
+"""The fast path for `discard:` routes: reports messages as delivered when they commit, without a job or a worker.
 
-What is unusual (several recipients, wishes of the sender), or finds no room, goes by `Schedule` and `DiscardWorker`.
+Messages with several recipients or DSN parameters, or over the limit on uncommitted results, go through `Schedule` and
+`DiscardWorker`.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ DISCARDED: Final = Answer(Verdict.DELIVERED, 0, "2.0.0", "discarded", "discard")
 
 
 class Discarder:
-    """Ends messages at their commit."""
+    """Discards messages as soon as they are committed."""
 
     def __init__(
         self,
@@ -35,9 +36,9 @@ class Discarder:
         self._metrics = metrics
 
     def end(self, infos: Iterable[MessageInfo], count_max: int) -> list[MessageInfo]:
-        """Report up to `count_max` of these new messages as delivered; return the others.
+        """Report up to `count_max` of these new messages as delivered, and return the others.
 
-        None while older mail waits for `discard:`, or an operator has stopped it.
+        Nothing is reported while older mail waits for `discard:`, or while it is suspended.
         """
         others: list[MessageInfo] = []
         queue = self._schedule.queues.get(DISCARD)

@@ -23,12 +23,12 @@ from smtpraft.delivery.workers import MAILDIR_THREADS, Desk, DiscardWorker, Mail
 
 log = logging.getLogger("smtpraft.delivery.delivery")
 
-LEASE_MARGIN_S: Final = 0.1  # nothing is begun in the last moments of a lease
+LEASE_MARGIN_S: Final = 0.1  # no attempt begins this close to the end of the lease
 LEASE_POLL_S: Final = 0.05
 WORKERS_MAX: Final = 4000
-"""At a time, for all destinations: each that is silent keeps one, with its connection, for minutes."""
-SERVING_SHARE: Final = 4  # one part in so many of them is kept for destinations that serve
-BEGUN_AT_ONCE: Final = 8  # workers
+"""Concurrent workers for all destinations. An unresponsive destination ties one up, with a connection, for minutes."""
+SERVING_SHARE: Final = 4  # 1/4 of the workers is reserved for destinations that have an open session
+BEGUN_AT_ONCE: Final = 8  # workers started per `BEGIN_PAUSE_S`
 BEGIN_PAUSE_S: Final = 0.01
 
 
@@ -68,12 +68,12 @@ class Dispatcher:
             self._threads.shutdown(wait=False)
 
     def kick(self, queue: DestinationQueue) -> None:
-        """Start or wake workers, if there is work for them and it may be begun: when their destination has its turn."""
+        """Start or wake workers for `queue` when its turn comes, if it has jobs due."""
         if queue.ready and not self._desk.draining and not queue.suspended:
             self.turns.ask(queue)
 
     def may_begin_any(self) -> bool:
-        """True if a delivery may begin now. If not, whatever ends the hindrance wakes the waiting destinations."""
+        """True if an attempt may begin now. If not, the destinations in `turns` are woken when that changes."""
         if self.room_for_results() <= 0:
             return False
         if not (self._node.lease_valid(LEASE_MARGIN_S) and self._node.in_contact()):
@@ -87,7 +87,7 @@ class Dispatcher:
         return UNREPORTED_MAX - self._outbox.unreported - self._desk.taken_ahead - self._reporter.notices_weight
 
     def is_too_early(self, queue: DestinationQueue, now: float) -> bool:
-        """True if a message would go faster than it may; the destination has its turn when it is time."""
+        """True if the rate limit of `queue` forbids an attempt now. A timer then wakes the queue when it is allowed."""
         if queue.pace is None or queue.pace.next_at <= now:
             return False
         if queue not in self._paced:
@@ -95,7 +95,7 @@ class Dispatcher:
         return True
 
     def _begin(self, queue: DestinationQueue) -> int | None:
-        """Start or wake the workers that a destination needs; return how many began, None if nobody may begin now."""
+        """Start or wake the workers that `queue` needs. Return how many were started, or None if no attempt may begin."""
         now = self._loop.time()
         due = len(queue.ready)
         if (
@@ -110,7 +110,7 @@ class Dispatcher:
         if queue.rehearsing >= REHEARSING_MAX or self.is_too_early(queue, now):
             return 0
         while due and queue.idle:
-            queue.idle.pop()()  # the one that idled least: the others may time out
+            queue.idle.pop()()  # wake the most recently used one, so that the others can time out
             due -= 1
         begun = 0
         while due and queue.slots < queue.slots_allowed(now):
@@ -126,7 +126,7 @@ class Dispatcher:
         return begun
 
     def _has_worker(self, queue: DestinationQueue) -> bool:
-        """True if one more worker may run for this destination. The silent leave some to those that serve."""
+        """True if `queue` may start another worker. Without an open session it cannot use the reserved share."""
         limit = WORKERS_MAX if queue.connections else WORKERS_MAX - WORKERS_MAX // SERVING_SHARE
         return len(self.workers) < limit
 
@@ -144,7 +144,7 @@ class Dispatcher:
                     await UnroutedWorker(self._desk, queue).run()
         finally:
             queue.slots -= 1
-        self.kick(queue)  # something may have come while the last worker was leaving
+        self.kick(queue)  # a job may have become due while this worker was exiting
 
     def _on_worker_done(self, task: asyncio.Task[None]) -> None:
         self.workers.discard(task)
@@ -164,15 +164,14 @@ class Dispatcher:
 
 
 class Turns:
-    """Which destinations begin next: those that have something to do, in turn, some at a time.
+    """Lets destinations start their workers in FIFO order, a few at a time.
 
-    A thousand destinations may want to begin at once: after a pause, or because what failed together is due together.
-    Each connection takes the event loop up to a millisecond, so they begin little by little, and heartbeats and
-    sessions come in between.
+    A thousand destinations may become due at once, after a pause or because they failed together. Each connection takes
+    up to a millisecond of the event loop, so starts are spread out to leave time for heartbeats and SMTP sessions.
     """
 
     def __init__(self, begin: Callable[[DestinationQueue], int | None]) -> None:
-        """`begin` starts workers of a destination and returns how many, None if nobody may begin now."""
+        """`begin` starts a destination's workers and returns their number, or None if no attempt may begin now."""
         self._begin = begin
         self._waiting: dict[DestinationQueue, None] = {}
         self._timer: asyncio.TimerHandle | None = None
@@ -183,13 +182,13 @@ class Turns:
         return len(self._waiting)
 
     def ask(self, queue: DestinationQueue) -> None:
-        """`queue` has something to do: at once, if it may be."""
+        """Add `queue` to the waiting destinations, and start it at once if possible."""
         if queue not in self._waiting:
             self._waiting[queue] = None
         self.go_on()
 
     def go_on(self) -> None:
-        """Let those begin who wait; call it too when a hindrance ends."""
+        """Start waiting destinations. Call it whenever attempts may have become possible again."""
         if self._timer is not None or not self._waiting:
             return
         loop = asyncio.get_running_loop()
@@ -208,7 +207,7 @@ class Turns:
             self._left -= begun
 
     def close(self) -> None:
-        """Nobody begins any more."""
+        """Cancel the timer and drop all waiting destinations."""
         if self._timer is not None:
             self._timer.cancel()
         self._waiting.clear()

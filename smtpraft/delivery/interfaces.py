@@ -11,7 +11,7 @@ from smtpraft.types import NodeId
 
 
 class MailQueue(Protocol):
-    """What delivery needs of `SpoolClient`."""
+    """The part of `SpoolClient` that delivery uses."""
 
     async def report(
         self, outcomes: Sequence[Outcome], committed: Callable[[int], object] | None = None
@@ -34,30 +34,30 @@ class MailQueue(Protocol):
 
 
 class LeaseHolder(Protocol):
-    """What delivery needs of the node."""
+    """The node's lease: its right to deliver the messages that it owns."""
 
     @property
     def node_id(self) -> NodeId: ...
 
     def lease_valid(self, margin_s: float = 0.0) -> bool:
-        """True if this node may work on what it owns for at least `margin_s` more. Any thread may ask."""
+        """True if the lease is valid for at least `margin_s` more. Thread-safe."""
 
     def in_contact(self) -> bool:
-        """Return whether a majority is in reach, so that a result can be recorded. Any thread may ask."""
+        """True if this node reaches a majority, so that a result can be recorded. Thread-safe."""
 
 
 class Remembered(Protocol):
-    """Small records that outlive this node."""
+    """The cluster's replicated key-value records (`spool.recordclient.Records`)."""
 
     def of(self, space: Space) -> Mapping[str, bytes]:
-        """Return the records of a space; it changes with them."""
+        """Return a live view of the records in `space`."""
 
     def subscribe(self, changed: Callable[[Space], None]) -> None:
-        """Have `changed` called after records of a space have changed."""
+        """Call `changed` with the space whenever records have changed."""
 
     async def write(self, space: Space, key: str, value: bytes | None) -> None:
         """Write a record, or delete it if `value` is None.
 
         Raises:
-            SmtpRaftError: it is not known to be written.
+            SmtpRaftError: the write failed, or its outcome is unknown.
         """

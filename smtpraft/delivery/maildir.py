@@ -1,11 +1,11 @@
-"""Delivery into a Maildir: written and synced under tmp/, renamed into new/, the directory synced. Blocking code.
+"""Maildir delivery: write and sync the file in tmp/, rename it into new/, sync the directory. All calls block.
 
     Return-Path: <sender>         the only one (RFC 5321 §4.4)
     Delivered-To: recipient
-    the message, lines of any length, ended by LF as Maildir readers expect
+    the message, with lines of any length, ended by LF as Maildir readers expect
 
-Who calls it gets an answer only after the name in new/ would survive a power cut. Between that and the recording of the
-answer a crash delivers the message again; it gets another name then, and is never overwritten.
+A delivery succeeds only once the name in new/ would survive a power cut. A crash before the result is recorded delivers
+the message again, under a new name: no file is ever overwritten.
 """
 
 from __future__ import annotations
@@ -52,19 +52,18 @@ def mailbox_path(destination: Destination, recipient: str, hostname: str) -> str
 
 
 class MaildirWriter:
-    """Writes into any number of Maildirs; may be called by several threads at once."""
+    """Delivers into any number of Maildirs. Thread-safe."""
 
     def __init__(self, node_id: str) -> None:
-        # The token makes a name unique even where two processes of one name and pid share a volume, as containers do.
+        # The token keeps names unique even if containers with the same host name and pid share a volume.
         self._host = re.sub(r"[^A-Za-z0-9._-]", "_", node_id)
         self._token = os.urandom(4).hex()
         self._count = itertools.count()
 
     def deliver(self, deposits: Sequence[Deposit]) -> list[Answer | None]:
-        """Deliver each; return their answers in order. A directory is synced once for all that went there.
+        """Deliver `deposits` and return their answers, in order. Each directory is synced once.
 
-        None instead of an answer: `may_send` or `in_contact` said no when the message was about to appear, and it did
-        not.
+        An answer is None if the message was not delivered because `may_send` or `in_contact` returned False.
         """
         answers: list[Answer | None] = []
         placed: dict[str, list[int]] = {}
@@ -119,7 +118,7 @@ class MaildirWriter:
 
 
 def make_maildir(path: str) -> None:
-    """Create a Maildir and whatever is missing above it; every name that was added survives a power cut."""
+    """Create a Maildir and any missing parents, and sync every new directory entry."""
     for name in _SUBDIRECTORIES:
         _make_directory(os.path.join(path, name))
 
@@ -138,17 +137,17 @@ def _make_directory(path: str) -> None:
 
 
 def _place(tmp: str, deposit: Deposit, name: str) -> bool:
-    """Make the message appear in new/; False if this node may not deliver it now."""
+    """Rename the message into new/. Return False if this node may not deliver it now."""
     new = os.path.join(deposit.maildir, "new", name)
     try:
         return _rename(tmp, new, deposit.transaction)
     except FileNotFoundError:
-        make_maildir(deposit.maildir)  # somebody removed new/
+        make_maildir(deposit.maildir)  # new/ was removed
         return _rename(tmp, new, deposit.transaction)
 
 
 def _rename(old: str, new: str, transaction: OutgoingMail) -> bool:
-    while True:  # a second turn follows a pause of this thread
+    while True:  # repeats if this thread was paused past the deadline
         deadline = laststep.deadline()
         if not (transaction.may_send() and transaction.in_contact()):
             return False
@@ -175,7 +174,7 @@ def _sync_directory(path: str) -> None:
 
 
 def _trouble(error: OSError) -> Answer:
-    """A file system's complaint is never the sender's fault: try again later."""
+    """Log a file system error and return a temporary failure: such an error is never the sender's fault."""
     log.error("maildir path=%r error=%s", error.filename or "", error.strerror or error)
     return deferred(_STATUS.get(error.errno or 0, "4.3.0"), f"mailbox: {error.strerror or error}", COMMAND)
 

@@ -1,7 +1,7 @@
-"""The addresses of mail servers' names, looked up on threads of their own.
+"""Resolves the host names of mail servers, on one thread per lookup.
 
-The event loop's pool has a few threads for all look-ups of the process, the other nodes' names included. A name that
-no name server answers for keeps one for ten seconds, and strangers' mail may be for thousands of such names.
+The event loop's executor has only a few threads for all lookups, including those of the other nodes' names. A name
+whose name servers do not answer blocks a thread for ten seconds, and the queue may hold thousands of such names.
 """
 
 from __future__ import annotations
@@ -14,22 +14,22 @@ import threading
 from typing import Any, Final
 
 LOOKUPS_MAX: Final = 500
-"""At a time: each is a thread that waits."""
+"""Concurrent lookups; each blocks a thread."""
 
 Found = list[tuple[Any, ...]]
-"""As `socket.getaddrinfo` returns it."""
+"""The result of `socket.getaddrinfo`."""
 
 _room: Final = threading.BoundedSemaphore(LOOKUPS_MAX)
 _WAIT_S: Final = 0.1
 
 
 async def look_up(host: str, port: int) -> Found:
-    """Return the addresses of `host` for TCP. An address is its own name, and takes no thread.
+    """Return the TCP addresses of `host`. An IP address is returned without using a thread.
 
     Raises:
-        OSError: it has none, or nobody can say so now.
+        OSError: the host has no address, or the lookup failed.
     """
-    if host[-1:].isdigit() or ":" in host:  # as no name is
+    if host[-1:].isdigit() or ":" in host:  # probably an IP address
         with contextlib.suppress(socket.gaierror):
             return socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
     loop = asyncio.get_running_loop()
@@ -37,7 +37,7 @@ async def look_up(host: str, port: int) -> Found:
 
     def tell(found: Found | None, error: OSError | None) -> None:
         if answer.done():
-            return  # nobody waits any more
+            return  # the caller was cancelled
         if found is not None:
             answer.set_result(found)
         else:
@@ -56,12 +56,12 @@ async def look_up(host: str, port: int) -> Found:
         with contextlib.suppress(RuntimeError):  # the loop is closed
             loop.call_soon_threadsafe(tell, found, problem)
 
-    while not _room.acquire(blocking=False):  # noqa: ASYNC110 - threads give it back
+    while not _room.acquire(blocking=False):  # noqa: ASYNC110  # released by other threads
         await asyncio.sleep(_WAIT_S)
-    # No pool: its threads would be waited for when the process ends. Nor `Thread`, which waits until it has begun.
+    # A pool would join its threads at exit, and `Thread.start` blocks until the thread runs.
     try:
         _thread.start_new_thread(ask, ())
-    except RuntimeError as error:  # the system has no more to give
+    except RuntimeError as error:  # out of threads
         _room.release()
         raise OSError(str(error)) from None
     return await answer

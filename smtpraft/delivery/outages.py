@@ -68,7 +68,7 @@ class Outages:
             self._dead.put_nowait(queue)
 
     async def run(self) -> None:
-        """Send what waits for dead destinations back to its schedule, without asking them for each: in turn."""
+        """Defer the jobs of destinations that have been down for long, round-robin and without an attempt."""
         while True:
             queue = await self._dead.get()
             if await self._defer_some(queue):
@@ -77,7 +77,7 @@ class Outages:
                 self._schedule.deferring.discard(queue)
 
     async def _defer_some(self, queue: DestinationQueue) -> bool:
-        """Defer some messages of a dead destination; return whether there are more."""
+        """Defer some jobs of a destination that is down. Return whether more remain."""
         for _ in range(DEFERRED_IN_TURN):
             await self._outbox.wait_room()
             outage = queue.outage
@@ -87,7 +87,7 @@ class Outages:
             if job is None:
                 if not self._schedule.backlog.count(queue):
                     return False
-                self._follow()  # the others are to be read first
+                self._follow()  # the remaining messages must be loaded first
                 await asyncio.sleep(DEFER_PAUSE_S)
                 return True
             await self._desk.defer(job, outage.answer)
@@ -105,7 +105,7 @@ class Outages:
         if queue.outage is None:
             return
         early_s = queue.outage.retry_at - asyncio.get_running_loop().time()
-        if early_s > 0:  # a timer's resolution is not the clock's
+        if early_s > 0:  # timers may fire slightly early
             self._set_probe_timer(queue, early_s)
         else:
             self._desk.kick(queue)

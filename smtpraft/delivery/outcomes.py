@@ -1,15 +1,15 @@
-"""What became of attempts: logged, counted, and on its way into the cluster.
+"""Turns the answers of an attempt into an outcome, logs and counts it, and reports it to the cluster.
 
     answers ──Concluder──▶ outcome: next attempt, expiry, notification ──Outbox──▶ one report at a time
 
-The delivery log has one line for what one attempt meant to one recipient:
+The delivery log has one line per attempt and recipient:
 
-    Delivery          the far side took responsibility
-    TransientFailure  it will be tried again
-    Bounce            it never will; the sender is told
-    Expiration        it was tried for long enough; the sender is told
+    Delivery          the destination has taken responsibility
+    TransientFailure  the recipient will be tried again
+    Bounce            permanent failure; the sender is notified
+    Expiration        the message has been retried for too long; the sender is notified
 
-The fields are KumoMTA's: who reads its log finds the same words here. Outside text is quoted; no line holds a body.
+The field names are those of KumoMTA's log. Untrusted text is quoted, and no line holds a message body.
 """
 
 from __future__ import annotations
@@ -50,22 +50,23 @@ from smtpraft.types import NodeId
 
 log = logging.getLogger("smtpraft.delivery.records")
 
-REPLY_BYTES_MAX: Final = 300  # of a reply in a log entry; deferrals are many
+REPLY_BYTES_MAX: Final = 300  # how much of a reply goes into a log entry; deferrals are frequent
 NOTICE_CONTENT_BYTES: Final = 1536 * 1024  # more than the longest header and the text that a notification returns
 UNREPORTED_MAX: Final = 128
-"""So many results may be uncommitted; with what is under way, that is what a crash of this node can send twice."""
+"""The limit on uncommitted results. These and the attempts in flight may be sent twice if this node crashes."""
 
 GATHER_COUNT: Final = 32
 GATHER_S: Final = 0.01
-"""Fewer results than that wait this long for company. A command costs every node a write and a transaction, and takes
-processor and disk from the next message's `250`; alone it would cost as much as the acceptance. What a crash may repeat
-grows by what is delivered in that time, within the same bound."""
+"""A batch of fewer than `GATHER_COUNT` results waits this long for more. Each command costs every node a write and a
+transaction, and delays the next message's `250`; reporting one result alone would cost as much as accepting the
+message. The wait adds to the results that a crash may repeat, within `UNREPORTED_MAX`.
+"""
 
 Report = Callable[[Sequence[Outcome], Callable[[int], object]], Awaitable[Sequence[bool]]]
-"""Reports outcomes, and says of how many it is certain by now; returns which counted. See `SpoolClient.report`."""
+"""Reports outcomes, calls back with counts as they commit, and returns which counted. See `SpoolClient.report`."""
 
 Answered = Callable[[Job | None, Outcome, bool], None]
-"""Hears what became of an outcome, and of which job it is, if its message was in memory."""
+"""Called with the job (None if the message was not in memory), its outcome, and whether the outcome counted."""
 
 RESULTS: Final = ("delivered", "deferred", "bounced", "expired")
 DURATION_BUCKETS_S: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 300, 600)
@@ -79,7 +80,7 @@ _SHAPES: Final = {
 
 
 class Notice(NamedTuple):
-    """The facts from which a notification to a sender is written."""
+    """The input for writing a notification to a sender."""
 
     returned: bounce.Returned
     recipients: Sequence[bounce.Undelivered]
@@ -99,7 +100,7 @@ def notification(notice: Notice, _: Sequence[bytes]) -> Sequence[bytes]:
 
 
 class Concluder:
-    """Makes outcomes. One per node."""
+    """Turns the answers of attempts into outcomes. One per node."""
 
     def __init__(
         self,
@@ -114,12 +115,11 @@ class Concluder:
         delay_notice_s: float = 0.0,
         tells_all: Callable[[], bool] = lambda: False,
     ) -> None:
-        """`domains_retry`: for what `mx:` routes take.
+        """`domains_retry` is the retry schedule for `mx:` routes.
 
-        `jumped_since` returns how much of the time since a moment has not passed: it makes no message older.
-
-        `tells_all` says whether the cluster takes notifications of more than failures. A message that is late by
-        `delay_notice_s` draws one; 0: none does.
+        `jumped_since` returns how far the clock has jumped since a given time; jumps do not count towards a message's
+        age. `tells_all` returns whether the cluster supports delay and success notifications. A delay notification is
+        sent after `delay_notice_s`; 0 turns that off.
         """
         self._node = node
         self._hostname = hostname
@@ -132,12 +132,12 @@ class Concluder:
         self._tells_all = tells_all
 
     def needs_content(self, info: MessageInfo, now_ms: int) -> bool:
-        """True if a deferral of this message now would be told to its sender: as its end, or as a delay."""
+        """True if deferring this message now would notify its sender, of its expiry or of a delay."""
         expires_ms = self._retry.expires_at_ms(self._counts_from_ms(info))
         return now_ms >= expires_ms or self._is_late(info, now_ms)
 
     def _is_late(self, info: MessageInfo, now_ms: int) -> bool:
-        """True if the sender is to hear that the message is not delivered yet: once, and never of a notification."""
+        """True if a delay notification is due. It is sent once per message, and never to the null sender."""
         return (
             0 < self._delay_notice_ms <= now_ms - self._counts_from_ms(info)
             and info.sender != ""
@@ -160,9 +160,9 @@ class Concluder:
         content: Sequence[bytes],
         now_ms: int,
     ) -> tuple[Outcome, Notice | None]:
-        """Return the outcome of an attempt, and the notification that belongs to it; see `with_notification`.
+        """Return the outcome of an attempt, and the notice for its sender if one is due; see `with_notification`.
 
-        `content` is the message.
+        `content` is the message's content.
         """
         if len(answered) == 1 and answered[0][1].verdict is Verdict.DELIVERED and info.dsn is None:  # nearly all mail
             return Outcome(info.id, epoch, (self._delivered(info, *answered[0], destination, peer),)), None
@@ -215,7 +215,7 @@ class Concluder:
         return replace(outcome, bounce=written[1:], bounce_smtputf8=bool(written[0]))
 
     def delivered_alike(self, infos: Sequence[MessageInfo], answer: Answer, destination: Destination) -> list[Outcome]:
-        """As `outcome` of each, for new messages with one recipient that were delivered here, all with `answer`."""
+        """Like `outcome`, for a batch of new single-recipient messages that were all delivered locally with `answer`."""
         self._metrics.recipients["delivered"] += len(infos)
         if (told := event_writer(log)) is not None:
             where = (destination.name, destination.site)
@@ -229,9 +229,9 @@ class Concluder:
     def _delivered(
         self, info: MessageInfo, recipient: Recipient, answer: Answer, destination: Destination, peer: RemoteHost
     ) -> Result:
-        """Log and count that the far side has taken responsibility; return it as a result."""
+        """Log and count a successful delivery, and return its result."""
         reply = _words(answer)
-        if peer.security not in ("", PLAIN_TEXT):  # this stands in the message's trace
+        if peer.security not in ("", PLAIN_TEXT):  # shown in the message's trace
             reached = f" [{peer.security}]"
             reply = clipped(reply, REPLY_BYTES_MAX - len(reached)) + reached
         if peer.security:
@@ -243,7 +243,7 @@ class Concluder:
     def _wait_ms(
         self, retry: RetrySchedule, delays: dict[int, int | None], info: MessageInfo, attempts: int, now_ms: int
     ) -> int | None:
-        """One draw for all that were tried equally often: who failed together goes together the next time too."""
+        """Return the retry delay, or None on expiry. Recipients with equal `attempts` share it, so they stay together."""
         if attempts not in delays:
             at_ms = retry.next_attempt_ms(attempts=attempts, accepted_ms=self._counts_from_ms(info), now_ms=now_ms)
             delays[attempts] = None if at_ms is None else at_ms - now_ms
@@ -295,7 +295,7 @@ def _beginning(content: Sequence[bytes]) -> list[bytes]:
 
 
 def _words(answer: Answer) -> str:
-    """Return an answer as it stands in the log entry."""
+    """Return the text of an answer as it is stored in the log entry."""
     return clipped(f"{answer.code} {answer.text}" if answer.code else answer.text, REPLY_BYTES_MAX)
 
 
@@ -309,19 +309,19 @@ def _told(
     *,
     expired: bool = False,
 ) -> bounce.Undelivered:
-    """Return what a notification says of a recipient."""
+    """Return a recipient's entry in a notification."""
     original = info.dsn.original(recipient.ordinal) if info.dsn is not None else ""
     return bounce.Undelivered(recipient.address, answer, status, expired, remote, action, original, recipient.ordinal)
 
 
 def _wants(info: MessageInfo, told: bounce.Undelivered, what: str) -> bool:
-    """True if the sender is to hear of this: he said so, or nothing of it (RFC 3461 §4.1)."""
+    """True if the recipient's NOTIFY parameter includes `what`, or is absent (RFC 3461 §4.1)."""
     notify = info.dsn.notify(told.ordinal) if info.dsn is not None else ""
     return not notify or what in notify
 
 
 def _late_elsewhere(info: MessageInfo, answered: Sequence[tuple[Recipient, Answer]]) -> Iterator[bounce.Undelivered]:
-    """Yield the others who wait for another attempt: the sender hears of a delay once, and of all."""
+    """Yield the deferred recipients outside this attempt: a message's only delay notification must list all."""
     here = {recipient.ordinal for recipient, _ in answered}
     for recipient in info.open_recipients:
         if recipient.state is RecipientState.DEFERRED and recipient.ordinal not in here:
@@ -338,7 +338,7 @@ def log_result(
     peer: RemoteHost,
     delay_ms: int,
 ) -> None:
-    """Write the line; cheap when nobody listens."""
+    """Write one line of the delivery log. Cheap if the log is disabled."""
     if not log.isEnabledFor(logging.INFO):
         return
     values = (
@@ -361,12 +361,15 @@ def log_result(
 
 
 def log_dead_letter(info: MessageInfo, count: int) -> None:
-    """A message from <> has failed: there is nobody to tell but the operator."""
+    """Log that a message has failed whose sender cannot be notified."""
     log.warning(MessageEvent(DEAD_LETTER, (info.id, count, info.size_bytes)))
 
 
 class Outbox:
-    """`answered` is called for each outcome, with whether it counted; `room` when there is room, here or in memory."""
+    """Batches outcomes and reports them to the cluster.
+
+    `answered` is called with the cluster's answer to each outcome. `room` is called when more attempts may begin.
+    """
 
     def __init__(self, report: Report, *, answered: Answered, room: Callable[[], None]) -> None:
         self._report = report
@@ -380,7 +383,7 @@ class Outbox:
         self._has_room.set()
         self._stopped = False
         self.unreported = 0
-        """Results that are not committed."""
+        """The number of results that are not committed yet."""
 
     @property
     def full(self) -> bool:
@@ -388,11 +391,11 @@ class Outbox:
         return self.unreported >= UNREPORTED_MAX
 
     def put(self, job: Job, outcome: Outcome) -> None:
-        """Report `outcome`. Never refused: what is done is done."""
+        """Queue `outcome` for reporting, even if the outbox is full: the attempt has already happened."""
         self.put_all((outcome,), job)
 
     def put_all(self, outcomes: Sequence[Outcome], job: Job | None = None) -> None:
-        """As `put`, for each. `job` is None for messages that the schedule does not hold."""
+        """Queue several outcomes. `job` is None for messages that are not in the schedule."""
         if not self._waiting:
             self._empty.clear()
             self._wanted.set()
@@ -402,15 +405,15 @@ class Outbox:
             self._has_room.clear()
 
     async def wait_room(self) -> None:
-        """Return when there is room to spare: for results that can wait, so that deliveries go first."""
+        """Wait until the outbox is less than half full. Deferrals wait here, so that deliveries go first."""
         await self._has_room.wait()
 
     async def wait_empty(self) -> None:
-        """Return when everything is committed."""
+        """Wait until all results are committed."""
         await self._empty.wait()
 
     async def run(self) -> None:
-        """Report until the node stops: what gathers while one report is not committed goes into the next."""
+        """Report outcomes until the node stops. Those that arrive while a report is uncommitted form the next batch."""
         async with asyncio.TaskGroup() as reports:
             while not self._stopped:
                 await self._wanted.wait()
@@ -460,28 +463,28 @@ class Outbox:
 
 @dataclass(slots=True)
 class DeliveryMetrics:
-    """Since the start of this process, on this node."""
+    """Delivery counters of this node since the process started."""
 
     recipients: dict[str, int] = field(default_factory=lambda: dict.fromkeys(RESULTS, 0))
     """`smtpraft_deliveries_total{result}`: recipients by the result of an attempt."""
     security: dict[str, int] = field(default_factory=lambda: dict.fromkeys((PLAIN_TEXT, *PROOFS.values()), 0))
-    """`smtpraft_delivery_security_total{security}`: recipients that servers took, by what TLS had proved."""
+    """`smtpraft_delivery_security_total{security}`: recipients that servers accepted, by TLS level."""
     tls: dict[str, int] = field(default_factory=dict)
     """`smtpraft_delivery_tls_total{result}`: `TlsClient.results`."""
     duration_s: dict[str, Histogram] = field(default_factory=dict)
     """`smtpraft_delivery_duration_seconds{transport}`: an attempt, from taking the message to the last answer."""
     bounces: int = 0
-    """Notifications proposed."""
+    """The number of notifications proposed."""
     dead_letters: int = 0
-    """Failures that nobody could be told of: the message was from <>."""
+    """Failed recipients whose sender could not be notified, because the message was from <>."""
     abandoned: int = 0
-    """Attempts broken off before the final step because this node lost the right to go on."""
+    """Attempts stopped before the last step because this node lost its lease or the message."""
     stale_reports: int = 0
-    """Outcomes that did not count: the message was not ours any more."""
+    """Outcomes that did not count because this node no longer owned the message."""
     connections_opened: int = 0
     connections_failed: int = 0
     connections: int = 0
-    """Open now."""
+    """The number of open connections."""
 
     def observe(self, transport: str, seconds: float, times: int = 1) -> None:
         """Count `times` attempts that took `seconds` each."""

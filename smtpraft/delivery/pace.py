@@ -1,4 +1,4 @@
-"""How fast mail goes to a domain, where `delivery.limits` says so: for the whole cluster, so each node has its part."""
+"""Rate and connection limits per domain (`delivery.limits`). They are cluster-wide, so each node gets a share."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ UNLIMITED: Final = 1 << 30
 
 
 class Pace:
-    """One domain's. Seconds, of any one clock."""
+    """This node's share of one domain's limits. Times are seconds on the caller's clock."""
 
     def __init__(self, settings: LimitSettings, nodes: Callable[[], int]) -> None:
-        """`nodes` returns how many nodes share it."""
+        """`nodes` returns how many nodes share the limits."""
         self._settings = settings
         self._nodes = nodes
         self.next_at = 0.0
-        """No message is begun before."""
+        """The earliest time at which the next attempt may begin."""
 
     @property
     def connections(self) -> int:
@@ -27,20 +27,20 @@ class Pace:
         return -(-self._settings.connections // max(1, self._nodes())) or UNLIMITED
 
     def began(self, now: float) -> None:
-        """A message is on its way: the next one follows at a distance, never several at once."""
+        """Record that an attempt began. Attempts are spaced evenly, without bursts."""
         if self._settings.messages_per_minute:
             self.next_at = max(self.next_at, now) + 60 * max(1, self._nodes()) / self._settings.messages_per_minute
 
 
 class Limits:
-    """The table. A domain's own entry counts, else that of `.parent`, the closest one, else `*`."""
+    """The table of limits. A domain uses its own entry, else that of its closest `.parent`, else `*`."""
 
     def __init__(self, settings: Sequence[LimitSettings], nodes: Callable[[], int]) -> None:
         self._settings = {_name(entry.domain): entry for entry in settings}
         self._nodes = nodes
 
     def pace(self, domain: str) -> Pace | None:
-        """Return a new pace for `domain`, in A-labels; None: it has no limit."""
+        """Return a new `Pace` for `domain`, given in A-labels, or None if it has no limit."""
         if not self._settings:
             return None
         names = [domain]

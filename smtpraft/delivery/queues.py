@@ -21,14 +21,15 @@ from smtpraft.delivery.smtp.servers import ServerSet
 from smtpraft.delivery.workers import MAILDIR_THREADS
 from smtpraft.spool.records import Space
 
-MESSAGES_PER_CONNECTION: Final = 100  # where it is not set: large providers end a session after so many
+MESSAGES_PER_CONNECTION: Final = 100  # the default for `mx:`; large providers end a session after this many
 PROBE_S: Final = 30.0
-"""Before a domain that is down is tried again: thousands of strangers' may be, and none of them is our relay."""
+"""The first back-off of a domain that is down. It is longer than a relay's, because thousands of domains may be down.
+"""
 RETRY_S: Final = (300.0, 600.0, 1200.0, 2400.0, 4800.0, 9600.0, 14_400.0)
-"""Where `retry_s` is not set: greylisting wants five minutes; a relay of one's own, that is restarted, one."""
+"""The default retry schedule for `mx:`. It starts at five minutes, not a relay's one, because of greylisting."""
 
 PROBES_PER_S: Final = 50
-"""Of destinations that are down, about: however many they are, the others have the rest of the node."""
+"""The approximate rate of probes for all destinations that are down, so that they cannot starve the others."""
 FORGET_EVERY_S: Final = 60.0
 _DEFAULTS: Final = DeliverySettings()
 
@@ -109,7 +110,7 @@ class DestinationQueues:
         return queue
 
     def _forget_domains(self) -> None:
-        """Forget domains that nothing was sent to for a minute or two: strangers choose how many there are."""
+        """Drop the queues of domains that were idle for a minute or two: senders control how many domains there are."""
         self._forget_timer = self._loop.call_later(FORGET_EVERY_S, self._forget_domains)
         now, queues, noted = self._loop.time(), self._schedule.queues, self._schedule.backlog.count
         idle = {q for q in queues.values() if q.destination.mx and q.is_idle and not noted(q) and not q.is_down(now)}
@@ -119,7 +120,10 @@ class DestinationQueues:
 
 
 class Domains:
-    """Loop thread only."""
+    """The DNS resolver and TLS policies behind `mx:` routes. Loop thread only.
+
+    Their libraries take a quarter of a second and 10 MB to load, so they are imported only if there is such a route.
+    """
 
     def __init__(
         self,
@@ -131,8 +135,8 @@ class Domains:
         nodes: Callable[[], int],
         records: Remembered | None = None,
     ) -> None:
-        """`is_us` tells the names and addresses of the cluster, `nodes` how many nodes it has, `now_ms` its time."""
-        import smtpraft.delivery.tls.dane  # noqa: F401 - loaded now, and not when the first server needs it
+        """`is_us` recognises the cluster's names and addresses. `nodes` returns its size, and `now_ms` its time."""
+        import smtpraft.delivery.tls.dane  # noqa: F401  # load it now, not during the first handshake
         from smtpraft.delivery.internet.servers import DomainServers, internet_of
 
         sites = Sites(nodes, *connections(settings))
@@ -140,21 +144,21 @@ class Domains:
         self.servers: Callable[[str], ServerSet] = lambda domain: DomainServers(domain, internet)
         """Returns the servers of a domain."""
         self.close = internet.close
-        """Stops the work in the background."""
+        """Stops the background renewal of policies."""
 
 
 def connections(settings: DeliverySettings) -> tuple[int, int]:
-    """Return how many connections a site gets at first, and at most."""
+    """Return the initial and the maximum number of connections per site."""
     given = settings.connections_per_route
     return (FIRST, MOST) if given == _DEFAULTS.connections_per_route else (given, given)
 
 
 def messages_per_connection(settings: DeliverySettings) -> int:
-    """Return after how many messages a connection is replaced."""
+    """Return after how many messages a connection to a domain is replaced."""
     given = settings.messages_per_connection
     return MESSAGES_PER_CONNECTION if given == _DEFAULTS.messages_per_connection else given
 
 
 def retry_s(settings: DeliverySettings) -> Sequence[float]:
-    """Return when mail to a domain is tried again."""
+    """Return the retry schedule for `mx:` routes."""
     return RETRY_S if settings.retry_s == _DEFAULTS.retry_s else settings.retry_s

@@ -1,6 +1,6 @@
-"""Brings into memory what the replicated queue holds and `Schedule` does not: at start, after a take-over, with room.
+"""Loads messages from the replicated queue into `Schedule`: at start, after a takeover, and when memory frees up.
 
-One read at a time, so that `Schedule` can tell what changed while it ran.
+Only one read runs at a time, so that `Schedule` can track what changed during it.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ READ_AGAIN_S: Final = 1.0
 
 
 class QueueLoader:
-    """`loaded` is called whenever something was read."""
+    """Runs the reads that `Schedule` asks for, and calls `loaded` after each round."""
 
     def __init__(self, client: MailQueue, node: NodeId, schedule: Schedule, loaded: Callable[[], None]) -> None:
         self._client = client
@@ -35,17 +35,17 @@ class QueueLoader:
         self._resync = False
 
     def resync(self) -> None:
-        """Everything may have changed. Who works on something waits to hear whether it is still ours."""
+        """Read the messages of running attempts again, because any of them may have changed owner."""
         self._resync = True
         self._wanted.set()
 
     def doubt(self, message: MessageId) -> None:
-        """Read this message again."""
+        """Have `message` read again."""
         self._doubted[message] = None
         self._wanted.set()
 
     def go_on(self) -> None:
-        """There is something to read, and room for it."""
+        """Wake the loader: the schedule has something to read, and room for it."""
         self._wanted.set()
 
     async def run(self) -> None:
@@ -68,7 +68,7 @@ class QueueLoader:
                 log.exception("cannot read the queue retry_s=%.1f", READ_AGAIN_S)
                 await asyncio.sleep(READ_AGAIN_S)
                 self._wanted.set()
-            self._loaded()  # and consider what comes next
+            self._loaded()  # this also asks for the next read
 
     async def _reread(self, message: MessageId) -> None:
         self._schedule.begin_reading()

@@ -25,7 +25,7 @@ from smtpraft.spool.types import MessageId, MessageNotFound, Outcome, RecipientS
 log = logging.getLogger("smtpraft.delivery.delivery")
 
 NOTICE_WEIGHT_BYTES: Final = 128 * 1024
-"""A notification that is being written counts as an unreported result, and once more for so much of its message."""
+"""A notification being written counts as one unreported result, plus one per this many bytes of its message."""
 
 
 class Reporter:
@@ -64,7 +64,7 @@ class Reporter:
     def conclude(
         self, job: Job, answered: Answered, content: Sequence[bytes], peer: RemoteHost, seconds: float
     ) -> None:
-        """The attempt is over: its outcome goes to the cluster."""
+        """End an attempt: turn its answers into an outcome, and report that to the cluster."""
         self._metrics.observe(job.queue.destination.transport.value, seconds)
         try:
             outcome, notice = self._concluder.outcome(
@@ -90,7 +90,7 @@ class Reporter:
         task.add_done_callback(self._notices.discard)
 
     async def defer(self, job: Job, answer: Answer) -> None:
-        """Conclude without an attempt; an expired message ends, and its sender hears of it, or of a delay."""
+        """Conclude a job without an attempt. The message may expire, and its sender be notified of that or of a delay."""
         content: list[bytes] = []
         info = job.item.info
         if self._concluder.needs_content(info, self._client.now_ms()):

@@ -1,7 +1,7 @@
-"""When a deferred recipient is tried again, and when that ends.
+"""The retry schedule and the expiry of deferred recipients.
 
-Times are milliseconds, and moments are on the replicated machine's clock (the stamps of log entries): a wall clock that
-jumps on one node moves nothing.
+Times are milliseconds on the replicated state machine's clock (the timestamps of log entries), so a jump of one node's
+wall clock has no effect.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ RETRY_MS_MIN: Final = 100  # a schedule of zeros must not become a busy loop
 
 
 class RetrySchedule:
-    """`retry_s`, the last of which repeats, spread by `jitter_percent` either way (RFC 5321 §4.5.4.1).
+    """Retry intervals `retry_s`, the last of which repeats, each varied by ±`jitter_percent` (RFC 5321 §4.5.4.1).
 
-    Jitter is there so that what failed together does not come back together.
+    The jitter keeps messages that failed together from being retried together.
     """
 
     def __init__(self, retry_s: Sequence[float], *, jitter_percent: float, expire_s: float, rng: random.Random) -> None:
@@ -28,18 +28,18 @@ class RetrySchedule:
         self._rng = rng
 
     def delay_ms(self, attempts: int) -> int:
-        """Return how long to wait after the attempt that was number `attempts`, counted from 1."""
+        """Return the delay after attempt number `attempts`, counted from 1."""
         interval = self._retry_ms[min(max(attempts, 1), len(self._retry_ms)) - 1]
         return max(RETRY_MS_MIN, round(interval * (1 + self._jitter * self._rng.uniform(-1, 1))))
 
     def expires_at_ms(self, accepted_ms: int) -> int:
-        """Return the moment after which a message accepted at `accepted_ms` is given up."""
+        """Return when a message accepted at `accepted_ms` expires."""
         return accepted_ms + self._expire_ms
 
     def next_attempt_ms(self, *, attempts: int, accepted_ms: int, now_ms: int) -> int | None:
-        """Return the moment of the next attempt, or None if the message has expired.
+        """Return the time of the next attempt, or None if the message has expired.
 
-        A message gets a last attempt at its expiry rather than being given up early: the next moment is never past it.
+        The result is never later than the expiry, so a message gets a last attempt at that time.
         """
         expires_ms = self.expires_at_ms(accepted_ms)
         if now_ms >= expires_ms:

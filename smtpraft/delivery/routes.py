@@ -1,4 +1,4 @@
-"""Where mail for a domain goes: `[delivery] routes`, first match wins.
+"""The routing table, `[delivery] routes`: maps a domain to a destination. The first match wins.
 
     domain          matches                      to
     example.org     that domain                  smtp://host:port   smtp://[::1]:2525   smtps://host
@@ -6,8 +6,8 @@
     *               everything else              maildir:///var/mail/{domain}/{local_part}   discard:
                                                  mx:    the mail servers that DNS names for the domain
 
-Domains compare without regard to case, and as A-labels. A domain that no route matches is a gap in our configuration:
-its mail is deferred, said loudly, and never bounced for it.
+Domains are compared as A-labels, ignoring case. A domain that matches no route is our configuration error, so its mail
+is deferred with an error in the log, not bounced.
 """
 
 from __future__ import annotations
@@ -30,41 +30,41 @@ SMTP_PORT: Final = 25
 SMTPS_PORT: Final = 465
 LMTP_PORT: Final = 24
 _CACHED_BYTES_MAX: Final = 8 * 1024 * 1024
-_CACHE_ENTRY_BYTES: Final = 400  # besides the text: a row of the dictionary, and for `mx:` a destination
+_CACHE_ENTRY_BYTES: Final = 400  # overhead per entry: a dictionary slot and, for `mx:`, a destination
 _SCHEMES: Final = "smtp://, smtps://, lmtp://, lmtp+unix:///, maildir:///, mx:, discard:"
 _PLACEHOLDER: Final = re.compile(r"\{([^{}]*)\}")
 _PLACEHOLDERS: Final = frozenset({"domain", "local_part"})
 
 
 class RouteKind(Enum):
-    """How mail leaves."""
+    """The transport of a route."""
 
     SMTP = "smtp"
     LMTP = "lmtp"
     MAILDIR = "maildir"
     DISCARD = "discard"
     NONE = "none"
-    """No route: a gap in our configuration."""
+    """No route matches: the configuration is incomplete."""
 
 
 @dataclass(frozen=True, slots=True)
 class Destination:
-    """Where a route leads. Mail for equal destinations shares one queue, its connections and its back-off."""
+    """The target of a route. Mail for equal destinations shares one queue, its connections and its back-off."""
 
     transport: RouteKind
     host: str = ""
     port: int = 0
     path: str = ""
-    """A Unix socket, or a Maildir with `{domain}` and `{local_part}` in it."""
+    """The path of a Unix socket, or of a Maildir, which may contain `{domain}` and `{local_part}`."""
     smtps: bool = False
-    """TLS from the first byte."""
+    """True for implicit TLS."""
     login: Login | None = None
     mx: bool = False
-    """`host` is a domain, whose mail servers DNS names."""
+    """True if `host` is a domain whose mail servers are looked up in DNS."""
     name: str = field(init=False, repr=False, compare=False)
-    """As an operator writes it."""
+    """The destination as an operator writes it."""
     site: str = field(init=False, repr=False, compare=False)
-    """A name of the far side for a log line or a `Remote-MTA`."""
+    """The remote side's name for log lines and `Remote-MTA`."""
 
     def __post_init__(self) -> None:
         place = "" if self.transport is RouteKind.MAILDIR else self.path
@@ -72,7 +72,7 @@ class Destination:
         object.__setattr__(self, "site", self.host or place or self.name.removesuffix(":"))
 
     def __hash__(self) -> int:
-        return hash((self.host, self.port, self.path))  # asked for with each message: that of an enum is no cheap one
+        return hash((self.host, self.port, self.path))  # called per message; hashing the enum would be slow
 
     def __str__(self) -> str:
         return self.name
@@ -97,7 +97,7 @@ class Destination:
 
     @property
     def demand(self) -> TlsDemand:
-        """What its servers must reach of TLS. A smart host that we log in at must prove its name."""
+        """The TLS requirements for its servers. With `smtps` or a login, the certificate must be valid for the host."""
         if self.transport is not RouteKind.SMTP:
             return PLAIN
         names = (self.host.removesuffix("."),)
@@ -109,14 +109,14 @@ class Destination:
 NO_ROUTE: Final = Destination(RouteKind.NONE)
 DISCARD: Final = Destination(RouteKind.DISCARD)
 MX: Final = Destination(RouteKind.SMTP, port=SMTP_PORT, mx=True)
-"""What a route says: each domain that it matches is a destination of its own."""
+"""The template of an `mx:` route. Each domain that the route matches gets a destination of its own."""
 
 
 def parse_destination(url: str, login: Login | None = None) -> Destination:
-    """Return the destination that a route's `to` names; `login` is who we are there.
+    """Parse a route's `to`. `login` holds our credentials there.
 
     Raises:
-        ConfigError: it names none; the text says what would.
+        ConfigError: `url` is not a valid destination. The message says what is expected.
     """
     try:
         parts = urlsplit(url)
@@ -170,7 +170,7 @@ def _login(route: RouteSettings) -> Login | None:
 
 
 def _canonical_host(host: str) -> str:
-    """Return one form for one host. A final dot stays: it keeps resolvers from trying their search domains."""
+    """Return the canonical form of a host name. A trailing dot is kept: it turns off the resolver's search domains."""
     return canonical_domain(host) + ("." if host.endswith(".") else "")
 
 
@@ -186,10 +186,10 @@ def _check_template(url: str, path: str) -> str:
 
 
 class Routes:
-    """The table, parsed once.
+    """The parsed routing table.
 
     Raises:
-        ConfigError: a route is wrong, or can never be reached.
+        ConfigError: a route is invalid or unreachable.
     """
 
     def __init__(
@@ -199,7 +199,7 @@ class Routes:
         default: Destination | None = None,
         local_domains: Iterable[str] = (),
     ) -> None:
-        """`default`: for all mail, if there are no routes. Mail for `local_domains` never goes by `mx:`."""
+        """`default` takes all mail if there are no routes. Mail for `local_domains` is never routed by `mx:`."""
         self._local = frozenset(map(canonical_domain, local_domains))
         self._exact: dict[str, tuple[int, Destination]] = {}
         self._below: dict[str, tuple[int, Destination]] = {}
@@ -231,7 +231,7 @@ class Routes:
 
     @cached_property
     def destinations(self) -> list[Destination]:
-        """Every destination of the table, in its order, once."""
+        """The distinct destinations of the table, in order."""
         rows = [*self._exact.values(), *self._below.values()]
         if self._any is not None:
             rows.append(self._any)
@@ -243,10 +243,10 @@ class Routes:
         return {destination.name: destination for destination in self.destinations}
 
     def named(self, name: str) -> Destination:
-        """Return the destination that is called `name` in logs and tables; of a domain that is taken by `mx:`, too.
+        """Return the destination called `name` in logs and tables. A domain that is routed by `mx:` is accepted too.
 
         Raises:
-            ValueError: none is; the text says which there are.
+            ValueError: there is no such destination. The message lists the known ones.
         """
         domain = name.removeprefix("mx:")
         known = self._by_name
@@ -260,16 +260,16 @@ class Routes:
         return known[name]
 
     def find(self, address: str) -> Destination | None:
-        """Return where mail for `address` goes, or None if no route takes it."""
+        """Return the destination for `address`, or None if no route matches."""
         _, domain = split(address)
         try:
             return self._found[domain]
         except KeyError:
             pass
-        size_bytes = _CACHE_ENTRY_BYTES + 3 * sys.getsizeof(domain)  # as the key, and in a destination's host and name
+        size_bytes = _CACHE_ENTRY_BYTES + 3 * sys.getsizeof(domain)  # the key, and a destination's host and name
         self._found_bytes += size_bytes
         if self._found_bytes > _CACHED_BYTES_MAX:
-            self._found.clear()  # a stranger's million domains must not stay in our memory
+            self._found.clear()  # senders control how many domains there are
             self._found_bytes = size_bytes
         found = self._found[domain] = self._find(canonical_domain(domain))
         return found
@@ -278,7 +278,7 @@ class Routes:
         rows = []
         if domain in self._exact:
             rows.append(self._exact[domain])
-        below = domain[-self._below_chars_max - 1 :]  # no longer suffix has a route
+        below = domain[-self._below_chars_max - 1 :]  # no route has a longer suffix
         while "." in below:
             below = below.partition(".")[2]
             if below in self._below:

@@ -1,13 +1,12 @@
-"""What this node has to deliver, and when: the owned messages in memory, by destination and time. No I/O, no clock.
+"""The in-memory schedule of the messages that this node owns, by destination and due time. No I/O, no clock.
 
-A message is an `Item`; its recipients at one destination are a `Job` (`jobs` has its states). The queue itself is
-replicated, so this is a cache that may forget: `Backlog` knows how to find what was left out, and `begin_search` says
-what to read next.
+A message is an `Item`, and its recipients at one destination are a `Job` (see `JobState`). The schedule is a cache of
+the replicated queue: `Backlog` tracks the messages that are not in it, and `begin_search` returns what to read next.
 
-Invariant: what was reported is not taken again before the replicated state shows the result, or says that it did not
-count. So nothing is sent again because a report is slow.
+Invariant: a reported job is not taken again until the replicated state shows its result, or the cluster has rejected
+that result. So a slow report never causes a duplicate.
 
-Nothing here takes longer because there are more destinations, but for `_level_out`, once in hundreds of messages.
+Only `_level_out`, which runs once in hundreds of messages, takes longer with more destinations.
 """
 
 from __future__ import annotations
@@ -26,24 +25,24 @@ from smtpraft.types import NodeId
 __all__ = ["Job", "Schedule"]
 
 DOUBTED_MS: Final = 10_000
-ATTEMPT_RECIPIENTS_MAX: Final = 500  # of one message: what became of all, and a notice of it, must fit a log entry
+ATTEMPT_RECIPIENTS_MAX: Final = 500  # per attempt: its results and its notification must fit into one log entry
 WAITING_STALE_MAX: Final = 1000
-KEPT_SHARE: Final = 8  # when room is needed, one in so many of the waiting messages stays: the soonest
-LEVEL_SHARE: Final = 64  # and then one part in so many of memory is made free at once: some milliseconds
+KEPT_SHARE: Final = 8  # an eviction keeps the earliest 1/8 of the waiting jobs
+LEVEL_SHARE: Final = 64  # levelling frees 1/64 of the capacity at once, which takes some milliseconds
 RIPE_AT_ONCE: Final = 500
-SEARCH_PAUSE_MS: Final = 50  # what brought nothing is not repeated at once
+SEARCH_PAUSE_MS: Final = 50  # the pause after a search that loaded nothing
 TIME_PAUSE_MS: Final = 250
 SEARCH_MESSAGES: Final = 256
-LOOK_SHARE: Final = 10  # once memory is half full: a look at unseen messages took a tenth of the pause after it
-REFILL_MESSAGES: Final = 64  # at most, for a destination that has few here and more elsewhere
-UNPROVEN_READY_MAX: Final = 8  # of a destination without a connection, once memory is half full
+LOOK_SHARE: Final = 10  # a scan of unseen messages that loaded nothing is followed by a pause 10 times as long
+REFILL_MESSAGES: Final = 64  # the most messages loaded at once from one destination's backlog
+UNPROVEN_READY_MAX: Final = 8  # due jobs of a destination without a session, once memory is half full
 DUE_AHEAD_MS: Final = 15_000
 HANDS_OFF: Final = (JobState.BUSY, JobState.REPORTED, JobState.COUNTED, JobState.VOID)
 SHOWS_LATER: Final = (JobState.REPORTED, JobState.COUNTED)
 
 
 class Schedule:
-    """The cache. `make_queue` makes the queue of a destination seen for the first time."""
+    """The cache of owned messages. `make_queue` creates the queue of a new destination."""
 
     def __init__(
         self,
@@ -63,24 +62,24 @@ class Schedule:
         self._touched: set[MessageId] | None = None
         self._overtaken = False
         self._hungry: dict[DestinationQueue, None] = {}
-        self._level_ms = self._refill_ms = self._time_ms = self._look_ms = 0  # not before
+        self._level_ms = self._refill_ms = self._time_ms = self._look_ms = 0  # the earliest time for each step
         self._time_is_next = False
         self.backlog = Backlog()
-        """What is ours and not here."""
+        """The owned messages that are not in memory."""
         self.queues: dict[Destination, DestinationQueue] = {}
         self.loaded = 0
-        """Recipients in memory."""
-        self.ended: dict[MessageId, int] = {}  # reported as delivered at their commit: their epochs, until the answer
-        self.deferring: set[DestinationQueue] = set()  # dead: their messages go back to their schedule; the caller's
-        self.woken: dict[DestinationQueue, None] = {}  # those that got something due, in order; the caller empties it
+        """The number of recipients in memory."""
+        self.ended: dict[MessageId, int] = {}  # epochs of messages discarded at commit, until the report is answered
+        self.deferring: set[DestinationQueue] = set()  # destinations whose jobs are being deferred; set by the caller
+        self.woken: dict[DestinationQueue, None] = {}  # destinations with newly due jobs; the caller empties it
 
     def __len__(self) -> int:
         return len(self._items)
 
-    # --- What the replicated queue says
+    # --- Changes of the replicated queue
 
     def change(self, changes: Changes, now_ms: int) -> None:
-        """Follow one applied batch."""
+        """Update the schedule with the changes of one applied batch."""
         if changes.resync:
             self.forget_all(now_ms)
         for infos in (changes.accepted, changes.moved_here, changes.deferred, changes.released, changes.flushed):
@@ -96,9 +95,9 @@ class Schedule:
                 self._remove(message)
 
     def foresee(self, infos: Iterable[MessageInfo], now_ms: int) -> None:
-        """Take in messages that are committed, and that the replicated state does not show yet.
+        """Load messages that are committed, and may not be applied yet.
 
-        Whatever may be read meanwhile knows nothing of them: if that makes us forget them, `change` brings them back.
+        A concurrent read does not see them. If they are dropped for that reason, `change` loads them again.
         """
         for info in infos:
             if self._touched is not None:
@@ -106,7 +105,9 @@ class Schedule:
             self.load(info, now_ms)
 
     def load(self, info: MessageInfo, now_ms: int, *, noted: bool = False) -> None:
-        """Take a message in, or its newer state; what finds no room is known to `backlog`, where this one was noted."""
+        """Load a message or update its state. If it does not fit, it goes to `backlog`; `noted` means it came from
+        there.
+        """
         item = self._items.get(info.id)
         if item is None:
             if info.owner == self._node and not info.held and self.ended.get(info.id) != info.epoch:
@@ -121,11 +122,11 @@ class Schedule:
         elif item.gone or item.unsure or info.epoch != before.epoch:
             item.gone = item.unsure = False
             self._arrange(item, now_ms)
-        elif info.recipients != before.recipients:  # else it was foreseen, and nothing has changed
+        elif info.recipients != before.recipients:  # otherwise `foresee` has loaded this state already
             self._follow(item, before.recipients, now_ms)
 
     def _take_in(self, info: MessageInfo, now_ms: int, noted: bool) -> None:
-        """Keep a message that is not here, if there is room."""
+        """Add a message that is not in memory, if there is room."""
         recipients = info.open_recipients
         if not recipients:
             return
@@ -135,7 +136,7 @@ class Schedule:
                 return
         elif (self.loaded + len(info.recipients)) * 2 > self._loaded_max:
             queues = {self._queue_of(recipient): None for recipient in recipients}
-            # It goes behind older ones of its sender, which may be out of memory.
+            # Keep it behind its sender's older messages, which may be in the backlog.
             behind = not noted and all(queue.ready.has(info) and self.backlog.count(queue) for queue in queues)
             if behind or self._is_crowded(info, queues, now_ms):
                 self.backlog.note(number_of(info.id), due_ms, queues, now_ms)
@@ -153,7 +154,7 @@ class Schedule:
         self._place(job, due_ms, now_ms)
 
     def _arrange(self, item: Item, now_ms: int) -> None:
-        """Make the item's jobs agree with its info, all but those in somebody's hands."""
+        """Update the item's jobs to match its info, except those that are running or being reported."""
         found: dict[DestinationQueue, list[int]] = {}
         for recipient in item.info.open_recipients:
             found.setdefault(self._queue_of(recipient), []).append(recipient.ordinal)
@@ -164,7 +165,7 @@ class Schedule:
         self._place_each(item, list(item.jobs.values()), now_ms)
 
     def _follow(self, item: Item, before: Sequence[Recipient], now_ms: int) -> None:
-        """The same when nothing has changed but some recipients; there may be thousands of others."""
+        """Like `_arrange`, but only for the recipients that have changed; there may be thousands of others."""
         changed = [new for new, old in zip(item.info.recipients, before, strict=True) if new is not old and new != old]
         queues = {self._queue_of(recipient): None for recipient in changed}
         self._place_each(item, [item.jobs[queue] for queue in queues if queue in item.jobs], now_ms)
@@ -195,7 +196,7 @@ class Schedule:
         elif job.state is not JobState.WAITING or job.due_ms != due_ms:
             job.state = JobState.WAITING
             job.due_ms = due_ms
-            if len(self._waiting) > WAITING_STALE_MAX + 2 * self.loaded:  # what was flushed leaves its old time behind
+            if len(self._waiting) > WAITING_STALE_MAX + 2 * self.loaded:  # a flush leaves stale heap entries
                 self._waiting = sorted(entry for entry in self._waiting if _waits(entry))
             heapq.heappush(self._waiting, (due_ms, next(self._order), job))
 
@@ -207,7 +208,7 @@ class Schedule:
     # --- Time
 
     def next_due_ms(self, now_ms: int) -> int | None:
-        """Return when something becomes due, in memory or not; None: nothing that we know of."""
+        """Return when the next job or search is due, or None if none is known."""
         while self._waiting and not _waits(self._waiting[0]):
             heapq.heappop(self._waiting)
         first = self._waiting[0][0] if self._waiting else None
@@ -221,7 +222,7 @@ class Schedule:
         return min((moment for moment in moments if moment > now_ms), default=first)
 
     def ripen(self, now_ms: int) -> None:
-        """Make ready what has become due; if it is very much, some of it, and `next_due_ms` is in the past."""
+        """Make up to `RIPE_AT_ONCE` due jobs ready. If more remain, `next_due_ms` is in the past."""
         for _ in range(RIPE_AT_ONCE):
             if not self._waiting or (self._waiting[0][0] > now_ms and _waits(self._waiting[0])):
                 return
@@ -232,7 +233,7 @@ class Schedule:
     # --- Attempts
 
     def take(self, queue: DestinationQueue, now_ms: int) -> Job | None:
-        """Return the next job that is due, with its recipients: the caller's until `reported` or `put_back`."""
+        """Return the next due job with its recipients set, or None. The caller owns it until `reported` or `put_back`."""
         ready = queue.ready
         found = None
         while ready and found is None:
@@ -241,7 +242,7 @@ class Schedule:
                 continue
             job.recipients = job.due(now_ms, ATTEMPT_RECIPIENTS_MAX)
             if job.item.unsure:
-                job.state = JobState.IDLE  # until it was read again
+                job.state = JobState.IDLE  # until the message has been read again
             elif not job.recipients:
                 job.state = JobState.IDLE
                 self._arrange(job.item, now_ms)
@@ -254,7 +255,7 @@ class Schedule:
         return found
 
     def put_back(self, job: Job, now_ms: int, *, first: bool = False) -> None:
-        """The attempt came to nothing that need be reported: the job is as it was, `first` in its queue again."""
+        """Take back a job whose attempt has no result; with `first`, at the front of its queue."""
         assert job.state is JobState.BUSY
         job.recipients = ()
         if first and job.current:
@@ -278,7 +279,7 @@ class Schedule:
         job.queue.ready.resume(job)
 
     def doubt(self, job: Job) -> None:
-        """The message of the attempt is not what we think it is; it must be read again."""
+        """Take back a job whose message was not found. It waits until the message has been read again."""
         assert job.state is JobState.BUSY
         job.recipients = ()
         job.reported = {}
@@ -286,7 +287,7 @@ class Schedule:
         job.item.unsure = True
 
     def reported(self, job: Job, outcome: Outcome) -> None:
-        """The attempt is over and its outcome goes to the cluster."""
+        """Record that the job's attempt has ended and `outcome` is being reported."""
         assert job.state is JobState.BUSY
         job.state = JobState.REPORTED
         job.recipients = ()
@@ -294,13 +295,13 @@ class Schedule:
         job.outcome = outcome
 
     def answered(self, job: Job | None, outcome: Outcome, counted: bool) -> bool:
-        """The cluster has answered a report. Return whether the message must be read again (`end_rereading`)."""
-        if job is None:  # it ended at its commit
+        """Record the cluster's answer to a report. Return whether the message must be read again (`end_rereading`)."""
+        if job is None:  # discarded at commit
             if self._touched is not None:
                 self._touched.add(outcome.message)
             del self.ended[outcome.message]
         if job is None or job.outcome is not outcome:
-            return False  # a late answer: the message has shown the result, and the job has been reported once more
+            return False  # a late answer: the result was applied, and the job has been reported again
         job.outcome = None
         if job.state is not JobState.REPORTED:
             return False
@@ -317,7 +318,9 @@ class Schedule:
     # --- Forgetting
 
     def forget_all(self, now_ms: int) -> None:
-        """Everything may have changed. Running attempts go on, but not to their final step before we have read."""
+        """Drop everything, because any message may have changed. Running attempts wait for a reread before their last
+        step.
+        """
         self._overtaken = True
         for item in list(self._items.values()):
             for job in list(item.jobs.values()):
@@ -332,12 +335,12 @@ class Schedule:
 
     @property
     def unsure(self) -> list[MessageId]:
-        """Messages of running attempts that may have changed hands: `end_rereading` says what became of each."""
+        """The messages of running attempts that may have changed owner. Pass each to `end_rereading`."""
         return [message for message, item in self._items.items() if item.unsure]
 
     @property
     def unrecorded(self) -> list[MessageId]:
-        """Messages with an attempt that runs, or whose result the cluster has not taken yet."""
+        """The messages with a running attempt, or with a result that the cluster has not accepted yet."""
         return [
             message
             for message, item in self._items.items()
@@ -350,15 +353,15 @@ class Schedule:
             return
         item.gone = True
         for job in list(item.jobs.values()):
-            # What is reported stays until it is answered: the message may come back before that, and must not be sent
-            # again for want of knowing.
+            # A reported job stays until its report is answered. The message may return to this node before that, and
+            # must not be sent again.
             if job.state not in HANDS_OFF or job.state is JobState.COUNTED:
                 self._drop_job(job)
         if not item.jobs:
             self._drop(item)
 
     def _let_go(self, job: Job) -> None:
-        """Nobody works any more on a message that was kept for this attempt."""
+        """Drop a job whose item was kept only for its attempt."""
         self._drop_job(job)
         if not job.item.jobs:
             self._drop(job.item)
@@ -378,21 +381,21 @@ class Schedule:
     # --- Reading
 
     def begin_reading(self) -> None:
-        """A read of the replicated queue starts: what changes from now on is newer than what it returns."""
+        """Start tracking changes: from now on they are newer than the result of the read that begins."""
         assert self._touched is None
         self._touched = set()
         self._overtaken = False
 
     def end_reading(self) -> set[MessageId]:
-        """Return which messages have changed since the read began: what it returned of them is old."""
+        """Return the messages that have changed since `begin_reading`. The read's result is stale for them."""
         touched, self._touched = self._touched, None
         assert touched is not None
         return touched
 
     def end_rereading(self, message: MessageId, info: MessageInfo | None, now_ms: int) -> bool:
-        """Take in what a read of one message returned, which `answered` or `doubt` asked for; `info` None: it is gone.
+        """Apply the reread of one message that `answered` or `doubt` asked for. `info` is None if it no longer exists.
 
-        Return False if the message has changed meanwhile: read it once more.
+        Return False if the message changed during the read, and must be read once more.
         """
         touched = self.end_reading()
         if self._overtaken or message in touched:
@@ -414,7 +417,7 @@ class Schedule:
         self._arrange(item, now_ms)
         for job in void:
             if job.state is JobState.READY and not job.reported:
-                self._place(job, now_ms + DOUBTED_MS, now_ms)  # it is there, and yet it was not
+                self._place(job, now_ms + DOUBTED_MS, now_ms)  # it exists, but its body was not found: back off
         return True
 
     def wants_search(self, now_ms: int) -> bool:
@@ -422,7 +425,7 @@ class Schedule:
         return bool(self._hungry and now_ms >= self._refill_ms) or bool(self._searches(now_ms))
 
     def begin_search(self, now_ms: int) -> Search | None:
-        """Return what to read next, None if there is nothing or no room. `end_search` or `give_up_search` follows."""
+        """Return the next search, or None if there is none or no room. Call `end_search` or `give_up_search` after it."""
         search: Search | None = self._refill(now_ms)
         if search is None:
             searches = self._searches(now_ms)
@@ -430,7 +433,7 @@ class Schedule:
                 return None
             search = searches[-1] if self._time_is_next else searches[0]  # the two kinds alternate
         self.begin_reading()
-        # What finds no room while this is read, was not there when it began.
+        # Clear the mark, so that messages evicted during the read set it again.
         if isinstance(search, ByTime):
             self.backlog.horizon = None
         elif isinstance(search, ById):
@@ -438,10 +441,10 @@ class Schedule:
         return search
 
     def _refill(self, now_ms: int) -> ByNumber | None:
-        """Return what is noted for destinations that have little here, in turn and as far as there is room."""
+        """Return a search for the noted messages of destinations that have few in memory, as far as there is room."""
         if not self._hungry or now_ms < self._refill_ms:
             return None
-        self._refill_ms = now_ms + SEARCH_PAUSE_MS  # unless it brings something
+        self._refill_ms = now_ms + SEARCH_PAUSE_MS  # `end_search` lifts the pause if the search loads something
         if not self._has_room(max(1, self._loaded_max // 32), now_ms, kept=self._share):
             return None
         left = min(SEARCH_MESSAGES, self._loaded_max - self.loaded)
@@ -461,17 +464,17 @@ class Schedule:
         roomy = self.loaded * 4 <= self._loaded_max
         if backlog.unseen is not None and backlog.noted * 2 <= NOTED_MAX and now_ms >= self._look_ms:
             found.append(ById(backlog.unseen, backlog.unseen_due_ms, SEARCH_MESSAGES))
-        # What is due must be known; what will be comes along while there is room.
+        # Due messages are always read. Those due later are read too while there is room.
         ahead_ms = DUE_AHEAD_MS if roomy else 0
         if backlog.horizon is not None and now_ms >= self._time_ms and backlog.horizon[0] <= now_ms + ahead_ms:
             found.append(ByTime(backlog.horizon, WHENEVER_MS if roomy else now_ms, SEARCH_MESSAGES))
         return found
 
     def end_search(self, search: Search, infos: Sequence[MessageInfo], now_ms: int, took_ms: int) -> None:
-        """Take in what a search returned, except what has changed since it began. It is over if `infos` are few."""
+        """Load the result of a search, except messages that changed during it. A short page ends the scan."""
         touched = self.end_reading()
         if self._overtaken:
-            return  # the resync that overtook it has it all read again
+            return  # a resync happened meanwhile, and reads everything again
         whole = isinstance(search, ByNumber) or len(infos) < search.limit
         if isinstance(search, ByTime):
             self._time_is_next = False
@@ -499,7 +502,7 @@ class Schedule:
             self._consider(queue)
 
     def give_up_search(self, search: Search) -> None:
-        """A search failed: it is to be done again."""
+        """Undo `begin_search` after a failed read, so that the search is repeated."""
         self.end_reading()
         if self._overtaken:
             return
@@ -513,31 +516,31 @@ class Schedule:
             self.backlog.look_after(search.after, search.due_by_ms)
 
     def _consider(self, queue: DestinationQueue) -> None:
-        """Have messages of a destination read that are noted, if it has few here."""
+        """Schedule a refill for `queue` if it has noted messages and few in memory."""
         if queue not in self._hungry and self.backlog.count(queue) and self._appetite(queue):
             self._hungry[queue] = None
 
     @property
     def _share(self) -> int:
-        """Messages of each destination that has more elsewhere: silent ones must not fill memory for minutes."""
+        """The quota of a destination that has a backlog. It keeps unresponsive ones from filling memory for minutes."""
         return max(1, min(REFILL_MESSAGES, self._loaded_max // (2 * self.backlog.destinations + 1)))
 
     def _appetite(self, queue: DestinationQueue) -> int:
-        """Return how many messages of a destination to read."""
+        """Return how many messages to load for `queue` now."""
         if queue.connections or queue in self.deferring:
             return self._share if 2 * len(queue.ready) < self._share else 0
         return 0 if queue.ready else min(self._share, UNPROVEN_READY_MAX)
 
-    # --- Room
+    # --- Eviction
 
     def _is_crowded(self, info: MessageInfo, queues: Iterable[DestinationQueue], now_ms: int) -> bool:
-        """True if there is no room for a message that is due at these destinations. Memory is half full."""
+        """True if there is no room for a message that is due at `queues`. Called when memory is half full."""
         if all(not queue.connections and len(queue.ready) >= UNPROVEN_READY_MAX for queue in queues):
             return True
         return not self._has_room(len(info.recipients), now_ms)
 
     def _has_room(self, needed: int, now_ms: int, kept: int = 0) -> bool:
-        """Return whether there is room, or can be made; with `kept`, by all but so many of each that does not move."""
+        """True if `needed` recipients fit, after evictions. With `kept`, only stalled queues are cut, to that length."""
         if self.loaded + needed <= self._loaded_max:
             return True
         if now_ms < self._level_ms:
@@ -551,7 +554,7 @@ class Schedule:
         return True
 
     def _waits_elsewhere(self, info: MessageInfo, due_ms: int) -> bool:
-        """True if a message that is due later is left to a search by time. Memory has a quarter for what is due."""
+        """True if a message that is due later is left to a search by time. A quarter of memory is kept for due ones."""
         roomy = (self.loaded + len(info.recipients)) * 4 <= self._loaded_max * 3
         if roomy and self.backlog.horizon is None:
             return False
@@ -563,7 +566,7 @@ class Schedule:
         return True
 
     def _evict_waiting(self, now_ms: int) -> None:
-        """Leave all messages that wait to be found by time, but for the soonest."""
+        """Evict the waiting messages, except the earliest. A search by time finds them again."""
         entries = sorted(entry for entry in self._waiting if _waits(entry))
         for _, _, job in entries[len(entries) // KEPT_SHARE :]:
             if all(other.state is JobState.WAITING for other in job.item.jobs.values()):
@@ -571,16 +574,15 @@ class Schedule:
                 number, due_ms = number_of(info.id), info.next_attempt_ms
                 if due_ms > now_ms:
                     self.backlog.draw_in(due_ms, number)
-                else:  # it waits only here (`DOUBTED_MS`): nothing would find it by time
+                else:  # delayed only in memory (`DOUBTED_MS`), so a search by time would miss it
                     self.backlog.note(number, due_ms, job.item.jobs, now_ms)
                 self._drop(job.item)
-        self._waiting = [entry for entry in entries if _waits(entry)]  # sorted is a heap
+        self._waiting = [entry for entry in entries if _waits(entry)]  # a sorted list is a heap
 
     def _level_out(self, needed: int, now_ms: int, kept: int) -> None:
-        """Leave the newest messages of the longest queues to be found by number.
+        """Evict the newest messages of the longest queues, and note them in the backlog.
 
-        No destination keeps more than another that has as many: what is left out is made up of the longest queues'
-        ends. A good part of memory is made free, so that this happens once in thousands of messages.
+        The longest queues are cut to a common length. A sizeable part of memory is freed, so that this runs rarely.
         """
         giving = (q for q in self.queues.values() if not (kept and (q.connections or q in self.deferring)))
         queues = sorted(giving, key=lambda queue: len(queue.ready), reverse=True)
@@ -621,7 +623,7 @@ def _waits(entry: tuple[int, int, Job]) -> bool:
 
 
 def _is_older(info: MessageInfo, than: MessageInfo) -> bool:
-    """Attempts only grow and epochs only grow: a read that was overtaken by a change is told by them."""
+    """True if `info` is an older state of the message than `than`. Epochs and attempt counts only grow."""
     if info.epoch != than.epoch:
         return info.epoch < than.epoch
     if len(info.recipients) == 1:

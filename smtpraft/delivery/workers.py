@@ -1,10 +1,10 @@
-"""The workers: one task per connection (or per thread, or per batch) that takes what is due at its destination.
+"""The delivery workers for Maildir, `discard:` and unrouted mail, and their interface to `Delivery`.
 
-The one for SMTP and LMTP is in `smtp.worker`.
+A worker is a task that takes the due jobs of one destination. The SMTP and LMTP worker is in `smtp.worker`.
 
-A worker lives as long as there is work, and with an open connection a little longer. It never waits for the cluster:
-what it found out goes to `Desk.conclude`, and the next message is begun. `Desk.take` says when there is none to begin:
-nothing due, no lease, too much unreported, or the destination is down.
+A worker runs while there is work, and a little longer if it has an open connection. It never waits for the cluster: it
+passes its result to `Desk.conclude` and takes the next job. `Desk.take` returns None if nothing is due, the lease is
+missing, too many results are unreported, or the destination is down.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from smtpraft.spool.types import MessageInfo, MessageNotFound, Recipient
 log = logging.getLogger(__name__)
 
 MAILDIR_THREADS: Final = 4
-BATCH_MESSAGES_MAX: Final = 16  # Maildir: directories are synced once for so many
+BATCH_MESSAGES_MAX: Final = 16  # Maildir messages per directory sync
 BATCH_BYTES_MAX: Final = 4 * 1024 * 1024
 DISCARD_MESSAGES_MAX: Final = 100
 COMPLAIN_EVERY_S: Final = 60.0
@@ -42,7 +42,7 @@ Answered = list[tuple[Recipient, Answer]]
 
 
 class Desk(Protocol):
-    """Where workers get their work and leave their results."""
+    """The interface through which workers take jobs and return results. `Delivery` implements it."""
 
     settings: DeliverySettings
     hostname: str
@@ -50,58 +50,58 @@ class Desk(Protocol):
     tls: TlsClient
     sandbox: Sandbox
     draining: bool
-    """Nothing more is to be begun."""
+    """True once no new attempt may begin."""
     taken_ahead: int
-    """Messages that wait behind another one over the same connection."""
+    """The number of jobs pipelined behind another one on the same connection."""
     body: Callable[[MessageInfo], Awaitable[list[bytes]]]
-    """Returns the message. Raises MessageNotFound."""
+    """Returns a message's content. Raises MessageNotFound."""
     body_in_memory: Callable[[MessageInfo], list[bytes] | None]
-    """Returns the message if it has one part and needs no disk."""
+    """Returns a message's content if it is a single block in memory, otherwise None."""
 
     def take(self, queue: DestinationQueue) -> Job | None:
         """Return a job to begin now, or None."""
 
     def may_send(self, job: Job) -> Callable[[], bool]:
-        """Return the question whether the attempt may still be completed; any thread may ask it."""
+        """Return a thread-safe check of whether the attempt may still be completed."""
 
     def may_complete(self, job: Job) -> bool:
-        """Return whether the attempt may be completed now, and its result recorded: ask right before the last step."""
+        """True if the attempt may be completed and its result recorded now. Call it right before the last step."""
 
     def in_contact(self) -> bool:
-        """Return whether a result could be recorded now; any thread may ask."""
+        """True if a result could be recorded now. Thread-safe."""
 
     def put_back(self, job: Job, *, first: bool = False) -> None:
-        """Nothing came of it that need be reported."""
+        """Return a job to the schedule without a result; with `first`, to the front of its queue."""
 
     def doubt(self, job: Job) -> None:
-        """The message is not in the queue any more, it seems."""
+        """Give back a job whose message was not found, and have the message read again."""
 
     def conclude(
         self, job: Job, answered: Answered, content: Sequence[bytes], peer: RemoteHost, seconds: float
     ) -> None:
-        """The attempt is over."""
+        """End an attempt, and report its result to the cluster."""
 
     async def hold(self, job: Job, error: StepFailed) -> None:
         """Hold the job's message as poison. The caller then concludes the job or puts it back."""
 
     async def defer(self, job: Job, answer: Answer) -> None:
-        """Conclude without an attempt: everybody gets `answer`, a temporary one; an expired message ends."""
+        """Conclude a job without an attempt, with the temporary failure `answer`. The message may expire."""
 
     def session_failed(self, queue: DestinationQueue, answer: Answer) -> FailureEffect:
-        """No session could be had."""
+        """Record that no session could be opened. Return what that means for the destination."""
 
     def session_broke(self, queue: DestinationQueue, answer: Answer) -> None:
-        """A session ended in the middle."""
+        """Record that a session broke during a transaction."""
 
     def session_worked(self, queue: DestinationQueue) -> None:
-        """A transaction came to a regular end."""
+        """Record that a transaction ended normally."""
 
     def kick(self, queue: DestinationQueue) -> None:
         """Start or wake workers, if there is work for them."""
 
 
 class MaildirWorker:
-    """One thread's worth of Maildir deliveries, some messages at a time."""
+    """Delivers to Maildirs in batches, using one thread at a time."""
 
     def __init__(self, desk: Desk, queue: DestinationQueue, writer: MaildirWriter, threads: Executor) -> None:
         self._desk = desk
@@ -134,7 +134,7 @@ class MaildirWorker:
         return jobs
 
     async def _work(self, jobs: list[Job]) -> None:
-        # All the memory at once: workers that each hold a part and wait for more would wait for each other.
+        # Reserve the whole batch at once: workers that each hold a part and wait for more would deadlock.
         size_bytes = sum(job.item.info.size_bytes for job in jobs)
         await self._memory.acquire(size_bytes)
         try:
@@ -151,7 +151,7 @@ class MaildirWorker:
     async def _deposit(self, contents: list[tuple[Job, list[bytes]]]) -> None:
         started = self._loop.time()
         deposits: list[Deposit] = []
-        places: list[list[int | Answer]] = []  # by job and recipient: the number of the deposit, or an answer at once
+        places: list[list[int | Answer]] = []  # per job and recipient: an index into `deposits`, or an early failure
         for job, content in contents:
             info = job.item.info
             may_send, in_contact = self._desk.may_send(job), self._desk.in_contact
@@ -192,7 +192,7 @@ class MaildirWorker:
 
 
 class DiscardWorker:
-    """Delivers nothing and says it did."""
+    """Reports mail for `discard:` as delivered."""
 
     def __init__(self, desk: Desk, queue: DestinationQueue) -> None:
         self._desk = desk
@@ -210,7 +210,7 @@ class DiscardWorker:
 
 
 class UnroutedWorker:
-    """Defers what no route takes, and says so to the operator."""
+    """Defers mail that matches no route, and logs an error for the operator."""
 
     def __init__(self, desk: Desk, queue: DestinationQueue) -> None:
         self._desk = desk

@@ -1,9 +1,10 @@
-"""Signatures of mail by its domain (DKIM, RFC 6376; Ed25519: RFC 8463). No I/O but that of key files.
+"""DKIM signing (RFC 6376; Ed25519: RFC 8463). The only I/O is reading key files.
 
-canonical   the form of header fields and text that a signature covers
-author      whose mail a message is: the domain in `From:`
-keys        private keys, read from files and checked
-signer      `DKIM-Signature:` fields for a message
+canonical   the canonical form of header fields and body
+author      the domain in `From:`, parsed leniently, which selects the key
+addresses   the addresses in `From:`, parsed strictly, for checking a user's rights
+keys        loads and checks private keys
+signer      builds the `DKIM-Signature:` fields of a message
 
-Nothing here imports `cryptography` before a key is used: a node without keys does without it.
+`cryptography` is imported only when a key is used, so a node without keys does not need it.
 """

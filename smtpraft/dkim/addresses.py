@@ -1,4 +1,4 @@
-"""Every address that a verifier or a mail reader could take for the author of a message (RFC 5322 §3.6.2, RFC 6854).
+"""Finds every address that a verifier or mail reader could take for a message's author (RFC 5322 §3.6.2, RFC 6854).
 
     From: "Doe, Jane" <jane@example.org> (at home)       jane@example.org
     From: Team: jane@example.org, joe@example.org;       both
@@ -21,10 +21,10 @@ from smtpraft.mail.header import SECTION_BYTES_MAX, SECTION_LINES_MAX, tokens
 from smtpraft.mail.mailbox import ATOM, LABEL_CHARACTER
 
 AUTHORS_MAX: Final = 10
-TOKENS_MAX: Final = 500  # blanks included; half a millisecond of the loop
+TOKENS_MAX: Final = 500  # including white space; this many take half a millisecond on the event loop
 ADDRESS_CHARS_MAX: Final = 320
 
-# More than the standard calls a From field: delivery removes a byte order mark, and readers skip blanks before a colon.
+# Matches more than the standard does: delivery removes a byte order mark, and readers skip blanks before a colon.
 _FROM: Final = re.compile(rb"\n(?:\xef\xbb\xbf)?from[\x00-\x20]*+:")
 _FIELD_END: Final = re.compile(rb"\r\n(?![ \t])|\Z")
 _CONTROL: Final = re.compile(r"[\x00-\x08\x0a-\x1f\x7f]")
@@ -39,22 +39,22 @@ _ADDRESS: Final = re.compile(
     rf'(?P<quote>"?)(?P<local_part>(?:{ATOM}+|\.)++)(?P=quote)@{LABEL_CHARACTER}++(?:\.{LABEL_CHARACTER}++)*+\.?'
 )
 
-# The grammar, over one letter for each token: `a` is an address, `w` a word. Programs forget the quotes in `Doe, Jane`.
+# The grammar, with one letter per token: `a` is an address, `w` a word. It allows an unquoted `Doe, Jane`.
 _MAILBOX: Final = r"(?:a(?:<a>)?|(?:w[w,]*)?<a>)"
 _GRAMMAR: Final = re.compile(rf"(?:w+:)?{_MAILBOX}(?:,{_MAILBOX})*[,;]?")
 
 
 class UnclearAuthor(ValueError):
-    """The authors cannot be determined with certainty. The text says why, in ASCII, and quotes nothing of the mail."""
+    """The authors cannot be determined with certainty. The message is ASCII and quotes nothing from the mail."""
 
 
 def authors_of(header: bytes) -> tuple[str, ...]:
-    """Return the addresses in the From field, as written, each once; the first is the one whose domain signs.
+    """Return the distinct addresses in the From field, as written. The domain of the first one signs the message.
 
-    `header` is what `author.header_of` returns.
+    `header` is the result of `mail.header.section_of`.
 
     Raises:
-        UnclearAuthor: there is not exactly one From field, or it is malformed or beyond the limits.
+        UnclearAuthor: there is not exactly one From field, or it is malformed or exceeds a limit.
     """
     value = _from_value(header)
     authors = _addresses(value)
@@ -85,7 +85,7 @@ def _from_value(header: bytes) -> str:
 
 
 def _addresses(value: str) -> list[str]:
-    """Return the addresses of a field's value; one that stands where a display name belongs comes last."""
+    """Return the addresses in a field's value. Addresses that are used as display names come last."""
     kinds: list[str] = []
     addresses: list[str] = []
     as_names: list[str] = []
@@ -113,9 +113,9 @@ def _addresses(value: str) -> list[str]:
 
 
 def _is_address(word: str) -> bool:
-    """True if `word` is an address that no reader shows as another one.
+    """True if `word` is an address that no mail reader displays as a different one.
 
-    Readers decode encoded words even in a local part, and some cut a quoted one at an `@` or a bracket in it.
+    Mail readers decode encoded words even in a local part, and some cut a quoted local part at an `@` or a bracket.
     """
     found = _ADDRESS.fullmatch(word) if len(word) <= ADDRESS_CHARS_MAX else None
     if found is None or "=?" in word or not found["local_part"].isprintable():

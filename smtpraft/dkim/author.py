@@ -1,4 +1,4 @@
-"""Whose mail a message is: the domain of the address in its `From:` field (RFC 5322 §3.6.2).
+"""Finds the author's domain in the `From:` field (RFC 5322 §3.6.2). It is lenient, so that odd relay mail is signed.
 
 From: "Doe, Jane" <jane@Example.ORG>            example.org
 From: jane@example.org (Jane @ home)            example.org
@@ -15,7 +15,7 @@ from typing import Final
 from smtpraft.mail.header import COLON, SECTION_LINES_MAX, VALUE, section_of, tokens
 from smtpraft.mail.mailbox import canonical_domain
 
-FIELD_BYTES_MAX: Final = 4096  # of `From:`; it is read on the event loop
+FIELD_BYTES_MAX: Final = 4096  # limits `From:`, which is parsed on the event loop
 
 _FROM: Final = re.compile(rb"\nfrom%b(%b)" % (COLON, VALUE), re.IGNORECASE)
 _TOKEN: Final = re.compile(r'"(?:[^"\\]|\\.)*+"?|\\.?|[(<>,]|[^"\\(<>,]+', re.DOTALL)
@@ -25,7 +25,7 @@ _DOMAIN: Final = re.compile(r"\s*([^\s<>,;:]+)")
 def author_domain(header: bytes) -> str:
     """Return the author's domain in canonical form.
 
-    "" if the header has no `From:` field or several, or if header or field is beyond its limit.
+    Return "" unless the header has exactly one `From:` field, and both are within their limits.
     """
     if header.count(b"\n") > SECTION_LINES_MAX:
         return ""
@@ -37,10 +37,10 @@ def author_domain(header: bytes) -> str:
 
 def domain_of(value: str) -> str:
     """Return the domain of the first address in the value of a `From:` field; "" if there is none."""
-    text = ""  # what may be an address: no name in quotes, no comment
+    text = ""  # the candidate address, without quoted strings and comments
     for word in tokens(value, _TOKEN):
         if word == "<":
-            text = ""  # it was a name
+            text = ""  # the text so far was a display name
         elif word in (">", ",") and "@" in text:
             break
         elif word and word[0] not in '("\\':

@@ -1,7 +1,7 @@
-"""The canonical form "relaxed" of header fields and text (RFC 6376 §3.4.2, §3.4.4), for signing and for checking.
+"""The "relaxed" canonicalization of header fields and body (RFC 6376 §3.4.2, §3.4.4), for signing and verifying.
 
-No regular expressions: on text they take ten times as long as `bytes.replace`. Content has no CR and no LF but in CRLF;
-the SMTP sessions see to it.
+It avoids regular expressions, which take ten times as long on a body as `bytes.replace`. The SMTP session guarantees
+that CR and LF occur only as CRLF.
 """
 
 from __future__ import annotations
@@ -9,11 +9,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-_PIECE_BYTES: Final = 64 * 1024  # a C call holds the interpreter lock: on this much, for less than a millisecond
+_PIECE_BYTES: Final = 64 * 1024  # a C call on this much holds the GIL for less than a millisecond
 
 
 def relaxed_field(field: bytes) -> bytes:
-    """Return a header field, without a line end: name in lower case, unfolded, one blank for any white space."""
+    """Return the canonical form of a field: lower-case name, unfolded, white space collapsed, no line end."""
     name, _, value = field.partition(b":")
     return name.rstrip(b" \t").lower() + b":" + _single_blanks(value.replace(b"\r\n", b"")).strip(b" ")
 
@@ -24,11 +24,12 @@ def relaxed_name(field: bytes) -> bytes:
 
 
 def relaxed_text(blocks: Iterable[bytes]) -> Iterator[bytes]:
-    """Yield the text of a message, which comes in blocks cut anywhere: no white space at line ends, one blank for any
-    other, no empty lines at the end, and a line end if there is anything at all.
+    """Yield the canonical form of a body whose blocks may be cut anywhere.
+
+    White space is collapsed, and removed at line ends. Trailing empty lines are dropped. A non-empty body ends in CRLF.
     """
-    held = b""  # white space and CR at the end of a piece: what follows decides what they are
-    line_ends = 0  # written once there is text behind them
+    held = b""  # trailing white space and CR of the previous piece; their meaning depends on what follows
+    line_ends = 0  # held back until more text follows
     is_empty = True
     for piece in _pieces(blocks):
         text = _single_blanks(held + piece).replace(b" \r\n", b"\r\n")
@@ -51,7 +52,7 @@ def relaxed_text(blocks: Iterable[bytes]) -> Iterator[bytes]:
 
 def _single_blanks(text: bytes) -> bytes:
     text = text.replace(b"\t", b" ")
-    for run in (b" " * 1024, b" " * 32, b"  "):  # long runs first, or one of them costs a pass over all for each half
+    for run in (b" " * 1024, b" " * 32, b"  "):  # long runs first: halving a long run would take many passes
         while run in text:
             text = text.replace(run, b" ")
     return text

@@ -1,4 +1,4 @@
-"""Private keys for signing: read from the files of `[dkim] keys`, tried once, and refused with a word on what to do."""
+"""Loads and checks the private keys in `[dkim] keys`. The error for an unusable key says what to do."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ if TYPE_CHECKING:
 
     PrivateKey: TypeAlias = RSAPrivateKey | Ed25519PrivateKey
 
-RSA_BITS_MIN: Final = 1024  # RFC 8301 §3.2: receivers take a signature with less for none
-RSA_BITS: Final = 2048  # and signers should have this
-RSA_BITS_MAX: Final = 4096  # what every receiver can check
+RSA_BITS_MIN: Final = 1024  # RFC 8301 §3.2: verifiers treat signatures by shorter keys as invalid
+RSA_BITS: Final = 2048  # the recommended minimum for signers
+RSA_BITS_MAX: Final = 4096  # the longest key that every verifier must support
 _KEY_FILE_BYTES_MAX: Final = 64 * 1024
 
 
 class DkimKey(msgspec.Struct, frozen=True, array_like=True):
-    """A private key, and where its public half stands: at `selector._domainkey.domain`."""
+    """A private key. Its public key is published at `selector._domainkey.domain`."""
 
     domain: str
     """In canonical form."""
@@ -34,20 +34,20 @@ class DkimKey(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def name(self) -> str:
-        """Where its public half stands in DNS."""
+        """The DNS name of the public key's record."""
         return f"{self.selector}._domainkey.{self.domain}"
 
     def __repr__(self) -> str:
-        """No log shows a private key."""
+        """Omit the private key, so that it never reaches a log."""
         return f"DkimKey({self.name})"
 
 
 class UnusableKey(ValueError):
-    """The text says why, and what to do."""
+    """A key cannot be used for signing. The message says why, and what to do."""
 
 
 def read_keys(settings: Sequence[DkimKeySettings], known: Collection[DkimKey] = ()) -> tuple[list[DkimKey], list[str]]:
-    """Return the keys, and what deserves a warning. Keys that are `known` were tried before.
+    """Return the configured keys and any warnings about them. Keys in `known` are not checked again.
 
     Raises:
         ConfigError: with a line for each key that cannot be used.
@@ -70,10 +70,10 @@ def read_keys(settings: Sequence[DkimKeySettings], known: Collection[DkimKey] = 
 
 
 def load(pem: bytes) -> PrivateKey:
-    """Return the key in `pem`.
+    """Parse the private key in `pem`.
 
     Raises:
-        UnusableKey: there is none that can sign mail.
+        UnusableKey: `pem` holds no key that can sign mail.
     """
     try:
         from cryptography.exceptions import UnsupportedAlgorithm
@@ -86,7 +86,7 @@ def load(pem: bytes) -> PrivateKey:
             "install it with `pip install cryptography`"
         ) from None
     try:
-        # Its checks take the time of a hundred signatures; a signature that is tried proves as much.
+        # RSA key validation takes as long as a hundred signatures. The test signature in `_try` proves as much.
         key = load_pem_private_key(pem, None, unsafe_skip_rsa_key_validation=True)
     except TypeError:
         raise UnusableKey(
@@ -102,7 +102,7 @@ def load(pem: bytes) -> PrivateKey:
 
 
 def record_of(key: PrivateKey) -> str:
-    """Return the text of the DNS record that makes `key` known (RFC 6376 §3.6.1, RFC 8463 §4)."""
+    """Return the text of the DNS record that publishes `key` (RFC 6376 §3.6.1, RFC 8463 §4)."""
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
     from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
@@ -140,10 +140,10 @@ def _read(path: str) -> bytes:
 
 
 def _try(pem: bytes) -> str:
-    """Return what deserves a warning, "" if nothing does.
+    """Check a key, and return a warning about it or "".
 
     Raises:
-        UnusableKey: no receiver would take its signatures.
+        UnusableKey: no verifier would accept its signatures.
     """
     from cryptography.exceptions import InvalidSignature
     from cryptography.hazmat.primitives.asymmetric.padding import PKCS1v15

@@ -1,9 +1,9 @@
-"""`DKIM-Signature:` fields for mail of the domains that have a key (RFC 6376 §5).
+"""Adds `DKIM-Signature:` fields to mail from domains that have a key (RFC 6376 §5).
 
-    From: is jane@mail.example.org      signed by the keys of mail.example.org; without any, by those of example.org
-    no `From:` field, or two of them    not signed: receivers would not agree whose mail it is
+    From: is jane@mail.example.org      signed with the keys of mail.example.org, or else those of example.org
+    no `From:` field, or two of them    not signed: verifiers would disagree about the author
 
-All keys of the domain sign, which is how a message gets an RSA and an Ed25519 signature.
+Every key of the domain signs, so a message can have both an RSA and an Ed25519 signature.
 """
 
 from __future__ import annotations
@@ -26,13 +26,13 @@ if TYPE_CHECKING:
     from smtpraft.dkim.keys import PrivateKey
 
 ALONE: Final = (b"from", b"subject", b"date", b"to", b"cc")
-"""Signed once more often than they are there: none can be added (RFC 6376 §8.15)."""
+"""Oversigned fields: listed once more than they occur, so that adding one breaks the signature (RFC 6376 §8.15)."""
 IF_THERE: Final = (
     *(b"reply-to", b"message-id", b"in-reply-to", b"references"),
     *(b"mime-version", b"content-type", b"content-transfer-encoding"),
-    *(b"list-unsubscribe", b"list-unsubscribe-post"),  # RFC 8058 §4: one click works only if both are signed
+    *(b"list-unsubscribe", b"list-unsubscribe-post"),  # RFC 8058 §4: one-click needs both to be signed
 )
-"""What mailing lists add or servers on the way do is in neither list."""
+"""Fields that are signed if present. Those that mailing lists or relays add are in neither list."""
 _LINE_CHARS: Final = 72
 
 
@@ -43,17 +43,18 @@ class _Key(NamedTuple):
 
 
 class Signer:
-    """The keys of a node. Its methods may run in several threads at a time."""
+    """Signs mail with a node's keys. Thread-safe."""
 
     def __init__(
         self,
         keys: Sequence[DkimKey],
         as_it_leaves: Callable[[Sequence[bytes]], Sequence[bytes]],
     ) -> None:
-        """`as_it_leaves` returns a message in the form that delivery gives it: what is changed later breaks signatures.
+        """`as_it_leaves` converts a message to the form in which it is delivered; a later change would break
+        signatures.
 
         Raises:
-            UnusableKey: `read_keys` did not return it.
+            UnusableKey: a key is unusable. Keys from `read_keys` never are.
         """
         self._as_it_leaves = as_it_leaves
         self._keys: dict[str, list[_Key]] = {}
@@ -69,11 +70,11 @@ class Signer:
     def signed(
         self, trace: bytes, blocks: Sequence[bytes], time_s: float, authors: tuple[str, ...] = ()
     ) -> list[bytes]:
-        """Return the message with its signatures behind `trace`, or as it was. Takes a millisecond, a long one more.
+        """Return the message with signatures inserted after `trace`, or unsigned. Takes a millisecond or more.
 
-        `trace` is our own `Received:` field; `blocks` is all that follows it, in pieces cut anywhere. `time_s` is what
-        the signatures say of their time. `authors`, if given, are the addresses that the sender's rights were checked
-        against: the message is signed only if it still has exactly these in the form in which it leaves.
+        `trace` is our own `Received:` field, and `blocks` is the rest, cut anywhere. `time_s` is the signature
+        timestamp. `authors`, if given, are the addresses that the sender's rights were checked against: the message is
+        signed only if its delivered form still has exactly these.
         """
         leaving = self._as_it_leaves([trace + b"".join(blocks[:1]), *blocks[1:]])
         header = section_of(leaving)
@@ -109,9 +110,9 @@ def _checked_domain(header: bytes, authors: tuple[str, ...]) -> str:
 
 
 def signed_data(fields: Sequence[bytes], names: Sequence[bytes], signature: bytes) -> bytes:
-    """Return what is signed (RFC 6376 §3.7, §5.4.2): the fields with these names, and the signature without its `b=`.
+    """Return the data to sign (RFC 6376 §3.7, §5.4.2): the named fields, then `signature`, whose `b=` is empty.
 
-    A name that comes again stands for the field of that name above the last one, and for nothing if there is none.
+    Repeated names select fields from the bottom up. A name with no field left contributes nothing.
     """
     wanted = set(names)
     found: dict[bytes, list[bytes]] = {name: [] for name in wanted}
@@ -130,7 +131,7 @@ def _names(fields: Sequence[bytes]) -> list[bytes]:
 
 
 def _signature(key: _Key, fields: Sequence[bytes], names: Sequence[bytes], text_digest: bytes, time_s: int) -> bytes:
-    """Return a field, with its line end."""
+    """Return one `DKIM-Signature:` field, with its line end."""
     lines = [
         f"DKIM-Signature: v=1; a={key.algorithm}; c=relaxed/relaxed;",
         f"d={key.key.domain}; s={key.key.selector}; t={time_s};",
@@ -145,7 +146,7 @@ def _signature(key: _Key, fields: Sequence[bytes], names: Sequence[bytes], text_
 
 
 def _filled(start: str, names: Sequence[str]) -> list[str]:
-    """Return a tag whose value is a list, in lines."""
+    """Return the lines of a tag whose value is the colon-separated list `names`."""
     lines = [start]
     for name in names:
         if len(lines[-1]) + len(name) > _LINE_CHARS:

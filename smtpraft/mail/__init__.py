@@ -1,1 +1,1 @@
-"""The syntax of mail, as all parts share it: addresses, domains and line ends."""
+"""Mail syntax shared by all parts: addresses, domains, headers and line ends."""

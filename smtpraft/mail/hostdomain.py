@@ -1,4 +1,4 @@
-"""The domain that completes an address without one, such as cron's `root`.
+"""Finds the domain that is added to an address without one, such as cron's `root`.
 
 Standard library only: every call of `sendmail` imports it.
 """
@@ -10,18 +10,18 @@ import socket
 from pathlib import Path
 from typing import Final
 
-HOSTNAME_DEFAULT: Final = "localhost"  # the default of `smtp.hostname`: nobody has chosen a name
-MAILNAME_FILE: Final = "/etc/mailname"  # Debian Policy §11.6: the name that all programs of the machine use
+HOSTNAME_DEFAULT: Final = "localhost"  # the default of `smtp.hostname`, meaning that it is not set
+MAILNAME_FILE: Final = "/etc/mailname"  # Debian Policy §11.6: the mail name for all programs on the machine
 
 _LABEL: Final = r"[A-Za-z0-9_](?:[A-Za-z0-9_-]*[A-Za-z0-9_])?"
 _DOMAIN: Final = re.compile(rf"{_LABEL}(?:\.{_LABEL})*")
 
 
 def host_domain(hostname: str = HOSTNAME_DEFAULT) -> str:
-    """Return the mail domain of this machine.
+    """Return this machine's mail domain.
 
-    That is `hostname`, the setting `smtp.hostname`, if somebody has chosen it; else the name in /etc/mailname; else the
-    machine's own name, whole if it is known. That last step may wait for DNS: call this before an event loop serves.
+    That is `hostname` (the setting `smtp.hostname`) if it is set, else the name in /etc/mailname, else the machine's
+    name, fully qualified if possible. The last step may block on DNS, so call this before an event loop serves.
     """
     if hostname != HOSTNAME_DEFAULT and _DOMAIN.fullmatch(hostname):
         return hostname
@@ -38,7 +38,7 @@ def host_domain(hostname: str = HOSTNAME_DEFAULT) -> str:
 
 
 def _whole_name(name: str) -> str:
-    """Return what `hostname --fqdn` prints, "" if that is no whole name either."""
+    """Return the name that `hostname --fqdn` prints, or "" if that is not fully qualified either."""
     try:
         found = socket.getaddrinfo(name, None, type=socket.SOCK_STREAM, flags=socket.AI_CANONNAME)
     except (OSError, UnicodeError):

@@ -1,7 +1,7 @@
-"""CRLF for texts whose lines end otherwise: what `sendmail` reads, and what clients of the own network send after DATA.
+"""Normalises line ends to CRLF, for the input of `sendmail` and for DATA from clients on the local network.
 
-LF ends a line, with CRs before it or without. A CR elsewhere becomes a space: programs draw progress bars with it, and
-as a line's end it would let text that was checked for LF alone add a header field.
+LF ends a line, with or without CRs before it. Any other CR becomes a space. Programs draw progress bars with it, and
+treating it as a line end would allow header injection through text that was only checked for LF.
 """
 
 from __future__ import annotations
@@ -9,20 +9,20 @@ from __future__ import annotations
 import re
 from typing import Final
 
-_PIECE_BYTES: Final = 64 * 1024  # a substitution takes some 200 bytes of memory for each match
+_PIECE_BYTES: Final = 64 * 1024  # a substitution takes about 200 bytes of memory per match
 _NOT_CR: Final = re.compile(rb"[^\r]")
-_STRAY: Final = re.compile(rb"\r(?<!\r\r)\r*+(?!\n)")  # tried once for each run of CRs, not from each CR of it
+_STRAY: Final = re.compile(rb"\r(?<!\r\r)\r*+(?!\n)")  # tried once per run of CRs, not once per CR
 _REVERSED: Final = re.compile(rb"(?<=\n)\r++(?!\n)")
 _LINE_END: Final = re.compile(rb"\r*+\n")
-# A dot that begins a line was added by the client, if it ended the line before with CRLF (RFC 5321 §4.5.2). After LF
-# alone some programs add one to each dot, others never: two dots are taken for one, one dot for itself.
+# After CRLF, a leading dot is dot-stuffing (RFC 5321 §4.5.2). After a bare LF some programs stuff dots and others do
+# not, so two dots become one and a single dot stays.
 _LINE_END_AND_DOT: Final = re.compile(rb"\r++\n\.?|\n(?:\.(?=\.))?")
 
 
 def crlf(text: bytes) -> bytes:
     """Return `text` with CRLF at the end of every line, and no other CR or LF.
 
-    LF and CR in the wrong order end a line too: a blank in the place of that CR would join a field to the last one.
+    LF CR also counts as one line end: turning that CR into a space would join a field to the previous one.
     """
     pieces: list[bytes] = []
     start = 0
@@ -37,12 +37,12 @@ def crlf(text: bytes) -> bytes:
 
 
 def crlf_unstuffed(text: bytes) -> bytes:
-    """As `crlf`, and without the dots that a client added for SMTP."""
+    """Like `crlf`, but also remove SMTP dot-stuffing."""
     return _LINE_END_AND_DOT.sub(b"\r\n", _STRAY.sub(b" ", text))
 
 
 def undecided(text: bytes) -> bytes:
-    """Return the end of `text` that `crlf_unstuffed` can only read with what follows it; of several CRs, one."""
+    """Return the suffix of `text` that `crlf_unstuffed` cannot convert without more input. Several CRs count as one."""
     if text.endswith(b"\r"):
         return b"\r"
     for end in (b"\n", b"\n."):

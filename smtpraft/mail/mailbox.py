@@ -1,7 +1,7 @@
-"""Mail addresses as text: one form of a domain for every comparison, and repair of what old programs write.
+"""Splits, canonicalises and repairs mail addresses and domains.
 
-Used by both doors of mail (the SMTP server, `smtpraft sendmail`), by delivery and by the check of the configuration.
-Standard library only, but for `idna`, which is loaded at the first domain beyond ASCII: `sendmail` starts in no time.
+The SMTP server, `smtpraft sendmail`, delivery and the configuration check all use it. To keep `sendmail`'s start fast
+it imports only the standard library; `idna` is loaded for the first non-ASCII domain.
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ from typing import Final
 DOMAIN_CHARS_MAX: Final = 255  # RFC 5321 §4.5.3.1.2
 LABEL_CHARS_MAX: Final = 63  # RFC 1035 §2.3.4
 LOCAL_PART_CHARS_MAX: Final = 256  # four times RFC 5321 §4.5.3.1.1; normalising is quadratic in a run of accents
-CACHED_MAX: Final = 4096  # entries of each cache; text beyond the limits above is never cached
+CACHED_MAX: Final = 4096  # entries per cache; text over the limits above is never cached
 
 
 def or_beyond_ascii(ascii_class: str) -> str:
-    """Return a regular expression for one character: one of `ascii_class`, or any from U+00A0 on (RFC 6531 §3.3).
+    """Return a pattern for one character that is in `ascii_class` or is U+00A0 or above (RFC 6531 §3.3).
 
-    The class is negated: `re` takes milliseconds to compile each class that holds the range up to U+10FFFF.
+    It is a negated class, because `re` takes milliseconds to compile a class with a range up to U+10FFFF.
     """
     is_member = re.compile(ascii_class).match
     return "[^" + "".join(f"\\x{code:02x}" for code in range(0xA0) if not is_member(chr(code))) + "]"
@@ -44,18 +44,18 @@ _QUOTABLE: Final = re.compile(or_beyond_ascii("[A-Za-z0-9!#$%&'*+/=?^_`{|}~. -]"
 _AROUND: Final = (
     "<> \t\u00a0\u00ad\u200b\u200c\u200d\u200e\u200f\u202a\u202b\u202c\u202d\u202e\u2060\u2066\u2067\u2068\u2069\ufeff"
 )
-"""Brackets and blanks; those that nobody sees come along when an address is copied from a page or a table."""
-_WRAPPED: Final = re.compile(  # with a whole domain: `"a@b"` alone is the name of somebody here
+"""Characters stripped around an address. The invisible ones come from copying it out of a web page or spreadsheet."""
+_WRAPPED: Final = re.compile(  # needs a dotted domain: `"a@b"` alone is a quoted local part
     rf"""(?:mailto:)?(?P<quote>["']?)(?P<address>{_DOT_STRING.pattern}@{LABEL_CHARACTER}+\.{_DOMAIN.pattern})(?P=quote)""",
     re.IGNORECASE,
 )
 
 
 def canonical_domain(domain: str) -> str:
-    """Return the form in which domains are compared: lower case, A-labels (RFC 5890), no final dot.
+    """Return the form in which domains are compared: lower case, A-labels (RFC 5890), no trailing dot.
 
-    An address literal (RFC 5321 §4.1.3) has one form, too. A name that has no A-labels, or is too long to be a domain,
-    is only lowered: it must still match a route for all, and the next server may refuse it.
+    Address literals (RFC 5321 §4.1.3) are normalised too. A name that is too long or has no A-label form is only
+    lower-cased: it must still match the `*` route, and the next server may refuse it.
     """
     if len(domain) > DOMAIN_CHARS_MAX or (domain.isascii() and not domain.startswith("[")):
         return domain.removesuffix(".").lower()
@@ -70,11 +70,11 @@ def _converted(domain: str) -> str:
 
 
 def _a_labels(domain: str) -> str:
-    """Return `domain` mapped by UTS #46 and written in A-labels; "" if it has no such form.
+    """Return `domain` mapped by UTS #46 and written in A-labels, or "" if it has no such form.
 
-    `idna.encode` and the codec of the standard library take milliseconds for a long name, and any client can send
-    one in each command. Their checks of what a registry may hand out (RFC 5891 §4.2.3) are left to the DNS, as
-    RFC 5891 §5.4 mostly allows for a look-up; domains that fail them, such as those with emoji, are in use.
+    `idna.encode` and the standard library's codec take milliseconds for a long name, and a client can send one in every
+    command. Their registration checks (RFC 5891 §4.2.3) are skipped, as RFC 5891 §5.4 mostly allows for lookups.
+    Domains that fail those checks, such as emoji domains, are in use.
     """
     import idna
 
@@ -105,18 +105,18 @@ def _a_label(label: str) -> str:
 
 
 def _has_valid_joiners(label: str) -> bool:
-    """True if each zero-width joiner and non-joiner stands where a script needs it (RFC 5892 Appendix A.1, A.2)."""
+    """True if every zero-width joiner and non-joiner is in a valid context (RFC 5892 Appendix A.1, A.2)."""
     from idna.core import valid_contextj
 
     try:
         return all(valid_contextj(label, joiner.start()) for joiner in _JOINER.finditer(label))
-    except ValueError:  # beside a character that this Python's Unicode tables lack
+    except ValueError:  # next to a character that is missing from this Python's Unicode tables
         return False
 
 
 def _punycode(label: str) -> str:
-    """Return `label.encode("punycode")` (RFC 3492 §6.3), without that codec's pass over the label for each letter."""
-    places = [place for place, letter in enumerate(label) if letter < "\x80"]  # of the letters written so far
+    """Return `label.encode("punycode")` (RFC 3492 §6.3), without that codec's pass over the label per character."""
+    places = [place for place, letter in enumerate(label) if letter < "\x80"]  # positions encoded so far
     written = "".join([label[place] for place in places]) + ("-" if places else "")
     last_code, last_index, bias, damping = 0x80, -1, 72, 700
     for code, place in sorted(zip(map(ord, label), range(len(label)), strict=True))[len(places) :]:
@@ -129,7 +129,7 @@ def _punycode(label: str) -> str:
             written += _DIGITS[threshold + digit]
             step += 36
         written += _DIGITS[rest]
-        delta //= damping  # the bias follows the size of the deltas (§6.1)
+        delta //= damping  # bias adaptation (§6.1)
         delta += delta // len(places)
         bias = 0
         while delta > 455:
@@ -161,16 +161,16 @@ def split(address: str) -> tuple[str, str]:
 
 
 def unquoted(local_part: str) -> str:
-    """Return the name that a local part stands for: `"a\\"b"` is `a"b`."""
+    r"""Return a local part without its quoting: `"a\\"b"` becomes `a"b`."""
     if len(local_part) > 1 and local_part[0] == '"' and local_part[-1] == '"':
         return "".join(_QUOTED_PAIR.split(local_part[1:-1]))
     return local_part
 
 
 def canonical_address(address: str) -> str:
-    """Return the form in which addresses of the domains served here are compared: there, `Anna@` and `anna@` are one.
+    """Return the form in which addresses of local domains are compared, so that `Anna@` equals `anna@`.
 
-    Of another domain's addresses only that domain knows (RFC 5321 §2.4).
+    Do not use it for other domains: only the domain itself may interpret a local part (RFC 5321 §2.4).
     """
     return _cached_address(address) if len(address) <= LOCAL_PART_CHARS_MAX else _canonical_address(address)
 
@@ -185,20 +185,19 @@ _cached_address: Final = lru_cache(maxsize=CACHED_MAX)(_canonical_address)
 
 
 def canonical_local_part(local_part: str) -> str:
-    """Return the name of a mailbox served here: unquoted, in NFC and lower case. One that is too long skips NFC."""
+    """Return the local part of a local address unquoted, in NFC and in lower case. An overlong one skips NFC."""
     name = unquoted(local_part)
     return (unicodedata.normalize("NFC", name) if len(name) <= LOCAL_PART_CHARS_MAX else name).lower()
 
 
 def repaired(address: str) -> str:
-    """Return the address of RFC 5321 that an old program or a device means by `address`, with a domain or without.
+    """Return the RFC 5321 address, with or without a domain, that an old program or device means by `address`.
 
-    Spaces, angle brackets and quotes around it go, `mailto:` before it, and a dot after the domain. A local part with
-    dots where none may be, as telephone companies once gave them out (`try..this.@example.net`), or with spaces, gets
-    the quotes that it needs.
+    Surrounding spaces, angle brackets and quotes are removed, as are `mailto:` and a trailing dot. A local part is
+    quoted if it has spaces or misplaced dots, such as some phone carriers once issued (`try..this.@example.net`).
 
     Raises:
-        ValueError: no single address is recognisable.
+        ValueError: `address` is not recognisable as a single address.
     """
     text = address.strip(_AROUND)
     if wrapped := _WRAPPED.fullmatch(text):
@@ -214,5 +213,5 @@ def repaired(address: str) -> str:
 
 
 def complete(address: str, domain: str) -> str:
-    """Return `address` with `domain`, if it has none of its own: `root` is `root@domain`."""
+    """Return `address` with `domain` added if it has none: `root` becomes `root@domain`."""
     return address if split(address)[1] else f"{address}@{domain}"

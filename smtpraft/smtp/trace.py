@@ -1,13 +1,13 @@
-"""The `Received:` line (RFC 5321 §4.4, RFC 3848, RFC 6531 §4.3), and counting those of others to find loops.
+"""Writes our `Received:` field (RFC 5321 §4.4, RFC 3848, RFC 6531 §4.3), and counts existing ones to detect loops.
 
 Received: from client.example ([192.0.2.1])
         by mx1.example.org (smtpraft) with ESMTPS (TLSv1.3 TLS_AES_256_GCM_SHA384) id 5f1c09e2-12
         for <user@example.net>; Thu, 26 Nov 2026 12:00:00 +0000
 
-The id is the transaction's, unique on this node: the queue id is born with the commit, and these bytes are part of what
-is committed. The log line of the acceptance names both. `for` appears only with a single recipient, so that nobody
-learns of the others, and only if its address is ASCII: this line must not make an ASCII message one that servers
-without SMTPUTF8 or 8BITMIME do not take. `Return-Path:` is the final delivery's to add.
+The id identifies the transaction on this node. It cannot be the queue id, which is assigned when these bytes commit;
+the log line of the acceptance has both. `for` appears only with a single recipient, so that it discloses no others.
+That address must be ASCII, or the field would make an ASCII message need SMTPUTF8 or 8BITMIME. `Return-Path:` is added
+at final delivery.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ from typing import Final
 
 from smtpraft.mail.header import section_of
 
-HEADER_BYTES_SCANNED: Final = 128 * 1024  # a loop adds its lines on top; Postfix looks at 100 KiB of header
+HEADER_BYTES_SCANNED: Final = 128 * 1024  # a loop adds its lines at the top; Postfix reads 100 KiB of header
 _BLOCKS_SCANNED: Final = 4
 _NOT_IN_TRACE: Final = re.compile(r"[^A-Za-z0-9._:\[\]-]")
 
 
 class DateLine:
-    """RFC 5322 dates, made once a second."""
+    """Formats RFC 5322 dates, caching the text for the current second."""
 
     __slots__ = ("_second", "_text")
 
@@ -36,13 +36,13 @@ class DateLine:
         """Return the date of a POSIX time, in UTC: the nodes of a cluster need not share a time zone."""
         second = int(time_s)
         if second != self._second:
-            self._text = email.utils.formatdate(second)[:-5] + "+0000"  # "-0000" would say "zone unknown"
+            self._text = email.utils.formatdate(second)[:-5] + "+0000"  # "-0000" would mean "zone unknown"
             self._second = second
         return self._text
 
 
 def protocol_of(*, is_extended: bool, is_utf8: bool, is_secure: bool, has_login: bool) -> str:
-    """Return the registered name of how a message came. HELO has but one: it knows no extensions."""
+    """Return the protocol name for the `with` clause (RFC 3848). After HELO it is always SMTP."""
     if not (is_extended or is_utf8):
         return "SMTP"
     return ("UTF8SMTP" if is_utf8 else "ESMTP") + "S" * is_secure + "A" * has_login
@@ -59,9 +59,9 @@ def received_line(
     date: str,
     tls: str = "",
 ) -> bytes:
-    """Return a folded `Received:` line. `recipient` is "" if there are several; `tls` is version and cipher.
+    """Return a folded `Received:` field. `recipient` is "" if there are several; `tls` is the version and cipher.
 
-    `helo` is the client's claim: what could leave its place in the line is replaced by `?`.
+    `helo` is untrusted: characters that could break out of the clause are replaced by `?`.
     """
     claimed = _NOT_IN_TRACE.sub("?", helo)
     names_recipient = recipient != "" and recipient.isascii()
@@ -82,7 +82,7 @@ def count_received(content: list[bytes]) -> int:
 
 
 def missing_fields(content: list[bytes], date: str, message_id: str) -> bytes:
-    """Return the fields that every message has, and this one lacks (RFC 6409 §8.1, §8.2)."""
+    """Return the `Date:` and `Message-ID:` fields that the message lacks (RFC 6409 §8.1, §8.2)."""
     header = b"\n" + section_of(content[:_BLOCKS_SCANNED], HEADER_BYTES_SCANNED).lower()
     missing = b""
     if b"\ndate:" not in header:

@@ -1,1 +1,1 @@
-"""`smtpraft sendmail`, also as /usr/sbin/sendmail, mailq and newaliases: what programs have called for decades."""
+"""`smtpraft sendmail`: the traditional interface, also installed as /usr/sbin/sendmail, mailq and newaliases."""

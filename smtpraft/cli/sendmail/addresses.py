@@ -1,8 +1,8 @@
-"""Address lists as people and old programs write them, in To, Cc and Bcc and on the command line.
+"""A lenient parser for the address lists in To, Cc and Bcc and on the command line.
 
-Every address is read by itself: a stray comma, a semicolon, an odd name or a missing quote takes nobody else's mail
-away. What cannot be read is returned, too, so that somebody can be told; no address is ever guessed. The standard
-library's reader gives up on the whole list, differently from one release of Python to the next.
+Each address is parsed on its own, so a stray comma, a semicolon, an odd name or a missing quote does not affect the
+others. Unparsable pieces are returned for the caller to report; an address is never guessed. The standard library's
+parser rejects the whole list instead, in ways that differ between Python releases.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from smtpraft.mail.mailbox import canonical_domain, repaired, split
 
-_QUOTED: Final = r'"(?:[^"\\]|\\.){0,1000}+"'  # bounded: a quote that is never closed costs a look at what follows
+_QUOTED: Final = r'"(?:[^"\\]|\\.){0,1000}+"'  # bounded, because each unclosed quote scans ahead
 _TOKEN: Final = re.compile(
     rf"""
       (?P<quoted>{_QUOTED})
@@ -28,16 +28,16 @@ _TOKEN: Final = re.compile(
 )
 _LABEL: Final = r"[A-Za-z0-9_](?:[A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?"  # RFC 1035 §2.3.4
 _DOMAIN: Final = re.compile(rf"(?=.{{1,255}}\Z){_LABEL}(?:\.{_LABEL})*|\[[0-9A-Za-z:.]+\]")
-_LOCAL_PART_BYTES_MAX: Final = 255  # as a node has it
+_LOCAL_PART_BYTES_MAX: Final = 255  # the same limit as the SMTP server's
 _WORD_CHARS_MAX: Final = 1024  # twice the longest address
 _ROUTE: Final = re.compile(r"(?:@[^:]*|mailto):", re.IGNORECASE)  # RFC 5321 §4.1.2: a source route is ignored
-_UNCLOSED_MAX: Final = 3  # then a parenthesis is a character: each unclosed one costs a look at all that follows
+_UNCLOSED_MAX: Final = 3  # each unclosed "(" scans the rest of the text, so later ones count as plain text
 _NOBODY: Final = re.compile(r"undisclosed[- ]recipients?|\"undisclosed[- ]recipients?:?;?\"(?:@.*)?", re.IGNORECASE)
-"""A group without members, and what programs made of it that took it for an address."""
+"""The empty group `undisclosed-recipients:;`, and the forms in which programs have turned it into an address."""
 
 
 class ParsedAddresses(NamedTuple):
-    """An address and its place in the text, without name or brackets. `root` has no domain."""
+    """An address and its offsets in the text, without display name or brackets. It may lack a domain, as `root` does."""
 
     start: int
     end: int
@@ -49,13 +49,13 @@ class _Word(NamedTuple):
     end: int
     text: str
     plain: bool
-    """False if it is only a quoted string or an encoded word: a name, unless a domain follows."""
+    """False for a lone quoted string or encoded word, which is a display name unless a domain follows."""
 
 
 def read_list(text: str, offset: int = 0) -> tuple[list[ParsedAddresses], list[str]]:
-    """Return the addresses in `text`, in order, and the pieces that should be addresses and cannot be read as one.
+    """Return the addresses in `text`, in order, and the pieces that could not be parsed as addresses.
 
-    Groups, comments, source routes and empty places are passed over. `offset` is added to all places.
+    Group names, comments, source routes and empty list items are skipped. `offset` is added to all offsets.
     """
     found: list[ParsedAddresses] = []
     unreadable: list[str] = []
@@ -72,7 +72,7 @@ def read_list(text: str, offset: int = 0) -> tuple[list[ParsedAddresses], list[s
         elif words and not _NOBODY.fullmatch(piece):
             addresses = [_read_word(word, offset) for word in words]
             if len(words) > 1 and not all("@" in word.text for word in words):
-                addresses = [None]  # `Joe Smith` is nobody; in `Joe Smith joe@x` a bracket, or a quote, is missing
+                addresses = [None]  # `Joe Smith` is not an address; `Joe Smith joe@x` lacks brackets or quotes
             if None in addresses:
                 unreadable.append(piece)
             found.extend(address for address in addresses if address is not None)
@@ -105,7 +105,7 @@ def read_list(text: str, offset: int = 0) -> tuple[list[ParsedAddresses], list[s
 
 
 def _add(words: list[_Word], word: _Word) -> None:
-    """Append `word`, or make it part of the last one: nothing is between them, or blanks beside an @."""
+    """Append `word`, or merge it into the previous word if they touch or only blanks next to an @ separate them."""
     last = words[-1] if words else None
     if last is not None and (last.end == word.start or last.text.endswith("@") or word.text.startswith("@")):
         text = last.text + word.text if len(last.text) <= _WORD_CHARS_MAX else last.text  # too long to be an address
@@ -115,7 +115,7 @@ def _add(words: list[_Word], word: _Word) -> None:
 
 
 def _comment_end(text: str, start: int) -> int:
-    """Return where the comment that begins at `start` ends, 0 if it never does. Comments nest (RFC 5322 §3.2.2)."""
+    """Return the end of the comment that begins at `start`, or 0 if it is unclosed. Comments nest (RFC 5322 §3.2.2)."""
     depth = 0
     for match in re.compile(r"\\.|[()]", re.DOTALL).finditer(text, start):
         depth += {"(": 1, ")": -1}.get(match[0], 0)
@@ -157,12 +157,13 @@ def _read_angle(content: str, start: int, found: list[ParsedAddresses], unreadab
 
 
 def mailbox(text: str) -> str:
-    """Return the address that `text` is, its domain in ASCII; "" if it is none.
+    """Return `text` as an address with an ASCII domain, or "" if it is not a valid address.
 
-    One that a node would refuse is none: for its sake nobody else would get the message.
+    An address that a node would refuse counts as invalid, because that refusal would stop the message for all
+    recipients.
     """
     try:
-        text.encode()  # what was not UTF-8 is a name in nobody knows which character set
+        text.encode()  # fails if the input was not UTF-8, and then its charset is unknown
         address = repaired(text)
     except ValueError:
         return ""

@@ -1,10 +1,10 @@
-"""/etc/aliases: who reads the mail of `root` and of other names of this machine (aliases(5), Debian Policy §11.6).
+"""Expands local names such as `root` through /etc/aliases (aliases(5), Debian Policy §11.6).
 
-    root: ann@example.org, joe      every name without a domain that a program writes to is looked up, and these again
-    webmaster: root                 lines that begin with blanks go on with the one before; # begins a comment
+    root: ann@example.org, joe      every recipient without a domain is looked up, recursively
+    webmaster: root                 a line that begins with white space continues the last; # begins a comment
 
-Commands, files and `:include:` need a server's own delivery and are passed over. The file is read for each message, so
-`newaliases` has nothing to do.
+Commands, files and `:include:` need local delivery and are ignored. The file is read for each message, so `newaliases`
+has nothing to do.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _DELIVERY: Final = re.compile(r'\s*"?\s*(?:[|/]|:include:)')
 
 
 def read_aliases(path: Path = FILE) -> dict[str, list[str]]:
-    """Return the addresses that each name, in lower case, stands for; nothing if there is no such file."""
+    """Return the addresses of each alias, by its name in lower case. The result is empty if the file is unreadable."""
     try:
         text = path.read_text("utf-8", "surrogateescape")
     except OSError:
@@ -37,7 +37,7 @@ def read_aliases(path: Path = FILE) -> dict[str, list[str]]:
 
 
 def expanded(addresses: Iterable[str], aliases: Mapping[str, list[str]]) -> list[str]:
-    """Return who gets the mail for `addresses`, each once. A name that leads back to itself stays."""
+    """Return `addresses` with aliases expanded and duplicates removed. An alias that leads back to itself is kept."""
 
     def resolve(address: str, through: frozenset[str]) -> Iterator[str]:
         name = address.lower()

@@ -1,7 +1,7 @@
-"""`sendmail -bs`: a program speaks SMTP with a node over stdin and stdout, as Symfony and Laravel do.
+"""`sendmail -bs`: relays an SMTP session between stdin and stdout and a node. Symfony and Laravel use it.
 
-What the program says goes to the node as it is, and the node's replies come back: the node's rules for clients of its
-own machine hold. One thing is mended: who ends the first line with LF alone ends all lines so, and the node gets CRLF.
+Commands and replies pass through unchanged, so the node's rules for local clients apply. The one exception: if the
+program's first line ends in a bare LF, all its line ends are converted to CRLF.
 """
 
 from __future__ import annotations
@@ -24,10 +24,10 @@ _LAST_WORDS: Final = re.compile(rb"(?:\A|\n)(?:221|421)[^\n]*\n\Z")
 
 
 def converse(servers: Sequence[SubmissionServer], source: int, target: int) -> None:
-    """Connect the descriptors `source` and `target` with the first of `servers` that serves, until the session is over.
+    """Relay a session between the descriptors `source` and `target` and the first of `servers` that greets.
 
     Raises:
-        CommandError: no server does, or it went away in the middle.
+        CommandError: no server is available, or the server closed the connection early.
     """
     if _is_from_network(source):
         _write(target, b"421 4.7.0 sendmail -bs speaks with programs of this machine only\r\n")
@@ -52,7 +52,7 @@ def converse(servers: Sequence[SubmissionServer], source: int, target: int) -> N
 
 
 def _is_from_network(descriptor: int) -> bool:
-    """True if a stranger may be at the other end, as under inetd: a node lets its own machine send to anybody."""
+    """True if `descriptor` is a network socket, as under inetd. A remote client must not get local relay rights."""
     if not stat.S_ISSOCK(os.fstat(descriptor).st_mode):
         return False
     with socket.socket(fileno=os.dup(descriptor)) as source:
@@ -60,8 +60,8 @@ def _is_from_network(descriptor: int) -> bool:
 
 
 def _relay(server: socket.socket, source: int, target: int) -> bool:
-    """Copy both ways until the server closes; return whether that was to be expected."""
-    server.settimeout(None)  # both sides have time limits of their own
+    """Copy data both ways until the server closes. Return whether the session ended normally."""
+    server.settimeout(None)  # both sides have their own timeouts
     ended = threading.Event()
 
     def forward() -> None:
@@ -70,9 +70,9 @@ def _relay(server: socket.socket, source: int, target: int) -> bool:
             while data := os.read(source, _BLOCK_BYTES):
                 server.sendall(lines.sent(data))
             ended.set()
-            server.shutdown(socket.SHUT_WR)  # the server answers what it has, and closes
+            server.shutdown(socket.SHUT_WR)  # the server answers the pending commands, and closes
         except OSError:
-            return  # the server is gone, which the other direction sees
+            return  # the server is gone; the receiving side notices that too
 
     threading.Thread(target=forward, name="stdin", daemon=True).start()
     last = b""
@@ -86,14 +86,14 @@ def _relay(server: socket.socket, source: int, target: int) -> bool:
 
 
 class _Lines:
-    """Line ends of a program, as they are sent. Its first one tells how all are meant."""
+    """Converts a program's line ends to CRLF if its first line ends in a bare LF."""
 
     def __init__(self) -> None:
         self._bare: bool | None = None
         self._last = b""
 
     def sent(self, data: bytes) -> bytes:
-        """Return the next piece as the server gets it."""
+        """Return the next piece of input in the form to send."""
         last, self._last = self._last, data[-1:]
         if self._bare is None and (end := data.find(b"\n")) >= 0:
             self._bare = (data[end - 1 : end] if end else last) != b"\r"

@@ -1,11 +1,11 @@
-"""Mail that no node takes now stays on this machine's disk until one does: exit status 75 of sendmail(8) means that.
+"""Keeps mail on the local disk until a node accepts it, as exit status 75 of sendmail(8) promises.
 
-PHP's mail() takes that status for success, and cron for nothing: what is not kept then is lost.
+PHP's mail() treats that status as success and cron ignores it, so a message that is not kept would be lost.
 
-    /var/spool/smtpraft     made by the package smtpraft-sendmail, mode 1733: everybody adds, root alone sees and sends.
-                            Without it nothing is kept.
-    NAME.mail               {"sender": …, "recipients": […]} in one line, then the message
-    NAME.refused            the same, if neither its recipients nor its sender could be reached: somebody must look
+    /var/spool/smtpraft     created by the package smtpraft-sendmail with mode 1733: anyone can add a file, and
+                            only root can list and send them. Without this directory nothing is kept.
+    NAME.mail               {"sender": …, "recipients": […]} on one line, then the message
+    NAME.refused            the same, if it could be neither sent nor bounced; needs an operator
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ from smtpraft.cli.sendmail.submission import submit
 from smtpraft.client.exits import CommandError, Exit
 
 DIRECTORY: Final = Path("/var/spool/smtpraft")
-_BYTES_MAX: Final = 1 << 31  # as smtp.max_message_bytes
+_BYTES_MAX: Final = 1 << 31  # the highest value of smtp.max_message_bytes
 
 
 def keep(mail: Mail) -> bool:
-    """Write `mail` to disk; return False if this machine keeps none, or cannot."""
+    """Write `mail` to the maildrop directory. Return False if the directory is missing or the write fails."""
     name = DIRECTORY / f"{time.time_ns():x}.{os.getpid()}"
     envelope = json.dumps({"sender": mail.sender, "recipients": mail.recipients}).encode()
     try:
@@ -38,7 +38,7 @@ def keep(mail: Mail) -> bool:
             file.flush()
             os.fsync(file.fileno())
             os.rename(name, f"{name}.mail")
-            os.fsync(file.fileno())  # the new name too; only root may open the directory, to sync that
+            os.fsync(file.fileno())  # for the rename: only root may open the directory to sync it
     except OSError:
         name.unlink(missing_ok=True)
         return False
@@ -46,7 +46,7 @@ def keep(mail: Mail) -> bool:
 
 
 def waiting() -> list[Path]:
-    """Return the files of kept messages, oldest first; none for users who may not see them."""
+    """Return the files of kept messages, oldest first. The list is empty for users who may not read the directory."""
     try:
         return sorted(DIRECTORY.glob("*.mail"))
     except OSError:
@@ -54,15 +54,16 @@ def waiting() -> list[Path]:
 
 
 def send_kept(servers: Sequence[SubmissionServer], domain: str) -> None:
-    """Send what is kept. Whoever cannot get a message is named to its sender.
+    """Send the kept messages. A message that is refused is bounced to its sender.
 
     Raises:
-        CommandError: TEMPFAIL: no node takes mail yet. DATA: a file is no message, or can go neither on nor back.
+        CommandError: TEMPFAIL if no node accepts mail yet; DATA if a file is invalid, or can be neither sent nor
+            bounced.
     """
     problems = []
     for path in waiting():
         try:
-            # Anybody may have put anything there: no link is followed, no pipe waited for.
+            # Any user can create files here, so do not follow links or block on a pipe.
             with open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
                 fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 about = os.fstat(file.fileno())
@@ -87,7 +88,7 @@ def send_kept(servers: Sequence[SubmissionServer], domain: str) -> None:
 
 
 def _forward(mail: Mail, servers: Sequence[SubmissionServer], domain: str, kept_ms: int) -> str:
-    """Send one message, or the notice that it is refused to its sender; return why neither is possible, "" if one was.
+    """Send one message, or its bounce if it is refused. Return "" if either worked, otherwise the reason.
 
     Raises:
         CommandError: TEMPFAIL.
@@ -110,7 +111,7 @@ def _refusal(mail: Mail, servers: Sequence[SubmissionServer], domain: str) -> st
 
 
 def _notice(mail: Mail, reason: str, domain: str, kept_ms: int) -> Mail | None:
-    """Return what tells the sender of `mail` that it is refused; None if it has none."""
+    """Return the bounce for a refused `mail`, or None if it has no usable sender."""
     from smtpraft.delivery.attempt import Answer, Verdict
     from smtpraft.delivery.bounce import Returned, Undelivered, notification
 

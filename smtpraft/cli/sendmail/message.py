@@ -1,7 +1,7 @@
-"""What a program pipes to sendmail becomes a whole message: its recipients found, its header completed, its lines CRLF.
+"""Turns the text piped to sendmail into a complete message: finds recipients, completes the header, ends lines in CRLF.
 
-Programs pipe anything: a text without a header, an mbox `From ` line before it, addresses without a domain, a last line
-without an end. What the receiver needs and the program left out is added; what was secret (Bcc) is taken out.
+The input may lack a header, begin with an mbox `From ` line, have addresses without a domain, or lack the last line
+end. Missing required fields are added, and Bcc is removed.
 """
 
 from __future__ import annotations
@@ -30,16 +30,16 @@ _NEARLY_MBOX: Final = re.compile(rb">?From .*\n(?=[!-9;-~]+:)")
 _BLANK_LINE: Final = re.compile(rb"\n[ \t][^\S\n]*+(?=\n)")
 _BOM: Final = re.compile(codecs.BOM_UTF8)
 _DROPPED: Final = frozenset((b"bcc", b"resent-bcc", b"return-path", b"content-length"))
-"""Bcc is secret; the others are the last server's to write (RFC 5321 §4.4) and not true any more."""
+"""Bcc is confidential. The others are out of date, and only final delivery may add them (RFC 5321 §4.4)."""
 _RECIPIENTS: Final = (b"to", b"cc", b"bcc")
 _PEOPLE: Final = frozenset((b"from", b"sender", b"reply-to", b"to", b"cc"))
 _TRACE: Final = frozenset((b"received", b"return-path"))
-_WORD_BYTES_MAX: Final = 45  # of text, in an encoded word of 75 characters (RFC 2047 §2)
+_WORD_BYTES_MAX: Final = 45  # the text that fits an encoded word of 75 characters (RFC 2047 §2)
 
 
 @dataclass(frozen=True, slots=True)
 class Mail:
-    """What is to be sent. `content` has CRLF at every line's end, addresses have domains, `sender` may be ""."""
+    """A message ready to send. Its lines end in CRLF, and its addresses have domains. `sender` may be ""."""
 
     sender: str
     recipients: tuple[str, ...]
@@ -48,17 +48,17 @@ class Mail:
 
 @dataclass(frozen=True, slots=True)
 class Author:
-    """Who sends, as far as the command line and the machine know."""
+    """The sender's identity, from the command line and the system."""
 
     address: str
-    """Of the user who runs the program."""
+    """The address of the user who runs the program."""
     domain: str
-    """It completes addresses without one."""
+    """The domain that is added to addresses without one."""
     sender: str | None = None
-    """As `-f` says; "" or <> for the null sender, None if it is not given."""
+    """The value of `-f`: "" or <> for the null sender, None if the option is absent."""
     name: str = ""
     aliases: Mapping[str, list[str]] | None = None
-    """Who reads the mail of names without a domain."""
+    """Maps local names to the addresses that receive their mail."""
 
 
 class _Field(NamedTuple):
@@ -73,12 +73,12 @@ class _Field(NamedTuple):
 
 
 def read_text(stream: BinaryIO, *, dot_ends: bool) -> bytes:
-    """Return what `stream` says up to its end, or with `dot_ends` up to a line with a single dot.
+    """Read `stream` to its end or, with `dot_ends`, to a line that holds a single dot.
 
-    A program that writes that line may keep the pipe open and wait, so nothing is read after it.
+    Nothing is read after that line, because the program may keep the pipe open while it waits for us to exit.
     """
     text = bytearray()
-    while block := stream.read1(_BLOCK_BYTES):  # type: ignore[attr-defined]  # BufferedReader's
+    while block := stream.read1(_BLOCK_BYTES):  # type: ignore[attr-defined]  # a BufferedReader method
         before = max(len(text) - 3, 0)
         text += block
         if dot_ends and (dot := _LONE_DOT.search(text, before)):
@@ -91,16 +91,16 @@ def read_text(stream: BinaryIO, *, dot_ends: bool) -> bytes:
 def compose(
     text: bytes, author: Author, recipients: Sequence[str], *, from_header: bool, gateway: bool = False
 ) -> tuple[Mail, list[str]]:
-    """Return the message for `recipients`, and with `from_header` for those whom its header names.
+    """Build the message for `recipients` and, with `from_header`, for the recipients in its header.
 
-    And what in the header should be an address and cannot be read as one. With `gateway` another machine made the
-    message, and its addresses are not completed.
+    Return it with the pieces of the header's recipient fields that are not valid addresses. `gateway` means that
+    another machine made the message, so its header addresses are not completed.
 
     Raises:
-        CommandError: USAGE without recipients; DATA for what cannot be sent.
+        CommandError: USAGE if there are no recipients; DATA if the message cannot be sent.
     """
     if b"\n" not in text:
-        text = text.replace(b"\r", b"\n")  # as Macs wrote it once
+        text = text.replace(b"\r", b"\n")  # classic Mac OS line ends
     fields, body = _split(crlf(text if text.endswith(b"\n") or not text else text + b"\n"))
     resent = _latest_resent(fields)
     unreadable: list[str] = []
@@ -124,12 +124,12 @@ def compose(
 
 
 def _split(text: bytes) -> tuple[list[_Field], bytes]:
-    """Return the fields of the header and the body; a text whose first line is no field has no header."""
+    """Return the header fields and the body. If the first line is not a field, the whole text is the body."""
     fields: list[_Field] = []
     start = 0
     while match := _MBOX_LINE.match(text, start) or _BOM.match(text, start):
         start = match.end()
-    if match := _NEARLY_MBOX.match(text, start):  # no date: it may be somebody's words
+    if match := _NEARLY_MBOX.match(text, start):  # no date, so it may be real text: keep it
         fields.append(_Field(b"x-mailbox-line", b"X-Mailbox-Line: " + match[0]))
         start = match.end()
     for field in header.leading_fields(text, start):
@@ -140,10 +140,10 @@ def _split(text: bytes) -> tuple[list[_Field], bytes]:
 
 
 def _latest_resent(fields: Sequence[_Field]) -> range:
-    """Return where the `Resent-` fields of the latest resending stand; an empty range if there was none.
+    """Return the indexes of the most recent block of `Resent-` fields; the range is empty if there is none.
 
-    Each resending puts its own before those of earlier ones (RFC 5322 §3.6.6): they end where one comes a second time,
-    or where a server has written its trace. `Resent-To:` twice in a row is one list.
+    Each resending prepends its own block (RFC 5322 §3.6.6). A block ends at a repeated field name or at a trace field.
+    Consecutive fields of the same name, such as two `Resent-To:`, belong to one block.
     """
     start = next((number for number, field in enumerate(fields) if field.name.startswith(b"resent-")), len(fields))
     seen: set[bytes] = set()
@@ -159,7 +159,7 @@ def _latest_resent(fields: Sequence[_Field]) -> range:
 
 
 def _from_header(fields: Sequence[_Field], resent: range, unreadable: list[str]) -> list[str]:
-    """Return whom the header names: of a message that was resent those who get it now, not those who had it before."""
+    """Return the recipients in the header. For a resent message, return only those of the latest resending."""
     prefix = b"resent-" if resent else b""
     found: list[str] = []
     for field in fields[resent.start : resent.stop] if resent else fields:
@@ -171,10 +171,10 @@ def _from_header(fields: Sequence[_Field], resent: range, unreadable: list[str])
 
 
 def named(recipients: Sequence[str]) -> list[str]:
-    """Return the recipients of the command line; one word may be a list, as MAILTO of a crontab is.
+    """Return the recipients on the command line. An argument may be a list, such as a crontab's MAILTO.
 
     Raises:
-        CommandError: DATA; one is no address.
+        CommandError: DATA; a recipient is not a valid address.
     """
     found = []
     for word in recipients:
@@ -215,7 +215,7 @@ def _completed(field: _Field, domain: str) -> _Field:
 
 
 def _with_missing(fields: list[_Field], resent: range, author: Author, sender: str) -> list[_Field]:
-    """Return the header with From, Date and Message-ID, and with those of the latest resending, if there was one."""
+    """Return the header with any missing From, Date and Message-ID added, and likewise for the latest Resent- block."""
     fields = fields.copy()
     address = sender or author.address
     for place, prefix, names in (
@@ -238,7 +238,7 @@ def _with_missing(fields: list[_Field], resent: range, author: Author, sender: s
 
 
 def _phrase(name: str) -> str:
-    """Return a display name as a header takes it (RFC 5322 §3.2.5, RFC 2047)."""
+    """Return a display name, quoted or encoded for a header field (RFC 5322 §3.2.5, RFC 2047)."""
     name = " ".join(name.split())
     if name.isascii():
         quoted = re.sub(r'(["\\])', r"\\\1", name)
@@ -253,10 +253,10 @@ def _phrase(name: str) -> str:
 
 
 def _without_nul(fields: list[_Field], body: bytes) -> tuple[list[_Field], bytes]:
-    """Return header and body with the body as quoted-printable: SMTP carries no NUL, and the text must arrive.
+    """Return header and body with the body encoded as quoted-printable, because SMTP cannot carry NUL.
 
     Raises:
-        CommandError: DATA; the body has parts, or is encoded already.
+        CommandError: DATA; the body is not text, or is already encoded.
     """
     kinds = {field.name: field.value.strip().lower() for field in fields}
     encoding = kinds.get(b"content-transfer-encoding", "8bit")

@@ -1,7 +1,7 @@
-"""The options of sendmail(8), with those of Postfix, Exim, msmtp, nullmailer and dma: one table, read as getopt does.
+"""Parses the options of sendmail(8), and those of Postfix, Exim, msmtp, nullmailer and dma, the way getopt does.
 
-argparse cannot read them: `-h 5` is a hop count there, `-q` takes a value only if it is attached, `-ti` is two options.
-What means nothing to smtpraft is taken and passed over: programs give such options by habit, and their mail must leave.
+argparse cannot: `-h 5` is a hop count, `-q` takes a value only if it is attached, and `-ti` is two options. Options
+that mean nothing to smtpraft are accepted and ignored, because programs pass them and their mail must still be sent.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from smtpraft.client.exits import CommandError, Exit
 
 
 class SendmailOption(NamedTuple):
-    """`letters` all mean the same. `value` is "" for a flag; with `attached` the value may be missing."""
+    """One option. Its `letters` are synonyms. `value` is "" for a flag; with `attached` the value is optional."""
 
     letters: str
     value: str
@@ -57,7 +57,7 @@ MODES: Final = {
     "p": "list",
     "v": "verify",
     "i": "nothing",  # /etc/aliases is read for each message
-    "h": "nothing",  # the host status database: there is none, as with Postfix
+    "h": "nothing",  # the host status database, which does not exist, as in Postfix
     "H": "nothing",
     "d": "daemon",
     "D": "daemon",
@@ -66,13 +66,13 @@ MODES: Final = {
 }
 _BY_LETTER: Final = {letter: option for option in OPTIONS for letter in option.letters}
 _EXIM_PAIRS: Final = re.compile(r"M[a-z]{1,2}|[APX]")  # `-oMr spam-scanned`: the value is the next word
-_NUMBER: Final = re.compile(r"[0-9][0-9.,smhdw-]*")  # no address: `-d 0.1`, `-q 30m`
+_NUMBER: Final = re.compile(r"[0-9][0-9.,smhdw-]*")  # a value, not an address: `-d 0.1`, `-q 30m`
 _LONG: Final = ("servers", "send-kept", "help", "version")
 
 
 @dataclass(slots=True)
 class Request:
-    """What a command line asks for."""
+    """A parsed command line."""
 
     mode: str = "send"
     recipients: list[str] = field(default_factory=list)
@@ -85,7 +85,7 @@ class Request:
     quiet: bool = False
     verbose: bool = False
     which: str = ""
-    """For a flush: "", or I, R or S and a text."""
+    """The selector of a flush: "" for all, or I, R or S followed by a text to search for."""
     notify: str = ""
     returned: str = ""
     envelope_id: str = ""
@@ -93,7 +93,7 @@ class Request:
 
 
 def read(words: Sequence[str]) -> Request:
-    """Return what `words`, the command line without the program's name, ask for.
+    """Parse `words`, the command line without the program name.
 
     Raises:
         CommandError: USAGE.
@@ -145,7 +145,7 @@ def read(words: Sequence[str]) -> Request:
 
 
 def _options(words: Sequence[str]) -> Iterator[tuple[str, str]]:
-    """Yield (letter or long name, value) for each option, and ("", word) for each other word, wherever it stands."""
+    """Yield (letter or long name, value) for each option, and ("", word) for each other argument, in any position."""
     left = list(reversed(words))
     while left:
         word = left.pop()
@@ -190,7 +190,7 @@ def _next(left: list[str], option: str) -> str:
 
 
 def _mode(letters: str) -> str:
-    if letters in ("pa", "pr", "pu", "pra", "pru"):  # Exim's orders and selections of the same list
+    if letters in ("pa", "pr", "pu", "pra", "pru"):  # Exim's variants of the queue listing
         letters = "p"
     if letters not in MODES:
         raise CommandError(Exit.USAGE, f"-b{letters} is not known here; see sendmail --help")
@@ -198,7 +198,7 @@ def _mode(letters: str) -> str:
 
 
 def _read_flush(request: Request, value: str) -> None:
-    if request.mode == "daemon":  # `-bd -q30m`: the classic way to start it
+    if request.mode == "daemon":  # `-bd -q30m`: the traditional way to start the daemon
         return
     if _NUMBER.fullmatch(value):
         request.mode = "daemon"

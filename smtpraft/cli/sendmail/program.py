@@ -1,12 +1,12 @@
-"""What sendmail does in each of its modes. Exit statuses are those of sysexits.h:
+"""Runs sendmail's modes. The exit statuses are those of sysexits.h:
 
 0   a majority of nodes has the message on disk
-64  the command line is wrong, or names nobody
-65  the message or an address cannot be sent
-67  a recipient is refused, and nobody gets the message
+64  the command line is wrong, or names no recipient
+65  the message or an address is invalid
+67  a recipient is refused, and the message is not sent to any
 69  the message is refused
-75  no node takes mail now; stderr says whether the message is kept
-78  a configuration cannot be read
+75  no node accepts mail now; stderr says whether the message is kept
+78  a configuration file cannot be read
 """
 
 from __future__ import annotations
@@ -32,10 +32,10 @@ from smtpraft.mail.mailbox import complete
 
 
 def sendmail(words: Sequence[str]) -> int:
-    """Do what the command line asks, `words` being what follows the program's name; return the exit status.
+    """Run sendmail with the arguments `words`, and return the exit status.
 
     Raises:
-        CommandError: it is not done.
+        CommandError: the command failed.
     """
     request = read(words)
     try:
@@ -113,7 +113,7 @@ def _send_kept(request: Request) -> None:
 
 
 def _verify(request: Request) -> int:
-    """Say of each address whether a node would take mail for it; nothing is sent."""
+    """Print for each address whether a node would accept mail for it. Nothing is sent."""
     servers, hostname = find_servers(request.servers, os.environ)
     domain = host_domain(hostname)
     aliases = {} if request.as_named else read_aliases()
@@ -128,11 +128,11 @@ def _verify(request: Request) -> int:
 
 
 def _author(request: Request, domain: str) -> Author:
-    """Return who sends: the user who runs the program, as the system knows it, or whom -f and -F name."""
+    """Return the sender: the user who runs the program, unless -f and -F override the address and name."""
     try:
         entry = pwd.getpwuid(os.getuid())
         user, whole = entry.pw_name, entry.pw_gecos.partition(",")[0].replace("&", entry.pw_name.capitalize())
-    except KeyError:  # in a container, perhaps
+    except KeyError:  # no passwd entry, as is common in containers
         user, whole = f"uid{os.getuid()}", ""
     name = request.full_name
     if name is None:
@@ -142,7 +142,7 @@ def _author(request: Request, domain: str) -> Author:
 
 
 def _decoded(name: str) -> str:
-    """Return a name from the command line, which need not be UTF-8."""
+    """Decode a name from the command line, as Latin-1 if it is not UTF-8."""
     raw = os.fsencode(name)
     try:
         return raw.decode()

@@ -1,4 +1,4 @@
-"""`mailq` and `sendmail -q`: the queue of the cluster, through the admin API as `smtpraft queue` asks it."""
+"""`mailq` and `sendmail -q`: list and flush the cluster's queue through the admin API, like `smtpraft queue`."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ def show() -> int:
 
 
 def flush(which: str) -> int:
-    """Let deferred messages be tried now: all, or those with a text in their id (I), a recipient (R) or the sender (S).
+    """Retry deferred messages now: all, or those whose id (I), recipient (R) or sender (S) contains a text.
 
-    Nothing is printed: crontabs run it.
+    It prints nothing, because it is run from crontabs.
     """
 
     def ask(client: ApiClient, _: Namespace) -> int:

@@ -1,9 +1,9 @@
-"""Where sendmail finds a node, for callers that know nothing of one: cron and PHP give no option and no environment.
+"""Finds the SMTP servers for sendmail, whose callers (cron, PHP) pass no options or environment. In order:
 
---servers, SMTPRAFT_SMTP_SERVERS     HOST:PORT, several with commas between them
-/etc/smtpraft/smtp-servers           the same, or one a line: for a machine without a node, or to add other machines
+--servers, SMTPRAFT_SMTP_SERVERS   a comma-separated list of HOST:PORT
+/etc/smtpraft/smtp-servers         the same, or one per line: for a machine without a node, or to add other machines
 SMTPRAFT_CONFIG, /etc/smtpraft/*.toml, SMTPRAFT_SMTP__LISTEN      smtp.listen of this machine's own nodes
-none of these                        127.0.0.1:2525
+none of these                      127.0.0.1:2525
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ PORTS_OF_PEOPLE: Final = ("465", "587")
 
 
 class SubmissionServer(NamedTuple):
-    """An SMTP server. `proxied`: it wants a PROXY header, since a load balancer on this machine sends one."""
+    """An SMTP server. `proxied` means that it expects a PROXY header from this machine, for a local load balancer."""
 
     host: str
     port: int
@@ -35,12 +35,12 @@ class SubmissionServer(NamedTuple):
 
 
 def find_servers(given: str, environ: Mapping[str, str]) -> tuple[list[SubmissionServer], str]:
-    """Return the servers to try, in order, and `smtp.hostname` of this machine's node, `localhost` if there is none.
+    """Return the servers to try, in order, and the local node's `smtp.hostname` (`localhost` without a node).
 
-    `given` is what `--servers` says.
+    `given` is the value of `--servers`.
 
     Raises:
-        CommandError: USAGE or CONFIG; what was named cannot be used.
+        CommandError: USAGE or CONFIG; a server or a configuration file is invalid.
     """
     named = _items(given or environ.get(SERVERS_VARIABLE, "") or _in_file())
     nodes = local_node.own_nodes(None, environ)
@@ -61,7 +61,7 @@ def find_servers(given: str, environ: Mapping[str, str]) -> tuple[list[Submissio
 
 
 def _wants_login(role: str, address: str, has_certificate: bool) -> bool:
-    """Return whether a listener is for people who log in; as `config.ListenerRole`, which takes too long to import."""
+    """True if a listener requires a login. This mirrors `config.ListenerRole`, which is too slow to import."""
     return role.startswith("submission") or (
         not role and has_certificate and address.rpartition(":")[2] in PORTS_OF_PEOPLE
     )

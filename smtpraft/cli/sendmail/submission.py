@@ -1,12 +1,12 @@
-"""A message by SMTP to the first of several servers that takes it. Blocking; standard library only, and little of it.
+"""Submits a message by SMTP to the first server that accepts it. Blocking, and with few imports for a fast start.
 
-    before DATA                a failure of any kind: the next server is asked
-    text under way, no dot     nobody has the message yet: the next server
-    the dot answered 4yz       refused for now, and never delivered (RFC 5321 §4.2.5): the next server
-    the dot answered 5yz       the message is refused: the next server would do the same
-    the dot not answered       it may be taken: sent to the next server it could arrive twice, so it is not (RFC 1047)
+    any failure before DATA           try the next server
+    failure before the final dot      no server has the message yet: try the next
+    4yz to the final dot              the message will not be delivered (RFC 5321 §4.2.5): try the next
+    5yz to the final dot              stop: the next server would refuse it too
+    no reply to the final dot         stop: it may have been accepted, and could arrive twice (RFC 1047)
 
-That is why smtplib does not do: it sends text and dot in one, and cannot tell the last case from the second.
+smtplib sends the text and the dot in one write, so it cannot tell the last case from the second.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ from smtpraft.client.exits import CommandError, Exit
 from smtpraft.mail.mailbox import split
 
 CONNECT_S: Final = 10.0
-REPLY_S: Final = 60.0  # for each reply before the text, of the last server; the others are given
+REPLY_S: Final = 60.0  # per reply before the text, for the last server in the list
 REPLY_WITH_OTHERS_S: Final = 10.0
-TEXT_S: Final = 180.0  # RFC 5321 §4.5.3.2.5: for each block
-DOT_S: Final = 660.0  # RFC 5321 §4.5.3.2.6: ten minutes, and a little
+TEXT_S: Final = 180.0  # RFC 5321 §4.5.3.2.5: per block
+DOT_S: Final = 660.0  # RFC 5321 §4.5.3.2.6: ten minutes, plus a margin
 _REPLY_LINE: Final = re.compile(rb"([2-5][0-9][0-9])(?:([ \t-])(.*))?\r?\n", re.DOTALL)
 _REPLY_BYTES_MAX: Final = 64 * 1024
 _NOTIFY: Final = re.compile("never|(?:success|failure|delay)(?:,(?:success|failure|delay))*", re.IGNORECASE)
-_PIPELINED: Final = 100  # recipients whose answers are waited for together
+_PIPELINED: Final = 100  # commands sent before their replies are read
 
 
 class ServerReply(NamedTuple):
@@ -45,12 +45,12 @@ class ServerReply(NamedTuple):
 
 
 class NoReply(Exception):
-    """The server went away, is silent or does not speak SMTP. The text says which."""
+    """The server closed the connection, timed out or does not speak SMTP. The message says which."""
 
 
 @dataclass(frozen=True, slots=True)
 class SubmissionReports:
-    """What reports the sender wants (RFC 3461), as `-N`, `-R` and `-V` say it. "": the server decides."""
+    """The DSN parameters (RFC 3461) from `-N`, `-R` and `-V`. An empty one leaves the choice to the server."""
 
     notify: str = ""
     returned: str = ""
@@ -58,17 +58,17 @@ class SubmissionReports:
 
 
 class MessageRefused(Exception):
-    """One server does not take the message. `status` is what the caller of sendmail is told if no other does."""
+    """One server did not accept the message. `status` is sendmail's exit status if no other server does."""
 
     def __init__(self, status: Exit, text: str, *, final: bool = False) -> None:
         super().__init__(text)
         self.status = status
         self.final = final
-        """True if no other server may be asked."""
+        """True if no other server may be tried."""
 
 
 class NotTaken(CommandError):
-    """No server took the message for all recipients; `left` are those who do not have it."""
+    """The message was not accepted for all recipients. `left` lists the remaining ones."""
 
     def __init__(self, status: Exit, left: Sequence[str], *lines: str) -> None:
         super().__init__(status, *lines)
@@ -76,13 +76,13 @@ class NotTaken(CommandError):
 
 
 class SubmissionConnection:
-    """One SMTP session as a client."""
+    """A client's SMTP connection."""
 
     def __init__(self, server: SubmissionServer, patience_s: float) -> None:
-        """Connect, and wait for the server's greeting.
+        """Connect to `server`. Each reply may take `patience_s`.
 
         Raises:
-            NoReply: nobody is there.
+            NoReply: the connection failed.
         """
         try:
             self.socket = socket.create_connection((server.host, server.port), min(CONNECT_S, patience_s))
@@ -91,7 +91,7 @@ class SubmissionConnection:
         self.socket.settimeout(patience_s)
         self._replies = self.socket.makefile("rb")
         if server.proxied:
-            self.write(b"PROXY UNKNOWN\r\n")  # this machine speaks for itself
+            self.write(b"PROXY UNKNOWN\r\n")  # a local connection has no client to name
 
     def __enter__(self) -> Self:
         return self
@@ -112,10 +112,10 @@ class SubmissionConnection:
             raise NoReply(_reason(error)) from None
 
     def reply(self) -> ServerReply:
-        """Return the next reply.
+        """Read the next reply.
 
         Raises:
-            NoReply: there is none.
+            NoReply: no valid reply arrived.
         """
         lines: list[bytes] = []
         size = 0
@@ -135,15 +135,15 @@ class SubmissionConnection:
                 return ServerReply(int(match[1]), b"\n".join(lines).decode("utf-8", "replace"))
 
     def ask(self, command: str) -> ServerReply:
-        """Return the reply to `command`."""
+        """Send `command` and return its reply."""
         self.write(command.encode() + b"\r\n")
         return self.reply()
 
     def hello(self, name: str) -> dict[str, str]:
-        """Greet the server; return the extensions that it offers, each with its parameters.
+        """Read the greeting and send EHLO. Return the offered extensions, each with its parameters.
 
         Raises:
-            MessageRefused: it serves nobody now.
+            MessageRefused: the server refused the session.
         """
         greeting = self.reply()
         if greeting.code != 220:
@@ -160,12 +160,12 @@ class SubmissionConnection:
 def submit(
     mail: Mail, servers: Sequence[SubmissionServer], name: str, reports: SubmissionReports = SubmissionReports()
 ) -> str:
-    """Hand `mail` to the first of `servers` that takes it for all recipients; return what that server said.
+    """Send `mail` to `servers`, in order, until it is accepted for all recipients. Return the last reply.
 
-    `name` is this machine's, for EHLO.
+    `name` is this machine's name, for EHLO.
 
     Raises:
-        NotTaken: none did. TEMPFAIL: later one may; else the recipients or the message are refused.
+        NotTaken: recipients remain. The status is TEMPFAIL unless a recipient or the message was refused for good.
     """
     failures: list[str] = []
     status = Exit.TEMPFAIL
@@ -196,10 +196,10 @@ def submit(
 
 
 def verify(addresses: Sequence[str], servers: Sequence[SubmissionServer], name: str) -> dict[str, ServerReply]:
-    """Return what the first of `servers` that serves says to each of `addresses` as a recipient. No mail is sent.
+    """Return the first available server's reply to RCPT for each of `addresses`. No mail is sent.
 
     Raises:
-        CommandError: TEMPFAIL; none serves.
+        CommandError: TEMPFAIL; no server is available.
     """
     failures = []
     for server in servers:
@@ -217,10 +217,10 @@ def verify(addresses: Sequence[str], servers: Sequence[SubmissionServer], name: 
 
 
 def _text(connection: SubmissionConnection, content: bytes) -> ServerReply:
-    """Send the text of a message; return the reply to the final dot, which says that it is taken.
+    """Send DATA and the content, and return the positive reply to the final dot.
 
     Raises:
-        NoReply, MessageRefused: it is not taken, or nobody knows.
+        NoReply, MessageRefused: the message was not accepted, or the outcome is unknown.
     """
     answer = connection.ask("DATA")
     if answer.code != 354:
@@ -231,7 +231,7 @@ def _text(connection: SubmissionConnection, content: bytes) -> ServerReply:
     try:
         connection.write(b"." + text if text.startswith(b".") else text)
     except NoReply:
-        answer = connection.reply()  # it says why it went away, perhaps
+        answer = connection.reply()  # the server may have said why it closed
         raise MessageRefused(_status(answer, Exit.UNAVAILABLE), str(answer)) from None
     connection.socket.settimeout(DOT_S)
     try:
@@ -253,7 +253,7 @@ def _envelope(
     extensions: dict[str, str],
     reports: SubmissionReports,
 ) -> set[str]:
-    """Send MAIL and RCPT, with PIPELINING many at a time; return the recipients that the text may be sent to now.
+    """Send MAIL and RCPT, pipelined if possible. Return the recipients that were accepted in this transaction.
 
     A server may take some and want the others in another transaction (RFC 5321 §4.5.3.1.10).
 
@@ -263,8 +263,8 @@ def _envelope(
     parameters = [f"SIZE={len(mail.content)}"] if "SIZE" in extensions else []
     if not mail.content.isascii() and "8BITMIME" in extensions:
         parameters.append("BODY=8BITMIME")
-    # RFC 6531: an address beyond ASCII needs it. Text beyond ASCII in the header does not ask for it: next servers
-    # without SMTPUTF8 take such text, and would have to return a message that was declared so.
+    # RFC 6531: a non-ASCII address needs SMTPUTF8. It is not declared for non-ASCII header text alone: later servers
+    # without SMTPUTF8 accept such text, but would have to bounce a message that declares it.
     if not all(address.isascii() for address in (mail.sender, *recipients)):
         if "SMTPUTF8" not in extensions:
             raise MessageRefused(Exit.UNAVAILABLE, "takes no addresses beyond ASCII")
@@ -297,7 +297,7 @@ def _envelope(
 
 
 def _safe(address: str) -> str:
-    """Return `address`, which ends no command and no path."""
+    """Return `address`, or raise CommandError if it could break out of a path or a command."""
     local_part, domain = split(address)
     outside = domain if local_part.startswith('"') else address
     if not address.isprintable() or re.search(r"[\s<>]", outside):
@@ -306,7 +306,7 @@ def _safe(address: str) -> str:
 
 
 def _xtext(text: str) -> str:
-    """Return `text` as RFC 3461 §4 encodes it."""
+    """Encode `text` as xtext (RFC 3461 §4)."""
     return "".join(
         chr(b) if 33 <= b <= 126 and b not in b"+=" else f"+{b:02X}" for b in text.encode("utf-8", "replace")
     )

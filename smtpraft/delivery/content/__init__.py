@@ -1,8 +1,9 @@
-"""The text of a message as it leaves: what a next hop does not take is made into what it does. No I/O.
+"""Converts a message's content into a form that the next server accepts. No I/O.
 
-outgoing      what a message has that some server may not take, and its form for one server
-header        fields found, dropped and folded
-asciiheader   header fields in UTF-8 written in ASCII
-mime          parts re-encoded: 8-bit text for servers without 8BITMIME, lines that are too long
-lines         lines over 998 octets: found and broken
+text          detects what a message needs, and keeps its form for each kind of server
+header        drops confidential fields, repairs the header and folds long fields
+asciiheader   encodes UTF-8 header fields in ASCII
+mime          re-encodes parts that have long lines, or 8-bit text for a server without 8BITMIME
+encoding      quoted-printable and base64
+lines         finds and breaks lines over 998 octets
 """

@@ -1,13 +1,14 @@
-"""Header fields in UTF-8, written in ASCII for servers that take no other: RFC 2047 in text and names, RFC 2231 in
-parameters, A-labels in domains.
+"""Encodes UTF-8 header fields in ASCII, for servers without SMTPUTF8.
+
+Text and display names use RFC 2047, parameters use RFC 2231, and domains use A-labels.
 
     Subject: Grüße aus Rom                    Subject: =?utf-8?q?Gr=C3=BC=C3=9Fe?= aus Rom
     From: Jürgen <j@bücher.example>           From: =?utf-8?q?J=C3=BCrgen?= <j@xn--bcher-kva.example>
     To: jürgen@example.org                    To: =?utf-8?q?j=C3=BCrgen=40example=2Eorg?= :;
     Content-Type: image/png; name="ä.png"     Content-Type: image/png; name*=utf-8''%C3%A4.png
 
-An address whose local part is not ASCII has no such form. It becomes a group without members that bears its name
-(RFC 6857 §3.1.8): everybody can read it, and nobody answers to somebody else. Words in ASCII stay as they are.
+An address with a non-ASCII local part has no ASCII form. It becomes the name of an empty group (RFC 6857 §3.1.8), so
+it stays readable and a reply cannot go to the wrong person. ASCII words are left unchanged.
 """
 
 from __future__ import annotations
@@ -21,12 +22,12 @@ from smtpraft.delivery import addresses
 from smtpraft.delivery.content.lines import masked
 from smtpraft.mail import header
 
-FIELD_BYTES_MAX: Final = 128 * 1024  # Postfix cuts a field at 100 KiB (`header_size_limit`)
+FIELD_BYTES_MAX: Final = 128 * 1024  # Postfix truncates a field at 100 KiB (`header_size_limit`)
 WORD_CHARS_MAX: Final = 75  # RFC 2047 §2
 LINE_CHARS_MAX: Final = 76
 PARAMETER_CHARS_MAX: Final = 50
 
-_SAFE: Final = frozenset(b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789!*+-/")  # in a phrase too
+_SAFE: Final = frozenset(b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789!*+-/")  # even in a phrase
 _UNRESERVED: Final = _SAFE - frozenset(b"*/") | frozenset(b"._~")
 _Q: Final = tuple(chr(octet) if octet in _SAFE else "_" if octet == 0x20 else f"={octet:02X}" for octet in range(256))
 _SURROGATE: Final = re.compile("[\ud800-\udfff]")
@@ -42,10 +43,10 @@ _KEPT: Final = re.compile(
     rb"(?:dkim|domainkey)-signature|arc-.*|authentication-results|content-(?:id|transfer-encoding)|mime-version|date"
     rb"|list-(?!id$).*"
 )
-"""Neither text nor addresses: a word in other letters would be another value."""
+"""Fields that are neither text nor addresses: encoding them would change their value."""
 
-# An escaped quote or parenthesis opens nothing, also outside quotes. So the search for a closing one never passes an
-# opening one, and no text is searched twice.
+# An escaped quote or parenthesis opens nothing, even outside quotes. So the search for a closing one never passes an
+# opening one, and no text is scanned twice.
 _IN_QUOTES: Final = r'[^"\\]*+(?:\\.[^"\\]*+)*'
 _TOKEN: Final = re.compile(
     r"(?P<comment>\([^()\\]*+(?:\\.[^()\\]*+)*\))|(?P<angle><[^<>]*+>)|(?P<mark>[,;:])"
@@ -61,9 +62,9 @@ _FOR: Final = re.compile(r"(?<![ \t])[ \t]++for[ \t]++[^\s;]*+(?=[ \t]*+;)")
 
 
 def in_ascii(field: bytes, *, certainly: bool = False) -> bytes:
-    """Return the field in ASCII; unchanged if it has no such form, is not UTF-8, or is over `FIELD_BYTES_MAX`.
+    """Return the field in ASCII, or unchanged if it has no ASCII form, is not UTF-8, or exceeds `FIELD_BYTES_MAX`.
 
-    `certainly`: for a copy that must be ASCII. What has no form loses its octets above 127, each to a `?`.
+    With `certainly` the result is always ASCII: where there is no other way, octets above 127 become `?`.
     """
     if field.isascii():
         return field
@@ -80,12 +81,12 @@ def in_ascii(field: bytes, *, certainly: bool = False) -> bytes:
 
 
 def encoded_words(text: str) -> str:
-    """Return `text` as encoded words with blanks between them, which readers take out; no character is cut in two."""
+    """Return `text` as encoded words separated by spaces, which decoders drop. No character is split across words."""
     octets = text.encode("utf-8", "surrogateescape")
     charset = "unknown-8bit" if _is_foreign(text) else "utf-8"  # RFC 1428 §3
     room = WORD_CHARS_MAX - len(f"=?{charset}?q??=")
     quoted = _q(octets)
-    if len(quoted) <= room:  # one word, which people can read
+    if len(quoted) <= room:  # a single Q-encoded word stays readable
         return f"=?{charset}?q?{quoted}?="
     base64 = len(quoted) > len(octets) * 4 // 3
     words: list[str] = []
@@ -114,7 +115,7 @@ def _q(octets: bytes) -> str:
 
 
 def _is_foreign(text: str) -> bool:
-    """Return whether `text` was not UTF-8 (it holds half surrogate pairs)."""
+    """True if `text` was not valid UTF-8, so that decoding left surrogates in it."""
     return _SURROGATE.search(text) is not None
 
 
@@ -134,9 +135,9 @@ def _writer(name: bytes) -> Callable[[str], str]:
 
 
 def _text(value: str) -> str:
-    """Encode the words that need it. A blank between two encoded words vanishes, so it goes into the second."""
+    """Encode the non-ASCII words. Decoders drop white space between encoded words, so it is encoded too."""
     out: list[str] = []
-    before = ""  # "ours", "theirs" or "": what the last word was
+    before = ""  # who encoded the previous word: "ours", "theirs", or "" if it is plain
     blank = ""
     for piece in re.split(r"([ \t]+)", value):
         if not piece or piece.isspace():
@@ -192,13 +193,13 @@ def _with_ascii_domains(value: str) -> str:
 
 
 def _trace(value: str) -> str:
-    """The `for` of a `Received:` line is optional (RFC 5321 §4.4); the rest of it has names of hosts."""
+    """Convert a `Received:` value: write its domains as A-labels, and drop a non-ASCII `for` (RFC 5321 §4.4)."""
     value = _with_ascii_domains(value)
     return _FOR.sub(lambda clause: clause[0] if clause[0].isascii() else "", value)
 
 
 def _parameters(value: str) -> str:
-    """RFC 2231: long values go in sections."""
+    """Encode non-ASCII parameters by RFC 2231, splitting long values into sections."""
 
     def written(parameter: re.Match[str]) -> str:
         name, text = parameter[1], parameter[2]
@@ -222,7 +223,7 @@ def _parameters(value: str) -> str:
 
 
 def _filled(field: str) -> str:
-    """Return the field in lines of 76 characters, broken before blanks only, and not right behind its name."""
+    """Fold the field into lines of 76 characters, only before white space and never right after its name."""
     lines = [""]
     for piece in re.findall(r"[ \t]*+[^ \t]+", field.rstrip(" \t")):
         is_name = len(lines) == 1 and lines[0].find(":") == len(lines[0]) - 1

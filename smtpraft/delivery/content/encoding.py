@@ -1,4 +1,4 @@
-"""Quoted-printable and base64, written in pieces of bounded size. RFC 2045 §6.7, §6.8."""
+"""Quoted-printable and base64 encoders that yield pieces of bounded size (RFC 2045 §6.7, §6.8)."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from smtpraft.delivery.content import lines
 
 LINE_CHARS_MAX: Final = 76
 
-_PIECE_BYTES: Final = 57 * 4096  # base64 has 57 octets in a line
+_PIECE_BYTES: Final = 57 * 4096  # a line of base64 encodes 57 octets
 _ESCAPED: Final = tuple(chr(octet) if octet < 128 else f"={octet:02X}" for octet in range(256))
 
 
@@ -22,14 +22,14 @@ def quoted_printable(text: bytes, start: int = 0, end: int | None = None) -> Ite
         if piece.endswith(b"\n"):
             yield binascii.b2a_qp(piece)
         elif start == end:
-            yield binascii.b2a_qp(piece + b"\r\n")[:-2]  # without a line end in sight it breaks lines with a bare LF
+            yield binascii.b2a_qp(piece + b"\r\n")[:-2]  # b2a_qp uses bare LF unless the input has a CRLF
         else:  # in the middle of a line
             encoded = binascii.b2a_qp(piece + b"A\r\n")[:-3]
             yield encoded if encoded.endswith(b"=\r\n") else encoded + b"=\r\n"
 
 
 def seven_bit(text: bytes) -> tuple[str, bytes]:
-    """Return the label of an encoding and `text` in it: none if it is ASCII, else the shorter of the two."""
+    """Return the name of a transfer encoding and the encoded `text`: 7bit for ASCII, otherwise the shorter one."""
     if text.isascii():
         return "7bit", text
     quoted = b"".join(quoted_printable(text))
@@ -50,7 +50,7 @@ def _soft_rows(line: bytes) -> list[bytes]:
     start = 0
     while len(line) - start > LINE_CHARS_MAX:
         cut = start + LINE_CHARS_MAX - 1
-        cut -= 1 if line[cut - 1] == 0x3D else 2 if line[cut - 2] == 0x3D else 0  # no =XX is cut
+        cut -= 1 if line[cut - 1] == 0x3D else 2 if line[cut - 2] == 0x3D else 0  # do not split an =XX escape
         rows.append(line[start:cut] + b"=")
         start = cut
     return [*rows, line[start:]]

@@ -1,8 +1,8 @@
-"""The header section of a message: its fields found, dropped and folded. What need not change keeps every byte.
+"""Cleans up the header of an outgoing message: drops confidential fields, repairs its end, and folds long lines.
 
-A section is the bytes up to the empty line, the last field's line end included. A field is its lines, with their ends.
+Fields that need no change keep every byte. `mail.header` does the parsing.
 
-`mended` runs on the event loop. Its patterns begin with a line end, which `re` finds far faster than it tests `^` at
+`mended` runs on the event loop. Its patterns begin with a line end, which `re` finds much faster than it tests `^` at
 each octet, and a section is limited in lines as well as in bytes.
 """
 
@@ -22,14 +22,15 @@ _FIELD_END: Final = COLON + VALUE + rb"(?:\n|\Z)"
 _DROPPED: Final = re.compile(
     rb"\n(?:(?:bcc|resent-bcc|content-length|return-path)" + _FIELD_END + rb")+", re.IGNORECASE
 )
-"""Blind copies are secret. A length that a mailbox format left behind misleads readers; the return
-path is the last server's to write (RFC 5321 §4.4). Postfix: `message_drop_headers`."""
+"""Fields that are removed, as by Postfix's `message_drop_headers`. Bcc is confidential, a Content-Length left by a
+mailbox format misleads mail readers, and only final delivery may add Return-Path (RFC 5321 §4.4).
+"""
 
 QUICK_SEARCH_BYTES: Final = 16 * 1024
-"""How far `END_OR_MENDED` is searched for; a longer header takes the path that counts its lines first."""
+"""How far to search for `END_OR_MENDED`. A longer header takes the slow path, which counts its lines first."""
 
 _USUAL: Final = re.compile(rb"\n(?:from|to|subject|date|mime-version|content-type)" + COLON, re.IGNORECASE)
-"""If one of these follows, a line that is not a field is a misspelt one (`X Mailer: 1`), and not the body."""
+"""If one of these fields follows it, a line that is not a field is a malformed one (`X Mailer: 1`), not the body."""
 _NO_FIELD: Final = re.compile(rb"\n(?!%b%b|[ \t]|\Z)" % (NAME, COLON))
 _TRACE: Final = re.compile(rb"(?:received" + _FIELD_END + rb")+", re.IGNORECASE)
 _MBOX_LINES: Final = re.compile(rb"(?:>?From [^\n]*+\n)+")
@@ -37,22 +38,23 @@ END_OR_MENDED: Final = re.compile(
     rb"\n(?:(\r\n)|(?!%b%b|[ \t])|(?:[bB][cC][cC]|[cC][oO][nN][tT][eE][nN][tT]-[lL][eE][nN][gG][tT][hH]"
     rb"|[rR][eE](?:[sS][eE][nN][tT]-[bB][cC][cC]|[tT][uU][rR][nN]-[pP][aA][tT][hH]))[ \t]*:)" % (NAME, COLON)
 )
-"""The end of the header section, with a group, or what `mended` looks at: whichever comes first."""
+"""Matches the end of the header section (group 1) or a line that `mended` may change, whichever comes first."""
 
 
 def is_ascii(content: Sequence[bytes]) -> bool:
-    """Return whether the message's header section is ASCII, as far as its first block has it."""
+    """True if the part of the header section in the message's first block is ASCII."""
     first = content[0] if content else b""
     return first[: end_of(first)[0]].isascii()
 
 
 def mended(content: Sequence[bytes]) -> Sequence[bytes]:
-    """Return the message without the fields that no recipient is to see, its header ended where the text begins.
+    """Return the message without the fields in `_DROPPED`, and with an empty line between header and body.
 
-    A client may send text without a header, or forget the empty line: behind our trace line, readers would take text
-    for fields. As with Postfix, a line that is no field ends the header, unless usual fields follow; an mbox `From `
-    line before it becomes `X-Mailbox-Line:`. Of a message that needs none of this, `content` itself is returned: nearly
-    always one search in the first block tells, and it ends with the header section.
+    A client may omit the header or the empty line, and mail readers would then take the text after our `Received:` for
+    fields. As in Postfix, a line that is not a field ends the header, unless common fields follow it. A leading mbox
+    `From ` line becomes `X-Mailbox-Line:`.
+
+    If nothing needs to change, `content` itself is returned. That nearly always takes a single search in the header.
     """
     first = content[0] if content else b""
     found = END_OR_MENDED.search(first, 0, QUICK_SEARCH_BYTES)
@@ -67,7 +69,7 @@ def mended(content: Sequence[bytes]) -> Sequence[bytes]:
 
 
 def _mended(section: bytes) -> bytes:
-    """Searches alone, no loop over fields: a section may have 10,000 lines."""
+    """Return the repaired section. It may have 10,000 lines, so this uses searches and no loop over fields."""
     trace = _TRACE.match(section)
     start = trace.end() if trace else 0
     mbox_lines = _MBOX_LINES.match(section, start)
@@ -78,19 +80,19 @@ def _mended(section: bytes) -> bytes:
         before += (b"\n" + mbox_lines[0][:-1]).replace(b"\n", b"\nX-Mailbox-Line: ")[1:] + b"\n"
     rest = b"\n" + section[start:].removeprefix(codecs.BOM_UTF8)
     text = _NO_FIELD.search(rest)
-    if text is not None and text.start() == 0:  # text alone
+    if text is not None and text.start() == 0:  # there is no header
         return before + b"\r\n" + section[start:]
     if text is not None and not _USUAL.search(rest, text.start()):
         header, rest = rest[: text.end()], rest[text.start() :]
         before += _DROPPED.sub(b"\n", header)[1:] + b"\r\n"
-    return before + _DROPPED.sub(b"\n", rest)[1:]  # also behind a line that is not a field: it may be a misspelt one
+    return before + _DROPPED.sub(b"\n", rest)[1:]  # also after a non-field line, which may be a malformed field
 
 
 def folded(field: bytes) -> bytes:
     """Return the field with its long lines folded.
 
-    Before a blank that is there, if possible: readers take the line end out again, and a signature over the relaxed
-    form of the header stays good (RFC 6376 §3.4.2). A word that is too long by itself is cut.
+    Lines are folded before existing white space where possible. Unfolding then restores the field, and a relaxed DKIM
+    signature stays valid (RFC 6376 §3.4.2). A word that is too long by itself is split.
     """
     if len(field) <= LINE_BYTES_MAX:
         return field
@@ -103,7 +105,7 @@ def folded(field: bytes) -> bytes:
             between_words = cut > 0 and line[start:cut].strip(b" \t") != b""
             cut = cut if between_words else whole(line, last)
             piece = lead + line[start:cut]
-            if piece.strip(b" \t"):  # a line of blanks alone would look like the end of the header
+            if piece.strip(b" \t"):  # a line of white space only would look like the end of the header
                 pieces.append(piece)
             start, lead = cut, b"" if between_words else b" "
         pieces.append(lead + line[start:])

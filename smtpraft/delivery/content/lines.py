@@ -1,10 +1,9 @@
-"""Lines over 998 octets, which RFC 5321 §4.5.3.1.6 does not allow and strict servers refuse: found and broken.
+"""Finds and breaks lines over 998 octets, which RFC 5321 §4.5.3.1.6 forbids and strict servers refuse.
 
     ... word␠ CRLF ␠word ...
 
-The line end and the blank behind it are new; they stand between words if there are any near. The blank is what Postfix
-adds (`smtp_line_length_limit`): a line of its own could be taken for something else, a header
-field or the boundary of a part.
+A break inserts CRLF and a space, between words if possible. Postfix adds the same space (`smtp_line_length_limit`):
+without it, the new line could be mistaken for a header field or a MIME boundary.
 """
 
 from __future__ import annotations
@@ -16,14 +15,14 @@ LINE_BYTES_MAX: Final = 998
 """Without its CRLF."""
 
 _WITH_END: Final = LINE_BYTES_MAX + 2
-_WORD_BYTES_MAX: Final = 200  # no break is moved further than this for the sake of a word
-_CHUNK_BYTES: Final = 64 * 1024  # a C call holds the interpreter lock: on this much, for a few milliseconds at most
+_WORD_BYTES_MAX: Final = 200  # how far back a break may move to avoid splitting a word
+_CHUNK_BYTES: Final = 64 * 1024  # a C call on this much holds the GIL for a few milliseconds at most
 _MASK: Final = bytes(range(128)) + b"?" * 128
 
 
 def any_long(blocks: Iterable[bytes]) -> bool:
-    """Return whether a line is too long. Blocks may be cut anywhere; few octets of them are looked at."""
-    begun = 0  # octets of the line that an earlier block began
+    """True if any line is too long. Blocks may be cut anywhere. Only a small part of the octets is read."""
+    begun = 0  # length so far of a line that began in an earlier block
     for block in blocks:
         start, last = 0, len(block) - LINE_BYTES_MAX
         if begun:
@@ -45,7 +44,7 @@ def any_long(blocks: Iterable[bytes]) -> bool:
 
 
 def _may_end(size_bytes: int, block: bytes) -> bool:
-    """Return whether a line that `block` breaks off can still end in time: its LF may be in the next one."""
+    """True if the unfinished line at the end of `block` is within the limit, provided that an LF comes next."""
     return size_bytes == LINE_BYTES_MAX + 1 and block.endswith(b"\r")
 
 
@@ -75,12 +74,12 @@ def masked(data: bytes) -> bytes:
 
 
 def is_ascii(data: bytes, start: int, end: int) -> bool:
-    """Return whether `data[start:end]` has no octet above 127."""
+    """True if `data[start:end]` has no octet above 127."""
     return all(data[at : min(at + _CHUNK_BYTES, end)].isascii() for at in range(start, end, _CHUNK_BYTES))
 
 
 def whole(data: bytes, cut: int) -> int:
-    """Return `cut`, or the place just before it where no UTF-8 sequence is cut in two."""
+    """Return `cut`, moved back if necessary so that it does not split a UTF-8 sequence."""
     for back in range(min(4, cut)):
         if cut - back >= len(data) or data[cut - back] & 0xC0 != 0x80:
             return cut - back
@@ -88,9 +87,9 @@ def whole(data: bytes, cut: int) -> int:
 
 
 def broken(blocks: Iterable[bytes], break_line: Callable[[bytes], list[bytes]]) -> Iterator[bytes]:
-    """Yield the text of `blocks`, with each line over 998 octets replaced by the lines that `break_line` makes of it.
+    """Yield the text of `blocks`, with each line over 998 octets replaced by the lines that `break_line` returns.
 
-    No block may end inside a CRLF. A line that spans blocks is broken as it comes: its last piece is carried over.
+    No block may end inside a CRLF. A line that spans blocks is broken incrementally: its last piece is carried over.
     """
     unfinished = b""
     for block in blocks:

@@ -1,17 +1,16 @@
-"""A message made to fit a server: parts re-encoded, nothing else touched. RFC 2045, RFC 2046, RFC 6152 §3.
+"""Re-encodes the MIME parts that a server would not accept (RFC 2045, RFC 2046, RFC 6152 §3).
 
-    a part's encoding          octets above 127, where none may be     a line over 998 octets
-    7bit, 8bit, binary, none   quoted-printable for text, else base64  the same
-    quoted-printable           written as =XX                          broken softly
-    base64, others             as they are                             broken
+    a part's encoding          forbidden octets above 127                 a line over 998 octets
+    7bit, 8bit, binary, none   quoted-printable for text, else base64     the same
+    quoted-printable           written as =XX                             soft line breaks
+    base64, others             unchanged                                  broken
 
-A multipart or message/rfc822 is made of its parts and has no encoding itself; its label follows theirs. What
-multipart/signed covers stays as it is (RFC 1847 §2.1), unless a line in it is too long: better a broken signature than
-a message that comes back. A message without any MIME field stays 8-bit text, as with Postfix: nothing says what its
-letters are.
+A multipart or message/rfc822 is never encoded itself; its Content-Transfer-Encoding follows that of its parts. The
+content of multipart/signed is left unchanged (RFC 1847 §2.1) unless a line is too long: a broken signature is better
+than a bounce. As in Postfix, a message without any MIME field stays 8-bit text, because its charset is unknown.
 
-A part that needs nothing keeps every byte, and so does every header field that need not change. The result decodes to
-what the message was. Long bodies are worked on in pieces, so that this can run in a thread beside the loop.
+Parts and header fields that need no change keep every byte, and the result decodes to the original content. Long bodies
+are processed in pieces, so that a conversion in a thread does not block the event loop.
 
 Time and memory are linear in the size. A message with more parts or header bytes than the limits below is treated like
 one without MIME: its long lines are broken, and its parts keep their encodings.
@@ -29,11 +28,11 @@ from smtpraft.delivery.content import asciiheader, encoding, lines
 from smtpraft.delivery.content.header import folded
 from smtpraft.mail import header
 
-DEPTH_MAX: Final = 50  # parts in parts; what lies deeper is taken for text
-PARTS_MAX: Final = 5000  # a line that only begins like a delimiter counts as a part, too
-HEADERS_BYTES_MAX: Final = 2 * 1024 * 1024  # of the header sections of all parts together
-REWRITTEN_BYTES_MAX: Final = 256 * 1024  # of all fields that are written in ASCII, which takes up to 3 ms for a KB
-VALUE_BYTES_MAX: Final = 16 * 1024  # what is read of a Content-Type or Content-Transfer-Encoding
+DEPTH_MAX: Final = 50  # nesting depth; deeper parts are treated as text
+PARTS_MAX: Final = 5000  # a line that only begins like a delimiter counts as a part too
+HEADERS_BYTES_MAX: Final = 2 * 1024 * 1024  # the header sections of all parts together
+REWRITTEN_BYTES_MAX: Final = 256 * 1024  # all fields encoded in ASCII together; each KB takes up to 3 ms
+VALUE_BYTES_MAX: Final = 16 * 1024  # how much of a Content-Type or Content-Transfer-Encoding is read
 
 _TYPE: Final = re.compile(rb"([^\s;/]+)[ \t]*/[ \t]*([^\s;]+)")
 _BOUNDARY: Final = re.compile(
@@ -48,18 +47,18 @@ _MIME_FIELDS: Final = frozenset((b"mime-version", b"content-type", b"content-tra
 
 @dataclass(frozen=True, slots=True)
 class ContentLimits:
-    """What a server does not take, besides lines that are too long."""
+    """The restrictions that a converted message must meet, besides the limit on line length."""
 
     eight_bit: bool = False
-    """Octets above 127, wherever MIME has another form for them."""
+    """Encode octets above 127 wherever MIME allows it."""
     utf8_header: bool = False
-    """UTF-8 in header fields, those of a message without MIME included."""
+    """Encode UTF-8 header fields in ASCII, even in a message without MIME."""
     certainly: bool = False
-    """Any octet above 127, whatever it costs: for a copy in a report, never for the message itself."""
+    """Leave no octet above 127, even if that loses data. Only for the copy of a message in a notification."""
 
 
 class _Part(NamedTuple):
-    """A part as it will leave."""
+    """A converted part."""
 
     blocks: list[bytes]
     is_ascii: bool
@@ -70,7 +69,7 @@ class _TooComplex(Exception):
 
 
 def fitted(message: bytes, limits: ContentLimits) -> list[bytes]:
-    """Return the message as blocks that keep to `limits`, with no line over 998 octets."""
+    """Return the message as blocks that meet `limits` and have no line over 998 octets."""
     section_end, body_start = header.end_of(message)
     fields = header.fields(message[:section_end])
     if limits.certainly or any(header.name(field) in _MIME_FIELDS for field in fields):
@@ -101,7 +100,7 @@ class _AsciiWriter:
 
 
 class _Converter:
-    """Works on one message; its parts are ranges of its bytes."""
+    """Converts one message. Its parts are addressed as byte ranges."""
 
     def __init__(self, message: bytes, limits: ContentLimits) -> None:
         self._message = message
@@ -113,7 +112,7 @@ class _Converter:
         self._header_bytes_left = HEADERS_BYTES_MAX
 
     def part(self, start: int, end: int, depth: int = 0, usual_type: bytes = b"text/plain") -> _Part:
-        """Return the message, or a part, with its header section. `usual_type` is its type if it names none.
+        """Convert the message or one of its parts, including the header. `usual_type` is the default content type.
 
         Raises:
             _TooComplex: a limit is reached.
@@ -124,7 +123,7 @@ class _Converter:
         if self._header_bytes_left < 0:
             raise _TooComplex
         fields = header.fields(message[start:section_end])
-        if depth and fields and not header.name(fields[0]):  # no header, and the empty line is missing: all is text
+        if depth and fields and not header.name(fields[0]):  # neither header nor empty line: it is all body
             section_end, body_start, fields = start, start, []
         gap = message[section_end:body_start]
         content_type = _value(fields, b"content-type")
@@ -143,15 +142,15 @@ class _Converter:
         return _Part([section, gap, *body.blocks], body.is_ascii and section.isascii())
 
     def _body(self, start: int, end: int, content_type: bytes, before: bytes, depth: int) -> tuple[_Part, bytes]:
-        """Return the body, and the encoding that it has now."""
+        """Return the converted body and its new transfer encoding."""
         is_ascii = lines.is_ascii(self._message, start, end)
         too_long = lines.any_long(lines.chunks(self._message, start, end))
         match = _TYPE.match(content_type)
         kind = b"%b/%b" % (match[1].lower(), match[2].lower()) if match else b"text/plain"
         boundary = _boundary(content_type) if kind.startswith(b"multipart/") else b""
         if boundary and lines.find(self._message, b"--" + boundary, start, end) < 0:
-            boundary = b""  # readers show it as text
-        # A multipart has no encoding (RFC 2045 §6.4): if one is named all the same, readers find the parts as they are.
+            boundary = b""  # mail readers show such a multipart as text
+        # A multipart has no encoding (RFC 2045 §6.4). If it names one anyway, mail readers ignore that.
         is_composite = depth < DEPTH_MAX and bool(boundary or (kind == b"message/rfc822" and before in _IDENTITY))
         offends = not is_ascii and (self._ascii_fields if is_composite else self._seven_bit)
         is_signed = kind == b"multipart/signed" and not self._certainly
@@ -167,7 +166,7 @@ class _Converter:
         return self._leaf(start, end, kind, before, is_ascii=is_ascii)
 
     def _leaf(self, start: int, end: int, kind: bytes, before: bytes, *, is_ascii: bool) -> tuple[_Part, bytes]:
-        """Return a body that has no parts of its own, encoded."""
+        """Return a body that has no subparts, encoded, and its new transfer encoding."""
         text = lines.chunks(self._message, start, end)
         if before == b"quoted-printable":
             return _Part(list(encoding.requoted(text)), is_ascii=True), before
@@ -182,7 +181,7 @@ class _Converter:
         return _Part(list(broken), is_ascii), before
 
     def _parts(self, start: int, end: int, boundary: bytes, depth: int, usual_type: bytes) -> _Part:
-        """Return the body of a multipart: delimiters, parts between them, and text around them that nobody reads."""
+        """Convert the body of a multipart: its parts, delimiters, preamble and epilogue."""
         blocks: list[bytes] = []
         is_ascii = boundary.isascii()
         at, is_part = start, False
@@ -213,7 +212,7 @@ class _Converter:
             self._parts_left -= 1
             if self._parts_left < 0:
                 raise _TooComplex
-            if match is not None:  # otherwise it is the beginning of another part's boundary
+            if match is not None:  # otherwise the boundary is only a prefix of another one
                 yield at, match.end(), True
             at = lines.find(message, delimiter, at + 2, end)
         yield end, end, False
@@ -232,10 +231,10 @@ def _value(fields: list[bytes], name: bytes) -> bytes:
 
 
 def _encoding(fields: list[bytes]) -> bytes:
-    """Return a part's Content-Transfer-Encoding in lower case, b"8bit" for what is no encoding.
+    """Return a part's Content-Transfer-Encoding in lower case, or b"8bit" if the value is not a known encoding.
 
-    Programs write `8-bit`, `"8bit"`, `8bit;` or `utf-8` there. Readers take such a body as it is (RFC 2045 §6.4 leaves
-    them no other way to show it), so it may be encoded, and gets the right label then.
+    Programs write `8-bit`, `"8bit"`, `8bit;` or `utf-8` there. Mail readers show such a body undecoded (RFC 2045 §6.4
+    leaves them no other way), so it is safe to encode and relabel it.
     """
     written = _value(fields, b"content-transfer-encoding").lower()
     match = _ENCODING.match(written)
@@ -244,7 +243,7 @@ def _encoding(fields: list[bytes]) -> bytes:
 
 
 def _relabelled(fields: list[bytes], encoding: bytes) -> list[bytes]:
-    """Return the fields with another Content-Transfer-Encoding: in the place of the old one, or behind the type."""
+    """Return the fields with a new Content-Transfer-Encoding, in place of the old one or after Content-Type."""
     names = [header.name(field) for field in fields]
     label = b"Content-Transfer-Encoding: %b\r\n" % encoding
     if b"content-transfer-encoding" in names:
@@ -256,7 +255,7 @@ def _relabelled(fields: list[bytes], encoding: bytes) -> list[bytes]:
 
 
 def _boundary(content_type: bytes) -> bytes:
-    """Return the boundary that the type names, in one piece or in sections (RFC 2231 §3); b"" if it names none."""
+    """Return the boundary parameter, joined if it comes in sections (RFC 2231 §3), or b"" if there is none."""
     pieces: dict[bytes, bytes] = {}
     for section, quoted, token in _BOUNDARY.findall(content_type):
         pieces.setdefault(section, token or re.sub(rb"\\(.)", rb"\1", quoted))

@@ -1,12 +1,12 @@
-"""Mail to servers that DNS names.
+"""Delivery to the mail servers that DNS names for a domain (`mx:` routes).
 
-resolver    answers from DNS, cached; `nameservers` asks for them, `message` has the wire format
-exchangers  where a domain's mail goes: the table of outcomes
-reserved    addresses that a stranger's DNS must not make us dial
-policy      what a domain asks of TLS at its hosts (MTA-STS); `policy_fetch` has the request, `policies` caches and
-            renews them, `policy_records` stores them in the cluster
-demands     what TLS one host must show: DANE, MTA-STS or nothing
+resolver    cached DNS answers; `nameservers` sends the queries, `message` has the wire format
+exchangers  the MX hosts of a domain, or the reason why it has none
+reserved    private addresses, which untrusted DNS must not make us connect to
+policy      MTA-STS policies; `policy_fetch` downloads them, `policies` caches and renews them, and
+            `policy_records` stores them in the cluster
+tls_policy  the TLS requirements for one host: DANE, MTA-STS or none
 servers     the servers of one domain, looked up one by one
 sites       connection limits, shared by domains with the same hosts
-cache       a cache that is bounded in bytes
+cache       an LRU cache that is bounded in bytes
 """

@@ -1,4 +1,4 @@
-"""A cache whose keys and values strangers choose: it is bounded in bytes, not in entries."""
+"""An LRU cache that is bounded in bytes, not in entries, because its keys and values are untrusted."""
 
 from __future__ import annotations
 

@@ -1,16 +1,16 @@
-"""Where a domain's mail goes: the hosts that DNS names for it, or what its senders are told instead.
+"""Finds the MX hosts of a domain, or the failure to report for its mail.
 
-    DNS says                                        then
-    MX records                                      those hosts, by preference, shuffled within one
+    DNS answer                                      result
+    MX records                                      those hosts by preference, equal ones shuffled
     `MX 0 .` alone (RFC 7505)                       failed 5.1.10
     no MX record                                    the domain itself is the host (RFC 5321 §5.1)
-    (it is an address, `[192.0.2.1]`)               that is asked for nothing: it is the host
+    (an address literal, `[192.0.2.1]`)             no lookup: the address is the host
     no such domain                                  failed 5.1.2
-    one of the hosts is ourselves                   it goes, and all of the same or worse preference
-    nothing left                                    failed 5.4.6
-    nobody could say                                deferred 4.4.3: never taken for "no MX record"
+    one of the hosts is this cluster                it is dropped, with all of equal or worse preference
+    no host is left after that                      failed 5.4.6
+    the lookup failed                               deferred 4.4.3, never treated as "no MX record"
 
-What no host has an address for is found later, see `servers`.
+`servers` looks up the hosts' addresses, and handles hosts that have none.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from typing import Final, NamedTuple
 from smtpraft.delivery.attempt import LOOKUP_STATUS, DestinationFailed, Undeliverable, deferred, failed
 from smtpraft.delivery.internet.resolver import Dns, Exchanger, Found, Kind
 
-HOSTS_MAX: Final = 100  # a stranger's zone decides how many there are
+HOSTS_MAX: Final = 100  # the zone is untrusted, and may list any number
 COMMAND: Final = "connect"
 
 
@@ -34,17 +34,17 @@ class HostOrder(NamedTuple):
     secure: bool = False
     """True if the host names cannot be forged: the MX records are signed, or the domain itself is the host."""
     is_literal: bool = False
-    """The only host is an address, which stood in the place of a domain."""
+    """True if the domain is an address literal, whose address is then the only host."""
     expanded_domain: str = ""
     """The name that has the MX records, after all CNAMEs; "" if there are no such records."""
 
 
 async def plan(dns: Dns, domain: str, *, is_us: Callable[[str], bool], rng: random.Random) -> HostOrder:
-    """Return where mail for `domain` goes; `is_us` tells the names of our own cluster.
+    """Return the hosts to try for `domain`. `is_us` recognises the names of our own cluster.
 
     Raises:
-        Undeliverable: nowhere.
-        DestinationFailed: nobody can say so now.
+        Undeliverable: the domain accepts no mail.
+        DestinationFailed: the lookup failed temporarily.
     """
     if domain.startswith("["):
         address = domain[1:-1].lower().removeprefix("ipv6:")
@@ -70,7 +70,7 @@ async def plan(dns: Dns, domain: str, *, is_us: Callable[[str], bool], rng: rand
 
 
 def comes_back(domain: str) -> Undeliverable:
-    """Return what senders are told of a domain whose mail would come back to this cluster."""
+    """Return the permanent failure for a domain whose mail would loop back to this cluster."""
     return Undeliverable(failed("5.4.6", f"mail for {domain} would come back to this server", COMMAND))
 
 

@@ -1,10 +1,10 @@
-"""DNS messages (RFC 1035 §4), as far as mail asks and is answered. No I/O.
+"""Encodes DNS queries and parses responses (RFC 1035 §4), for the record types that mail needs. No I/O.
 
     question    id u16 | flags u16 | counts 4 x u16 | name, type u16, class u16 | OPT: EDNS, 1232 bytes, DO
     answer      the same header | the question | records: name, type u16, class u16, TTL u32, length u16, data
 
-With mail for thousands of domains half of a node's work is DNS. dnspython takes three times as long for a question, and
-has no limit on the work for one answer. Here an answer costs a few milliseconds at most, whatever its 64 KiB hold.
+With mail for thousands of domains, DNS is half of a node's work. dnspython takes three times as long per query, and
+does not limit the work for one response. Here any response, up to 64 KiB, takes a few milliseconds at most.
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ import struct
 from typing import Final, NamedTuple
 
 TYPES: Final = {"A": 1, "CNAME": 5, "SOA": 6, "PTR": 12, "MX": 15, "TXT": 16, "AAAA": 28, "TLSA": 52}
-PAYLOAD_BYTES: Final = 1232  # what passes every network whole
+PAYLOAD_BYTES: Final = 1232  # the largest UDP payload that avoids fragmentation
 
 RECORDS_MAX: Final = 256  # in the answer section, CNAMEs and signatures included
 LABELS_MAX: Final = 4096  # labels and compression pointers that are followed in one message
-TEXT_PIECES_MAX: Final = 64  # in one TXT record; a DKIM key of 4096 bits has 4
+TEXT_PIECES_MAX: Final = 64  # per TXT record; a 4096-bit DKIM key has 4
 
 NO_ERROR: Final = 0
 NO_NAME: Final = 3
@@ -27,10 +27,10 @@ _NAME_AT: Final = {TYPES["MX"]: 2, TYPES["PTR"]: 0, TYPES["CNAME"]: 0}
 """The offset in a record's data of a name that may be compressed."""
 _HEADER: Final = struct.Struct(">HHHHHH")
 _RECORD: Final = struct.Struct(">HHIH")
-_FLAGS: Final = 0x0120  # RD: recurse, AD: we understand it
-_OPT: Final = b"\0" + struct.pack(">HHIH", 41, PAYLOAD_BYTES, 0x8000, 0)  # DO: with signatures
+_FLAGS: Final = 0x0120  # RD: recursion desired; AD: we understand the AD bit
+_OPT: Final = b"\0" + struct.pack(">HHIH", 41, PAYLOAD_BYTES, 0x8000, 0)  # DO: include DNSSEC records
 _IN: Final = 1
-_CHAIN_MAX: Final = 16  # of CNAMEs, as resolvers follow them
+_CHAIN_MAX: Final = 16  # CNAMEs in a row, as in common resolvers
 _NAME_CHARS_MAX: Final = 253
 
 
@@ -39,37 +39,37 @@ class Odd(ValueError):
 
 
 class TooLarge(ValueError):
-    """The answer exceeds a limit. None of it is used: a part could lack the record that demands TLS."""
+    """The answer exceeds a limit. None of it is used, because a part could lack the record that requires TLS."""
 
 
 class DnsAnswer(NamedTuple):
-    """What a name server said."""
+    """A parsed DNS response."""
 
     code: int
     authentic: bool
     """The AD bit."""
     name: str
-    """Where the records stand, after all CNAMEs."""
+    """The owner name of the records, after following all CNAMEs."""
     records: tuple[bytes, ...]
-    """The data of those of the type that was asked for, with whole names."""
+    """The data of the records of the requested type, with names uncompressed."""
     ttl_s: int
-    """Of the records and all that led there, the least; of a denial what RFC 2308 §5 says, -1 without a SOA record."""
+    """The lowest TTL of the records and their CNAMEs. For a negative answer, as in RFC 2308 §5, or -1 without a SOA."""
 
 
 def question(id: int, name: str, type: str) -> bytes:
-    """Return the message that asks for `type` records of `name`.
+    """Return a query for the `type` records of `name`.
 
     Raises:
-        ValueError: no domain can be called so.
+        ValueError: `name` is not a valid domain name.
     """
     return b"".join((_HEADER.pack(id, _FLAGS, 1, 0, 0, 1), wire_name(name), struct.pack(">HH", TYPES[type], _IN), _OPT))
 
 
 def wire_name(name: str) -> bytes:
-    """Return a name as it stands in a message; "" is the root.
+    """Return `name` in wire format; "" is the root.
 
     Raises:
-        ValueError: no domain can be called so.
+        ValueError: `name` is not a valid domain name.
     """
     labels = [label.encode("ascii") for label in name.removesuffix(".").split(".")] if name else []
     if not all(0 < len(label) < 64 for label in labels) or sum(map(len, labels)) + len(labels) > 254:
@@ -78,7 +78,7 @@ def wire_name(name: str) -> bytes:
 
 
 def read(message: bytes, id: int, name: str, type: str) -> DnsAnswer:
-    """Return what `message` answers to that question.
+    """Parse `message` as the response to the query with this `id`, `name` and `type`.
 
     Raises:
         Odd: it is truncated, malformed, or answers another question.
@@ -146,7 +146,7 @@ def _data(message: bytes, names: _Names, at: int, length: int, type: int) -> byt
     name, end = names.read(at + _NAME_AT[type])
     if end != at + length:
         raise Odd("a name that does not fill its record")
-    names.spend(name.count("."))  # a pointer is cheap to read, but each label behind it is written out
+    names.spend(name.count("."))  # a pointer is cheap to read, but every label behind it is written out
     return message[at : at + _NAME_AT[type]] + wire_name(name)
 
 
@@ -199,7 +199,7 @@ class _Names:
             raise TooLarge("the names in the answer have too many labels")
 
 
-# --- Data of records
+# --- Record data
 
 
 def exchanger(data: bytes) -> tuple[int, str]:

@@ -1,9 +1,9 @@
-"""The name servers of a node: which they are, whether their DNSSEC validation is trusted, and how they are asked.
+"""A node's name servers: finds them, decides whether to trust their DNSSEC validation, and queries them.
 
-A question goes to each server in turn by UDP, in rounds of growing patience. If the answer is truncated or malformed,
-the same server is asked by TCP.
+A query goes to each server in turn by UDP, in rounds with growing timeouts. If the response is truncated or malformed,
+the same server is queried by TCP.
 
-The AD bit has no signature. It counts only if nobody on the way can have set it (RFC 7672 §2.1.1, RFC 4035 §4.9.3): a
+The AD bit is not signed, so it counts only if it cannot have been set in transit (RFC 7672 §2.1.1, RFC 4035 §4.9.3). A
 forged TLSA record would override the domain's MTA-STS policy.
 """
 
@@ -23,8 +23,8 @@ import dns.resolver
 from smtpraft.cluster.base.addresses import is_loopback
 from smtpraft.delivery.internet import message
 
-LIFETIME_S: Final = 10.0  # for an answer, all servers and repetitions together
-PATIENCE_S: Final = (1.0, 2.0, 4.0)  # for an answer by UDP, in each round
+LIFETIME_S: Final = 10.0  # the timeout of a query, across all servers and rounds
+PATIENCE_S: Final = (1.0, 2.0, 4.0)  # the UDP timeout in each round
 TCP_TIMEOUT_S: Final = 3.0
 RESOLV_CONF: Final = "/etc/resolv.conf"
 DNS_PORT: Final = 53
@@ -39,7 +39,7 @@ class NameServers:
 
     addresses: tuple[tuple[str, int], ...]
     distrust: str
-    """Why their AD bit does not count; "" if it does."""
+    """The reason why their AD bit is not trusted, or "" if it is."""
 
     @classmethod
     def of(cls, configured: Sequence[tuple[str, int]], dnssec: str) -> NameServers:
@@ -52,11 +52,11 @@ class NameServers:
         return cls(addresses, _distrust([host for host, _ in addresses], dnssec))
 
     async def ask(self, name: str, type: str, turn: asyncio.Lock) -> message.DnsAnswer:
-        """Return the first answer that has records or denies them. Large answers are parsed one at a time, by `turn`.
+        """Return the first positive or negative answer. The lock `turn` serialises the parsing of large answers.
 
         Raises:
             message.TooLarge: the answer exceeds a limit.
-            OSError: no server has such an answer; the text says what each did.
+            OSError: no server gave such an answer. The message lists each server's failure.
         """
         failures: dict[tuple[str, int], str] = {}
         try:
@@ -68,7 +68,7 @@ class NameServers:
                         try:
                             return await _ask_one(server, name, type, patience_s, turn)
                         except TimeoutError:
-                            pass  # questions get lost, and name servers drop them when there are many
+                            pass  # datagrams get lost, and busy name servers drop queries
                         except OSError as error:
                             failures[server] = str(error)
         except TimeoutError:
@@ -117,7 +117,7 @@ async def _ask_one(
             async with asyncio.timeout(TCP_TIMEOUT_S):
                 data = await _by_tcp(server, question)
             async with turn:
-                await asyncio.sleep(0)  # many large answers may arrive together: the loop gets a turn between them
+                await asyncio.sleep(0)  # many large answers may arrive together: yield to the loop between them
                 answer = message.read(data, id, name, type)
     except TimeoutError:
         raise
@@ -131,11 +131,11 @@ async def _ask_one(
 
 
 async def _by_udp(server: tuple[str, int], question: bytes) -> bytes:
-    """Ask from a new, random port (RFC 5452)."""
+    """Send the query from a new, random port (RFC 5452), and return the response."""
     loop = asyncio.get_running_loop()
     with socket.socket(socket.AF_INET6 if ":" in server[0] else socket.AF_INET, socket.SOCK_DGRAM) as link:
         link.setblocking(False)
-        link.connect(server)  # only it can answer
+        link.connect(server)  # the kernel then drops datagrams from other sources
         link.send(question)
         while True:
             data = await loop.sock_recv(link, message.PAYLOAD_BYTES)

@@ -1,4 +1,4 @@
-"""MTA-STS policies of domains (RFC 8461): fetched, cached for their `max_age`, and renewed before they expire.
+"""Fetches MTA-STS policies (RFC 8461), caches them for their `max_age`, and renews them before they expire.
 
     in DNS                        cached   then
     an id, the cached one         yes      the cached policy
@@ -30,14 +30,14 @@ from smtpraft.delivery.internet.resolver import Dns, Found, Kind
 
 log = logging.getLogger(__name__)
 
-CACHE_BYTES_MAX: Final = 8 * 1024 * 1024  # some 7,000 ordinary policies
-NOTES_BYTES_MAX: Final = 2 * 1024 * 1024  # for failed requests, and as much for warnings that were logged
+CACHE_BYTES_MAX: Final = 8 * 1024 * 1024  # about 7,000 typical policies
+NOTES_BYTES_MAX: Final = 2 * 1024 * 1024  # for each of two caches: failed requests, and logged warnings
 REFRESH_MS: Final = 86_400_000
 FAILURE_KEPT_MS: Final = 300_000  # §3.3
 IDLE_RENEWALS_MAX: Final = 30
 RENEWERS_MAX: Final = 4
-RENEWAL_PAUSE_S: Final = 1.0  # of each renewer: strangers choose how many policies there are, and how short they live
-_ENTRY_BYTES: Final = 250  # the objects of a cache entry, without its strings
+RENEWAL_PAUSE_S: Final = 1.0  # per renewer: remote domains control the number and the lifetime of policies
+_ENTRY_BYTES: Final = 250  # the overhead of a cache entry, without its strings
 _RENEWAL_BYTES: Final = 600
 
 
@@ -50,7 +50,7 @@ class _Renewal:
 
 
 class Policies:
-    """One for a node; loop thread only."""
+    """A node's cache of MTA-STS policies. Loop thread only."""
 
     def __init__(
         self,
@@ -66,11 +66,11 @@ class Policies:
         self._records = PolicyRecords(records, now_ms) if records is not None else None
         self._cache: ByteCache[str, Known] = ByteCache(CACHE_BYTES_MAX)
         self._retry_ms: ByteCache[str, int] = ByteCache(NOTES_BYTES_MAX)
-        """After a failed request: when the next one may be made."""
+        """The earliest time of the next request, for domains whose last request failed."""
         self._logged_expiry_ms: ByteCache[str, int] = ByteCache(NOTES_BYTES_MAX)
         self._fetching: dict[str, asyncio.Task[Policy | None]] = {}
         self._renewals: dict[str, _Renewal] = {}
-        """Invariant: only of domains in `_cache`, which bounds this table and `_due`."""
+        """Invariant: every key is also in `_cache`, which thus bounds this table and `_due`."""
         self._due: dict[str, None] = {}
         self._renewers: set[asyncio.Task[None]] = set()
 
@@ -127,7 +127,7 @@ class Policies:
             self._stop_renewing(evicted)
 
     def _log_expiry(self, domain: str) -> None:
-        """Warn, once, if mail now goes without a policy that was enforced."""
+        """Warn, once per expiry, that an enforced policy no longer protects the domain's mail."""
         known = self._newest(domain)
         if known is not None and known.mode is Mode.ENFORCE and self._logged_expiry_ms.get(domain) != known.until_ms:
             self._logged_expiry_ms.put(domain, known.until_ms, _ENTRY_BYTES + len(domain))
@@ -143,7 +143,7 @@ class Policies:
         return task
 
     async def _fetched(self, domain: str, id: str) -> Policy | None:
-        """Fetch a domain's policy and store it; return None if it cannot be had now."""
+        """Fetch a domain's policy and store it. Return None if it cannot be fetched now."""
         try:
             if self._now_ms() < (self._retry_ms.get(domain) or 0):
                 return None
@@ -172,7 +172,7 @@ class Policies:
             log.warning("no MTA-STS policy domain=%s reason=%r", domain, reason)
         else:
             left_ms = known.until_ms - now_ms
-            wait_ms = min(FAILURE_KEPT_MS, left_ms // 4)  # a short life needs several attempts too
+            wait_ms = min(FAILURE_KEPT_MS, left_ms // 4)  # a short-lived policy needs several attempts too
             level = logging.INFO if known.mode is Mode.NONE else logging.WARNING  # §3.3
             log.log(
                 level, "MTA-STS policy not renewed domain=%s expires_s=%d reason=%r", domain, left_ms // 1000, reason
@@ -182,7 +182,7 @@ class Policies:
     # --- Renewal while there is no mail
 
     def _keep_renewed(self, domain: str) -> None:
-        """Start or prolong the renewal of a policy that mail has just used."""
+        """Start or extend the background renewal of a policy that a delivery has just used."""
         if renewal := self._renewals.get(domain):
             renewal.attempts_left = IDLE_RENEWALS_MAX
             if renewal.timer is not None:
@@ -199,7 +199,7 @@ class Policies:
             return
         now_ms = self._now_ms()
         wait_ms = _renewal_ms(known) - now_ms
-        if wait_ms <= 0:  # it is overdue: an attempt has failed, or is under way
+        if wait_ms <= 0:  # overdue: an attempt has failed, or is running
             wait_ms = min(REFRESH_MS, (known.until_ms - now_ms) // 2)
         if renewal.timer is not None:
             renewal.timer.cancel()

@@ -1,4 +1,4 @@
-"""An MTA-STS policy as a domain writes it (RFC 8461 §3). No I/O.
+"""Parses MTA-STS policies and their TXT records (RFC 8461 §3). No I/O.
 
 TXT of _mta-sts.example.org     v=STSv1; id=20261224T120000;
 https://mta-sts.example.org/.well-known/mta-sts.txt
@@ -20,7 +20,7 @@ from typing import Final
 MAX_AGE_S_MAX: Final = 31_557_600  # §3.2: a year
 PATTERNS_MAX: Final = 1000
 LINES_MAX: Final = 5000
-RECORD_CHARS_MAX: Final = 512  # that are read of the TXT record
+RECORD_CHARS_MAX: Final = 512  # how much of the TXT record is read
 _PATTERN: Final = re.compile(r"[a-z0-9_.*-]{1,253}")
 _RECORD: Final = re.compile(r"v=STSv1[ \t]*;(.*)", re.DOTALL)
 _ID: Final = re.compile(r"[A-Za-z0-9]{1,32}")
@@ -31,7 +31,7 @@ class BadPolicy(ValueError):
 
 
 class Mode(enum.Enum):
-    """How strictly it is meant."""
+    """The `mode` of a policy (§5)."""
 
     ENFORCE = "enforce"
     TESTING = "testing"
@@ -40,21 +40,21 @@ class Mode(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class Policy:
-    """What a domain asks for."""
+    """A domain's MTA-STS policy."""
 
     mode: Mode
     patterns: tuple[str, ...]
-    """Its mail servers' names, in lower case."""
+    """The `mx` patterns, in lower case."""
     max_age_s: int
 
     def allows(self, host: str) -> bool:
-        """Return whether mail for the domain may go to `host` (§4.1)."""
+        """True if `host` matches one of the policy's patterns (§4.1)."""
         host = host.lower().removesuffix(".")
         return host in self.patterns or f"*.{host.partition('.')[2]}" in self.patterns
 
 
 def parse_policy(text: str) -> Policy:
-    """Parse a policy. Of a repeated field the first counts; unknown fields, and patterns that no host has, are dropped.
+    """Parse a policy. The first of repeated fields counts. Unknown fields and invalid `mx` patterns are dropped.
 
     Raises:
         BadPolicy: it is not valid.
@@ -89,7 +89,7 @@ def parse_policy(text: str) -> Policy:
 
 
 def policy_id(texts: Iterable[str]) -> str:
-    """Return the id in the TXT records of `_mta-sts.DOMAIN`; "": the domain has no policy (§3.1)."""
+    """Return the policy id in the TXT records of `_mta-sts.DOMAIN`, or "" if they announce no policy (§3.1)."""
     records = [found[1] for text in texts if (found := _RECORD.match(text, 0, RECORD_CHARS_MAX))]
     if len(records) != 1:
         return ""

@@ -1,7 +1,7 @@
-"""The HTTPS request for an MTA-STS policy (RFC 8461 §3.3): one page, no redirects, a valid certificate.
+"""Fetches an MTA-STS policy by HTTPS (RFC 8461 §3.3): one request, no redirects, a valid certificate.
 
-A stranger's domain decides whom we ask. So the answer is bounded in time and size, no proxy, cookie or password of ours
-is used, and the host's address is looked up as a mail server's is: none that leads into our own network.
+The host is untrusted. So the response is limited in time and size, and no proxy, cookie or password is used. As for
+mail servers, addresses in private networks are refused.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ TIMEOUT_S: Final = 60.0  # RFC 8461 §3.3
 SIZE_BYTES_MAX: Final = 64 * 1024
 HEADERS_MAX: Final = 100
 HEADER_BYTES_MAX: Final = 8190
-ADDRESSES_MAX: Final = 5  # that are tried, in each family
+ADDRESSES_MAX: Final = 5  # addresses tried per family
 CONTEXT_KEPT_S: Final = 86_400.0
 HTTPS_PORT: Final = 443
 
 
 class PolicyFetcher:
-    """One for a node."""
+    """Fetches MTA-STS policies. One per node."""
 
     def __init__(
         self,
@@ -48,7 +48,7 @@ class PolicyFetcher:
         """Return the policy that `domain` publishes.
 
         Raises:
-            BadPolicy: it publishes none that can be had; the text says why.
+            BadPolicy: the request failed, or the policy is invalid. The message says why.
         """
         place = "" if self._port == HTTPS_PORT else f":{self._port}"
         url = f"https://mta-sts.{domain}{place}/.well-known/mta-sts.txt"
@@ -100,7 +100,7 @@ def _https_context() -> ssl.SSLContext:
 
 
 class _Resolver(AbstractResolver):
-    """The addresses of a host, as mail servers' are found."""
+    """An aiohttp resolver that uses our DNS client, and filters out reserved addresses."""
 
     def __init__(self, dns: Dns, *, private_destinations: bool) -> None:
         self._dns = dns
@@ -109,10 +109,10 @@ class _Resolver(AbstractResolver):
     async def resolve(
         self, host: str, port: int = 0, family: socket.AddressFamily = socket.AF_UNSPEC
     ) -> list[ResolveResult]:
-        """Return them in both families.
+        """Return the IPv4 and IPv6 addresses of `host`.
 
         Raises:
-            OSError: there is none that may be dialled.
+            OSError: it has no address that we may connect to.
         """
         answers = await asyncio.gather(*(self._dns.addresses(host, ipv6=ipv6) for ipv6 in (False, True)))
         found = [address for answer in answers for address in answer.records[:ADDRESSES_MAX]]
@@ -132,4 +132,4 @@ class _Resolver(AbstractResolver):
         ]
 
     async def close(self) -> None:
-        """Nothing is open."""
+        """Do nothing: this resolver holds no resources."""

@@ -1,16 +1,16 @@
-"""Enforced MTA-STS policies as records of the cluster: what one node has fetched protects the mail of all.
+"""Stores enforced MTA-STS policies as cluster records, so that a policy fetched by one node applies on all.
 
-A record is MessagePack, an array: id | "enforce", "testing" or "none" | the patterns | `max_age` in seconds | when it
-was fetched, in ms of the cluster's time.
+A record is a MessagePack array: id | "enforce", "testing" or "none" | the patterns | `max_age` in seconds | the time of
+the fetch, in ms of the cluster's time.
 
-Strangers choose the domains, so records are bounded in size and number. The database would evict its oldest record when
-the space is full, which is just what a stranger with many domains wants. So a new domain is only added below
-`RECORDED_MAX`, or in the place of one of these records:
+Senders choose the domains, so records are limited in size and number. When the space is full, the database evicts its
+oldest record, which an attacker with many domains could exploit. So a new domain is added only below `RECORDED_MAX`, or
+in place of one of these records:
 
     1. one that has expired, or that no node has renewed for `UNUSED_MS`
-    2. one of more than `FAMILY_SIZE_SAFE` under the same registered domain: subdomains cost nothing
+    2. one of more than `FAMILY_SIZE_SAFE` under the same registered domain, because subdomains are free
 
-A policy that gets no record still applies on the node that fetched it.
+A policy without a record still applies on the node that fetched it.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from smtpraft.spool.records import RECORDS_MAX, Space
 
 log = logging.getLogger(__name__)
 
-RECORD_BYTES_MAX: Final = 2048  # some 70 host names
+RECORD_BYTES_MAX: Final = 2048  # about 70 host names
 RECORDED_MAX: Final = RECORDS_MAX - 100  # the margin is for nodes that add a domain at the same moment
 REWRITE_MS: Final = 7 * 86_400_000
 UNUSED_MS: Final = 5 * REWRITE_MS
@@ -56,12 +56,12 @@ class Known(msgspec.Struct, array_like=True, frozen=True):
 
     @property
     def until_ms(self) -> int:
-        """When it expires."""
+        """The time at which the policy expires."""
         return self.fetched_ms + self.max_age_s * 1000
 
 
 class PolicyRecords:
-    """One for a node; loop thread only."""
+    """Reads and writes the cluster's MTA-STS records. One per node; loop thread only."""
 
     def __init__(self, records: Remembered, now_ms: Callable[[], int]) -> None:
         self._records = records
@@ -105,7 +105,7 @@ class PolicyRecords:
         recorded = self.get(domain)
         if recorded is None:
             return known.mode is Mode.ENFORCE or domain in self._recorded
-        # A little less than half of its life, so that the renewal at half of it always counts.
+        # Slightly less than half its lifetime, so that the renewal at half-life is always recorded.
         is_old = known.fetched_ms - recorded.fetched_ms >= min(recorded.max_age_s * 450, REWRITE_MS)
         return (recorded.id, recorded.policy) != (known.id, known.policy) or is_old
 
@@ -126,7 +126,7 @@ class PolicyRecords:
             self._writer = None
 
     async def _make_room(self, domain: str) -> bool:
-        """Delete a record for the sake of `domain`; return False if none may go."""
+        """Delete a record to make room for `domain`. Return False if none may be deleted."""
         if self._surveyed_ms is None or self._now_ms() >= self._surveyed_ms + SURVEY_EVERY_MS:
             await self._survey()
         if _family(domain) in self._crowded:
@@ -165,7 +165,7 @@ def _decoded(record: bytes) -> Known | None:
 
 
 def _family(domain: str) -> str:
-    """Return the registered domain that `domain` is under. A guess: it only decides what a full space keeps."""
+    """Guess the registered domain of `domain`. The guess only decides which records a full space keeps."""
     labels = domain.split(".")
     has_public_second_level = len(labels) > 2 and len(labels[-1]) == 2 and labels[-2] in _PUBLIC_SECOND_LEVELS
     return ".".join(labels[-3 if has_public_second_level else -2 :])

@@ -1,6 +1,6 @@
-"""Addresses that lead into our own network, or nowhere: anybody can publish them as his mail server's.
+"""Recognises private and unroutable addresses, which anyone can publish in DNS for a mail server.
 
-A node dials an address that DNS names only if it is none of these, unless `delivery.private_destinations` allows it.
+A node does not connect to such an address from DNS, unless `delivery.private_destinations` allows it.
 """
 
 from __future__ import annotations
@@ -13,19 +13,19 @@ _V4: Final = tuple(
     for network in (
         "0.0.0.0/8",
         "10.0.0.0/8",
-        "100.64.0.0/10",  # behind a provider's NAT (RFC 6598)
+        "100.64.0.0/10",  # carrier-grade NAT (RFC 6598)
         "127.0.0.0/8",
         "169.254.0.0/16",
         "172.16.0.0/12",
         "192.0.0.0/24",
         "192.168.0.0/16",
-        "224.0.0.0/3",  # multicast, and all above
+        "224.0.0.0/3",  # multicast, reserved and broadcast
     )
 )
 _V6: Final = tuple(
     ipaddress.IPv6Network(network)
     for network in (
-        "::/96",  # ::, ::1, and IPv4 in its oldest disguise
+        "::/96",  # ::, ::1, and IPv4-compatible addresses
         "64:ff9b:1::/48",
         "100::/64",
         "fc00::/7",
@@ -38,7 +38,7 @@ _NAT64: Final = ipaddress.IPv6Network("64:ff9b::/96")
 
 
 def is_reserved(address: str) -> bool:
-    """Return whether `address`, an IP address, is of no use on the internet, or dangerous."""
+    """True if the IP address `address` is private, local or not routable on the internet."""
     found = ipaddress.ip_address(address)
     if isinstance(found, ipaddress.IPv4Address):
         return any(found in network for network in _V4)

@@ -1,11 +1,11 @@
-"""What DNS says, as mail needs it: records, the certainty that there are none, or no answer now.
+"""A caching DNS resolver that distinguishes negative answers from failures.
 
-    FOUND      records                            kept for their TTL, five minutes to an hour
+    FOUND      records                            cached for their TTL, from five minutes to an hour
     NO_DATA    the name has none of that type     the same
-    NO_NAME    there is no such name              the same, but for a minute at least
-    FAILED     nobody could say (SERVFAIL, REFUSED, silence, a wrong signature)     kept for half a minute
+    NO_NAME    the name does not exist            the same, but with a minimum of one minute
+    FAILED     SERVFAIL, REFUSED, a timeout or a bad signature      cached for half a minute
 
-FAILED must never be taken for "there is none": that would bounce good mail, or send it past a policy.
+FAILED must never be treated as a negative answer: that would bounce good mail, or bypass a TLS policy.
 
 An answer is `secure` if it has the AD bit and the name servers are trusted to validate (`nameservers`).
 """
@@ -33,15 +33,15 @@ from smtpraft.delivery.tls.demand import Tlsa
 log = logging.getLogger(__name__)
 
 KEPT_S_MIN: Final = 300.0
-"""Also for records with a shorter TTL: mail that finds no server at an old address is tried again."""
+"""Applies to records with a shorter TTL too: mail that finds no server at a stale address is retried."""
 KEPT_S_MAX: Final = 3600.0
-NO_NAME_KEPT_S_MIN: Final = 60.0  # mail to such a name is returned, so a new domain must be noticed soon
+NO_NAME_KEPT_S_MIN: Final = 60.0  # mail to such a name bounces, so a new domain must be noticed soon
 FAILURE_KEPT_S: Final = 30.0
-CACHE_BYTES_MAX: Final = 16 * 1024 * 1024  # some 20,000 ordinary answers
-CACHED_ANSWER_BYTES_MAX: Final = 16 * 1024  # a larger answer is used once: a few must not evict all others
-QUESTIONS_MAX: Final = 200  # at a time
-LOOK_EVERY_S: Final = 60.0  # at /etc/resolv.conf
-_ENTRY_BYTES: Final = 500  # the objects of a cache entry, without its names and records
+CACHE_BYTES_MAX: Final = 16 * 1024 * 1024  # about 20,000 typical answers
+CACHED_ANSWER_BYTES_MAX: Final = 16 * 1024  # larger answers are not cached: a few would evict all others
+QUESTIONS_MAX: Final = 200  # concurrent queries
+LOOK_EVERY_S: Final = 60.0  # how often /etc/resolv.conf is checked for changes
+_ENTRY_BYTES: Final = 500  # the overhead of a cache entry, without its names and records
 
 _DANE_CURE: Final = (
     "TLSA records are ignored. Run a validating name server such as unbound on this machine and name it in "
@@ -60,7 +60,7 @@ class Kind(enum.Enum):
 
 
 class Exchanger(NamedTuple):
-    """An MX record. `host` has no final dot; it is "" for the root, which says that a domain takes no mail."""
+    """An MX record. `host` has no trailing dot; it is "" for a null MX, which means that the domain accepts no mail."""
 
     preference: int
     host: str
@@ -68,19 +68,19 @@ class Exchanger(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Found(Generic[Record]):
-    """An answer."""
+    """The result of a DNS lookup."""
 
     kind: Kind
     records: tuple[Record, ...] = ()
     secure: bool = False
     name: str = ""
-    """Where the records stand, after all CNAMEs."""
+    """The owner name of the records, after following all CNAMEs."""
     reason: str = ""
-    """FAILED: in words."""
+    """For FAILED: the cause of the failure."""
 
 
 class Dns(Protocol):
-    """What the planning of a delivery asks."""
+    """The DNS lookups that delivery needs."""
 
     async def exchangers(self, domain: str) -> Found[Exchanger]: ...
     async def addresses(self, host: str, *, ipv6: bool) -> Found[str]: ...
@@ -90,12 +90,12 @@ class Dns(Protocol):
 
 
 class Resolver:
-    """One for a node; loop thread only."""
+    """The caching resolver. One per node; loop thread only."""
 
     def __init__(self, nameservers: Sequence[str] = (), *, dnssec: str = "auto", for_dane: bool = False) -> None:
-        """Ask `nameservers`, addresses with or without a port; none: those of /etc/resolv.conf, whenever it changes.
+        """Use `nameservers` (addresses with an optional port) or, if empty, the current ones of /etc/resolv.conf.
 
-        `dnssec` is `delivery.dnssec`. With `for_dane` the log says when these name servers make DANE impossible.
+        `dnssec` is `delivery.dnssec`. With `for_dane`, log it if these name servers make DANE impossible.
         """
         self._configured = tuple(map(parse_nameserver, nameservers))
         self._dnssec = dnssec
@@ -128,7 +128,7 @@ class Resolver:
         return await self._ask(host, "CNAME", message.pointer)
 
     async def tlsa(self, host: str, port: int) -> Found[Tlsa]:
-        """Return what certificates the server at a port of `host` may show (RFC 6698)."""
+        """Return the TLSA records for `port` of `host` (RFC 6698)."""
         return await self._ask(f"_{port}._tcp.{host}", "TLSA", lambda data: Tlsa(*message.association(data)))
 
     async def texts(self, name: str) -> Found[str]:
@@ -136,7 +136,7 @@ class Resolver:
         return await self._ask(name, "TXT", message.text)
 
     async def pointers(self, address: str) -> Found[str]:
-        """Return the names that an IP address has (PTR)."""
+        """Return the PTR records of an IP address."""
         return await self._ask(ipaddress.ip_address(address).reverse_pointer, "PTR", message.pointer)
 
     async def _ask(self, name: str, type: str, read: Callable[[bytes], Record]) -> Found[Record]:
@@ -165,7 +165,7 @@ class Resolver:
         return found
 
     async def _question(self, name: str, type: str, read: Callable[[bytes], Record]) -> tuple[Found[Record], float]:
-        """Return an answer, and for how many seconds it counts."""
+        """Query the name servers. Return the result, and for how many seconds it may be cached."""
         if absolute(name) is None:
             return Found(Kind.NO_NAME, name=name), KEPT_S_MAX
         try:
@@ -223,7 +223,7 @@ class Resolver:
 
 
 def absolute(name: str) -> dns.name.Name | None:
-    """Return a domain in A-labels as DNS writes it; None if no domain can be called so."""
+    """Return a domain in A-labels as an absolute DNS name, or None if it is not a valid name."""
     try:
         return dns.name.Name([*(label.encode("ascii") for label in name.removesuffix(".").split(".")), b""])
     except (dns.exception.DNSException, UnicodeError):

@@ -1,13 +1,12 @@
-"""The servers of a domain: host after host as DNS names them, each looked up only when it is its turn.
+"""Connects to a domain's mail servers, in MX order. A host's addresses are looked up only when it is tried.
 
-What `exchangers` says of the domain's list goes on here with the hosts' addresses:
+An attempt tries at most 5 addresses, and offers a message to at most 2 servers. A host's IPv6 and IPv4 addresses
+alternate, so that a broken family costs one timeout. These failures add to those of `exchangers`:
 
-    an attempt tries 5 addresses at most, and asks 2 servers for a message
-    a host's IPv6 and IPv4 addresses take turns, so that one family out of order costs one timeout
     no host has an address                  failed 5.4.4
-    one of the look-ups failed              deferred 4.4.3
-    all are reserved addresses              deferred 4.4.4: see `reserved`
-    an address, or the greeting, is ours    as if the list had named us: see `exchangers`
+    one of the lookups failed               deferred 4.4.3
+    all addresses are reserved              deferred 4.4.4: see `reserved`
+    an address or the greeting is ours      as if an MX record had named this cluster: see `exchangers`
 """
 
 from __future__ import annotations
@@ -41,7 +40,7 @@ log = logging.getLogger(__name__)
 
 SMTP_PORT: Final = 25
 ADDRESSES_MAX: Final = 5  # as Postfix: smtp_mx_address_limit
-HOST_ADDRESSES_MAX: Final = 32  # that are looked at, of one host in one family
+HOST_ADDRESSES_MAX: Final = 32  # addresses considered per host and family
 SESSIONS_MAX: Final = 2  # smtp_mx_session_limit
 
 
@@ -54,12 +53,12 @@ async def _nothing_to_close() -> None:
 
 
 FAMILIES: Final = {"any": (True, False), "ipv4": (False,), "ipv6": (True,)}
-"""By `delivery.inet`: which are used, True for IPv6; the first is tried first."""
+"""The address families for each value of `delivery.inet`, in the order in which they are tried. True means IPv6."""
 
 
 @dataclass(frozen=True, slots=True)
 class Internet:
-    """What all domains of a node share."""
+    """The resolver, policies and limits that all `mx:` destinations of a node share."""
 
     dns: Dns
     rng: random.Random
@@ -84,7 +83,7 @@ def internet_of(
     sites: Sites,
     records: Remembered | None = None,
 ) -> Internet:
-    """Return what `[delivery]` says of it; `now_ms` is the cluster's time, `records` are its own."""
+    """Build an `Internet` from the `[delivery]` settings. `now_ms` and `records` are the cluster's time and records."""
     resolver = Resolver(settings.nameservers, dnssec=settings.dnssec, for_dane=True)
     fetcher = PolicyFetcher(resolver, private_destinations=settings.private_destinations)
     policies = Policies(resolver, fetcher.fetch, now_ms, records)
@@ -113,12 +112,12 @@ class DomainServers:
     async def connect(
         self, *, hostname: str, timeouts: Timeouts, tls: TlsClient, avoided: Collection[Server] = ()
     ) -> SmtpConnection:
-        """Return a session with the first server that serves; with one of `avoided` only if there is no other.
+        """Open a session with the first available server. Those in `avoided` are used only if there is no other.
 
         Raises:
-            Undeliverable: the domain takes no mail.
-            DestinationFailed: none serves now.
-            SiteFull: its mail hosts have as many connections of ours as they may have.
+            Undeliverable: the domain accepts no mail.
+            DestinationFailed: no server is available now.
+            SiteFull: the connection limit of the domain's mail hosts is reached.
         """
         internet = self._internet
         found = await plan(internet.dns, self._domain, is_us=internet.is_us, rng=internet.rng)
@@ -158,21 +157,21 @@ class DomainServers:
         return connection
 
     def has_other(self, servers: Collection[Server]) -> bool:
-        """Return whether another server than these may be asked for the same message."""
+        """True if the same message may be offered to a server other than `servers`."""
         return len(servers) < SESSIONS_MAX and (
             self._hosts_left > 0 or any(server not in servers for server in self._known)
         )
 
     def failed(self, server: Server) -> None:
-        """`server` did not serve, or stopped to: the others come first for a while."""
+        """Record that `server` has failed, so that the others are tried first for a while."""
         self._failures.add(server)
 
     async def _candidates(self, found: HostOrder, avoided: Collection[Server]) -> AsyncGenerator[Candidate, None]:
-        """Yield whom to try, those that failed lately last.
+        """Yield the servers to try, those that failed recently last.
 
         Raises:
-            Undeliverable: there is nobody, and will be nobody.
-            DestinationFailed: there is nobody now.
+            Undeliverable: the domain has no usable server.
+            DestinationFailed: the domain has no usable server now.
         """
         self._known = []
         late: list[Candidate] = []
@@ -190,7 +189,7 @@ class DomainServers:
                     if not self._known and not refusals:
                         raise comes_back(self._domain)
                     self._hosts_left = 0
-                    break  # no other is preferred to us
+                    break  # the remaining hosts are not preferred to us
                 open_to_us = [a for a in addresses if self._internet.private_destinations or not is_reserved(a)]
                 if not open_to_us:
                     reserved += addresses
@@ -247,10 +246,10 @@ class DomainServers:
         return Undeliverable(failed("5.4.4", text, COMMAND))
 
     async def _addresses(self, host: str) -> tuple[list[str], list[Found[str]]]:
-        """Return a host's addresses, the families in turn, and the answers that had any.
+        """Return a host's addresses, alternating between families, and the positive DNS answers.
 
         Raises:
-            DestinationFailed: a look-up failed, and the others brought nothing.
+            DestinationFailed: a lookup failed, and the others found no address.
         """
         dns = self._internet.dns
         answers: list[Found[str]] = await asyncio.gather(

@@ -1,10 +1,10 @@
-"""Connections to other people's mail servers, counted by site: domains with the same mail hosts share one limit.
+"""Limits the connections to remote mail servers per site. A site is the set of MX hosts that domains have in common.
 
-Five hundred small domains at one provider would else open hundreds of connections to it. A site begins with 5
-connections, gets one more with each session that succeeds, up to 20, and half as many when it refuses one. All of that
-is for the whole cluster: each node has its part.
+Without this, five hundred small domains at one provider would open hundreds of connections to it. A site's limit starts
+at 5, grows by one with each successful session up to 20, and halves when a session is refused. The limit is
+cluster-wide, so each node gets a share.
 
-A destination that finds no room waits, and is called in its turn.
+A destination that finds the site full waits, and is called back in FIFO order.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ log = logging.getLogger(__name__)
 
 FIRST: Final = 5
 MOST: Final = 20
-INVITED_S: Final = 5.0  # so long a place is kept for who was called
+INVITED_S: Final = 5.0  # how long a slot is reserved for a destination that was called back
 
 
 class SiteFull(SmtpRaftError):
-    """No connection now: `wait` calls when there is room."""
+    """The site's connection limit is reached. Use `wait` to be called back when a slot is free."""
 
     def __init__(self, site: Site, who: Hashable) -> None:
         super().__init__("the site has as many connections as it may have")
@@ -33,12 +33,12 @@ class SiteFull(SmtpRaftError):
         self._who = who
 
     def wait(self, call: Callable[[], None]) -> None:
-        """Have `call` called when it is the turn of who was refused."""
+        """Call `call` when a slot is free for the destination that was refused."""
         self._site.wait(self._who, call)
 
 
 class Site:
-    """One set of mail hosts."""
+    """The connection limit of one set of mail hosts."""
 
     def __init__(self, nodes: Callable[[], int], first: int = FIRST, most: int = MOST) -> None:
         """`nodes` returns how many nodes share the limit."""
@@ -51,24 +51,24 @@ class Site:
 
     @property
     def limit(self) -> int:
-        """Connections of this node."""
+        """This node's share of the site's connection limit."""
         return max(1, -(-int(self._limit) // max(1, self._nodes())))
 
     @property
     def is_wanted(self) -> bool:
-        """True if others wait for a connection: one without work should go."""
+        """True if destinations wait for a slot, so that idle connections should be closed."""
         return bool(self._waiting)
 
     @property
     def is_idle(self) -> bool:
-        """True if nobody has a connection, or waits for one."""
+        """True if the site has no connections, no waiters and no reserved slots."""
         return not (self.connections or self._waiting or self._invited)
 
     def enter(self, who: Hashable) -> None:
-        """Count one more connection.
+        """Take a connection slot for `who`.
 
         Raises:
-            SiteFull: there is no room, or others were here first.
+            SiteFull: no slot is free, or other destinations are already waiting.
         """
         now = asyncio.get_running_loop().time()
         self._invited = {guest: until for guest, until in self._invited.items() if until > now}
@@ -79,22 +79,22 @@ class Site:
         self.connections += 1
 
     def wait(self, who: Hashable, call: Callable[[], None]) -> None:
-        """Have `call` called when it is the turn of `who`: he enters then, or gives up his place."""
+        """Call `call` when a slot is free for `who`. The slot is reserved until `enter`, or for `INVITED_S`."""
         self._waiting.setdefault(who, call)
         self._invite()
 
     def leave(self) -> None:
-        """A connection is over."""
+        """Free the slot of a closed connection."""
         self.connections -= 1
         self._invite()
 
     def succeeded(self) -> None:
-        """A session was had."""
+        """Record a successful session, which raises the limit by one."""
         self._limit = min(self._limit + 1, self._most)
         self._invite()
 
     def refused(self) -> None:
-        """No session was had while others are open: it wants no more of them."""
+        """Record a refused session. If others are open, the site is limiting us, so halve the limit."""
         if self.connections:
             self._limit = max(1.0, self._limit / 2)
 
@@ -115,7 +115,7 @@ class Site:
 
 
 class Sites:
-    """All of a node."""
+    """All sites that a node knows."""
 
     def __init__(self, nodes: Callable[[], int], first: int = FIRST, most: int = MOST) -> None:
         self._make: Callable[[], Site] = lambda: Site(nodes, first, most)
@@ -127,7 +127,7 @@ class Sites:
         digest = hashlib.sha256("\n".join(sorted(hosts)).encode()).digest()  # the names may take 25 KB
         site = self._sites.get(digest)
         if site is None:
-            if len(self._sites) >= self._sweep_at:  # strangers choose how many there are
+            if len(self._sites) >= self._sweep_at:  # senders control how many sites there are
                 self._sites = {key: site for key, site in self._sites.items() if not site.is_idle}
                 self._sweep_at = max(1000, 2 * len(self._sites))
             site = self._sites[digest] = self._make()

@@ -1,17 +1,17 @@
-"""What TLS a domain's mail host must show: DANE, else MTA-STS, else what it offers. The first row that applies counts.
+"""Decides the TLS requirements for a domain's mail host: DANE, else MTA-STS, else opportunistic. First match wins.
 
-    a lookup that DANE needs fails                  not this host now: it may be an attack (RFC 7672 §2.1.2)
+    a lookup that DANE needs fails                  skip the host for now: it may be an attack (RFC 7672 §2.1.2)
     signed TLSA records, at least one usable        a certificate that matches one (RFC 7672)
-    an MTA-STS policy in force                      a certificate for its name; no unlisted host (RFC 8461)
+    an enforced MTA-STS policy                      a listed host, with a certificate for its name (RFC 8461)
     signed TLSA records, none usable                TLS, with any certificate (RFC 7672 §2.2)
-    else                                            TLS if it is offered
+    otherwise                                       TLS if it is offered
 
-TLSA records count only for a host from signed MX records, or for a domain that has none. They are looked for under
+TLSA records count only for a host from signed MX records, or for a domain without MX records. They are looked up under
 these names, the TLSA base domains (RFC 7672 §2.2.2):
 
     the host's addresses are signed                 the name after all CNAMEs, then the host's own
     they are not, but the host is a signed CNAME    the host's own
-    neither                                         none: name servers of unsigned zones often fail on TLSA questions
+    neither                                         none: name servers of unsigned zones often fail on TLSA queries
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class StrictPolicy(Protocol):
     """An MTA-STS policy that is enforced."""
 
     def allows(self, host: str) -> bool:
-        """Return whether mail for the domain may go to `host`."""
+        """True if mail for the domain may go to `host`."""
 
 
 async def demand_of(
@@ -47,13 +47,13 @@ async def demand_of(
     addresses: Sequence[Found[str]],
     policy_of: Callable[[str], Awaitable[StrictPolicy | None]],
 ) -> TlsDemand:
-    """Return what the server at `port` of `host` must show for mail to `domain`.
+    """Return the TLS requirements for sending mail for `domain` to `port` of `host`.
 
-    `order` is the list that `host` is from; `addresses` are the answers that have its addresses. `policy_of` returns a
-    domain's MTA-STS policy; it is called only if there is no usable TLSA record.
+    `order` is the list that `host` comes from, and `addresses` are the DNS answers with its addresses. `policy_of`
+    returns a domain's MTA-STS policy; it is called only if there is no usable TLSA record.
 
     Raises:
-        DestinationFailed: no mail for the domain may go there, or not now.
+        DestinationFailed: the policy excludes the host, or a lookup that DANE needs failed.
     """
     base, published = await _tlsa_records(dns, host, port, addresses) if order.secure else ("", ())
     if records := records_to_check(published):
@@ -90,7 +90,7 @@ async def _base_domains(dns: Dns, host: str, addresses: Sequence[Found[str]]) ->
         return list(dict.fromkeys((*signed, host)))
     if all(answer.name == host for answer in addresses):
         return []
-    alias = await dns.alias(host)  # the AD bit of the addresses is for the whole chain (RFC 7672 §2.1.3)
+    alias = await dns.alias(host)  # the AD bit of the addresses covers the whole chain (RFC 7672 §2.1.3)
     if alias.kind is Kind.FAILED:
         raise _unknown(host, alias.reason)
     return [host] if alias.secure else []

@@ -31,7 +31,7 @@ from smtpraft.spool.types import INDEX_MAX, MessageId, MessageNotFound, index_of
 
 log = logging.getLogger(__name__)
 
-REHEARSALS_MAX: Final = 64  # messages that are in memory for a rehearsal
+REHEARSALS_MAX: Final = 64  # messages in memory for a rehearsal at one time
 HOLD_AGAIN_S: Final = 0.5
 
 _READS_NO_TEXT: Final = (RouteKind.DISCARD, RouteKind.NONE)

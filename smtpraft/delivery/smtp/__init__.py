@@ -1,1 +1,1 @@
-"""The sending side of SMTP and LMTP: from a host's name to the replies after the final dot."""
+"""The SMTP and LMTP client, from resolving a host name to the replies after the final dot."""

@@ -1,10 +1,10 @@
-"""A session with the first server that serves, of those that may be tried.
+"""Tries a list of servers in order, and returns a session with the first one that accepts EHLO.
 
-    address 1   refused, unreachable, closed, 421, 554    ──▶ the next one at once
-    address 2   silent                                    ──▶ the next one after 10 s, while this one may still greet
+    address 1   refused, unreachable, closed, 421, 554    ──▶ try the next at once
+    address 2   no greeting                               ──▶ after 10 s, try the next in parallel
     address 3   greets, and answers EHLO                  ──▶ the session
 
-RFC 5321 §5.1: each address is tried until one serves, and to accept a connection is not to serve.
+RFC 5321 §5.1: each address is tried until one works. Accepting the TCP connection is not enough.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from smtpraft.delivery.tls.demand import IF_OFFERED, TlsDemand
 
 log = logging.getLogger(__name__)
 
-SILENCE_S: Final = 10.0  # many servers let a stranger wait 5 or 6 s for the greeting, to see who talks first
+SILENCE_S: Final = 10.0  # many servers delay the greeting by 5 or 6 s, to catch clients that talk first
 AVOIDED_S: Final = 300.0
 
 
@@ -31,23 +31,23 @@ class Candidate(NamedTuple):
     server: Server
     demand: TlsDemand = IF_OFFERED
     host: str = ""
-    """Its name, if DNS led to it."""
+    """The host name, if it came from an MX lookup."""
 
 
 class Failures:
-    """Which servers did not serve lately: they come last for some minutes, and cost the next messages nothing."""
+    """The servers that failed recently. They are tried last for some minutes, so that they delay no other message."""
 
     def __init__(self) -> None:
         self._failed_at: dict[Server, float] = {}
 
     def add(self, server: Server) -> None:
-        """`server` did not serve, or stopped to."""
+        """Record that `server` has failed."""
         now = asyncio.get_running_loop().time()
         self._failed_at = {other: at for other, at in self._failed_at.items() if now - at < AVOIDED_S}
         self._failed_at[server] = now
 
     def forgive(self, server: Server) -> None:
-        """It serves."""
+        """Record that `server` works again."""
         self._failed_at.pop(server, None)
 
     def __contains__(self, server: object) -> bool:
@@ -61,10 +61,10 @@ async def first_session(
     failures: Failures,
     destination: object,
 ) -> tuple[SmtpConnection, Candidate]:
-    """Return a session, and with whom.
+    """Return a session with the first candidate that works, and that candidate.
 
     Raises:
-        DestinationFailed: none serves.
+        DestinationFailed: all candidates failed.
     """
     trying: dict[asyncio.Task[SmtpConnection], Candidate] = {}
     refusals: list[Answer] = []

@@ -1,6 +1,6 @@
-"""Our login at a smart host: AUTH PLAIN (RFC 4616) or LOGIN, whichever it offers. Only ever said inside TLS.
+"""Logs in at a smart host with AUTH PLAIN (RFC 4616) or LOGIN, whichever it offers. Used only inside TLS.
 
-The password is read from its file for each login: a new one counts at once, and none stays in memory.
+The password is read from its file for each login, so a change takes effect at once and it does not stay in memory.
 """
 
 from __future__ import annotations
@@ -17,24 +17,24 @@ from smtpraft.delivery.attempt import TEXT_CHARS_MAX, Answer, Concern, Destinati
 log = logging.getLogger(__name__)
 
 AUTH: Final = "AUTH"
-REFUSED_STATUS: Final = "4.7.8"  # RFC 4954 §6 has 5.7.8; to us it is our configuration, and no word on the mail
+REFUSED_STATUS: Final = "4.7.8"  # RFC 4954 §6 has 5.7.8, but our configuration is at fault, not the mail
 PASSWORD_BYTES_MAX: Final = 4096
-LINE_BYTES_MAX: Final = 512  # RFC 4954 §4: of a command with its first answer
+LINE_BYTES_MAX: Final = 512  # RFC 4954 §4: the limit of a command with its initial response
 _BYTE_ORDER_MARK: Final = b"\xef\xbb\xbf"
 
 
 class Login(NamedTuple):
-    """Who we are at a smart host."""
+    """Our credentials at a smart host."""
 
     user: str
     password_file: str
 
 
 def read_password(path: str) -> bytes:
-    """Return the password in the file at `path`, without the line's end or a byte-order mark.
+    """Return the password in the file at `path`, without a line end or a byte order mark.
 
     Raises:
-        ConfigError: there is none. The text never holds what the file does.
+        ConfigError: the file is unreadable or invalid. The message never quotes its content.
     """
     try:
         with Path(path).open("rb") as file:
@@ -53,10 +53,10 @@ def read_password(path: str) -> bytes:
 async def log_in(
     login: Login, password: bytes, offered: Collection[str], ask: Callable[[bytes], Awaitable[Reply | None]], peer: str
 ) -> None:
-    """Log in at `peer`; `ask` sends a line and returns the answer, None if none comes.
+    """Log in at `peer`. `ask` sends a line and returns the reply, or None if there is none.
 
     Raises:
-        DestinationFailed: it does not let us in. The text never holds the password.
+        DestinationFailed: the login failed. The message never contains the password.
     """
     user = login.user.encode()
     if "PLAIN" in offered:

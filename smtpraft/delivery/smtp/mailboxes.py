@@ -1,8 +1,8 @@
-"""Who has a mailbox: asked of the LMTP servers that routes lead to, with an envelope and no message.
+"""Verifies recipients by asking the LMTP server of their route, with an envelope but no message.
 
-    MAIL FROM:<>  RCPT TO:<…>…  RSET     on one connection to each server, up to a hundred addresses at a time
+    MAIL FROM:<>  RCPT TO:<…>…  RSET     on one connection per server, up to a hundred addresses at a time
 
-An answer is yes, no, or that nobody can say now: the server is away, slow, or says nothing of the recipient.
+The result is True, False, or None for unknown: the server is down or slow, or its reply is not about the recipient.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ from smtpraft.delivery.tls.client import TlsClient
 
 log = logging.getLogger(__name__)
 
-ANSWER_S: Final = 5.0  # a client waits for the reply to its RCPT
-SILENT_S: Final = 2.0  # a server that did not answer is left alone for so long
+ANSWER_S: Final = 5.0  # kept short, because a client waits for the reply to its RCPT
+SILENT_S: Final = 2.0  # how long a server that did not answer is not asked again
 WAITING_MAX: Final = 10_000
 _NO_SUCH_USER: Final = (550, 551, 553)
 
@@ -33,10 +33,10 @@ Answered = Callable[[bool | None], None]
 
 
 class Mailboxes:
-    """The places where the domains served here have their mailboxes."""
+    """Checks whether addresses of local domains have a mailbox."""
 
     def __init__(self, settings: DeliverySettings, *, hostname: str, local_domains: Iterable[str] = ()) -> None:
-        """Raises ConfigError: a route is wrong."""
+        """Raises ConfigError if a route is invalid."""
         self._settings = settings
         self._hostname = canonical_domain(hostname)
         self._routes = Routes(
@@ -45,14 +45,14 @@ class Mailboxes:
         self._servers: dict[Destination, _Server] = {}
 
     def keeper(self, domain: str) -> str:
-        """Return what keeps the mail of a domain: `lmtp`, `maildir`, `smtp`, `discard`, or "" for no route."""
+        """Return the transport of a domain's route: `lmtp`, `maildir`, `smtp`, `discard`, or "" if it has no route."""
         destination = self._routes.find(f"@{domain}")
         return "" if destination is None else destination.transport.value
 
     def ask(self, address: str, answered: Answered) -> None:
-        """Ask whether `address`, of a domain whose keeper is `lmtp`, has a mailbox; None: nobody can say now.
+        """Ask whether `address`, whose domain is routed by LMTP, has a mailbox.
 
-        `answered` is called once, on the loop, perhaps before this returns.
+        `answered` is called once with the result (None for unknown), on the loop, possibly before this returns.
         """
         destination = self._routes.find(address)
         assert destination is not None, address
@@ -63,12 +63,12 @@ class Mailboxes:
         server.ask(address, answered)
 
     async def close(self) -> None:
-        """Ask no more; who waits hears that nobody can say."""
+        """Close the connections, and answer all pending lookups with None."""
         await asyncio.gather(*(server.close() for server in self._servers.values()))
 
 
 class _Server:
-    """One LMTP server, and who waits for its answers."""
+    """One LMTP server and its pending lookups."""
 
     def __init__(self, destination: Destination, hostname: str, settings: DeliverySettings) -> None:
         self._destination = destination
@@ -76,7 +76,7 @@ class _Server:
         self._idle_s = settings.idle_timeout_s
         self._timeouts = Timeouts(settings.connect_timeout_s, settings.command_timeout_s)
         self._servers = Servers(destination)
-        self._tls = TlsClient(offered=False)  # LMTP has none
+        self._tls = TlsClient(offered=False)  # LMTP does not use TLS
         self._waiting: dict[str, list[Answered]] = {}
         self._task: asyncio.Task[None] | None = None
         self._connection: SmtpConnection | None = None
@@ -103,7 +103,7 @@ class _Server:
         self._leave()
 
     async def _run(self) -> None:
-        """Ask until nobody waits."""
+        """Verify the pending addresses in batches until none are left."""
         try:
             while self._waiting:
                 addresses = list(islice(self._waiting, RECIPIENTS_PER_TRANSACTION))
@@ -127,7 +127,7 @@ class _Server:
             self._loop.call_later(self._idle_s, self._leave_if_idle, self._connection, self._connection.messages)
 
     async def _verified(self, addresses: Sequence[str]) -> list[Answer]:
-        """Return the server's answers; from a new connection if the one that was kept is over."""
+        """Return the server's answers for `addresses`. Reconnect if the cached connection is broken."""
         while True:
             connection = self._connection
             was_used = connection is not None and connection.usable
@@ -169,14 +169,13 @@ class _Server:
 
 
 def meaning(answer: Answer) -> bool | None:
-    """Return whether the answer to a RCPT says that there is such a mailbox.
+    """Return whether the answer to a RCPT means that the mailbox exists, or None if that is unknown.
 
-    2yz, X.2.Z                     yes: a mailbox that is full or disabled is one
-    550, 551, 553 with X.1.Z,      no
-    or without enhanced code; an
-    address it cannot be told
-    other 5yz                      yes: it is about something else, and the server's to say when there is a message
-    other 4yz, no answer           nobody can say
+    2yz, X.2.Z                                   True: a full or disabled mailbox exists too
+    550, 551, 553 with X.1.Z or no such code     False
+    an address that cannot be sent               False
+    other 5yz                                    True: the reply is about something else; delivery will show it
+    other 4yz, no answer                         None
     """
     if answer.verdict is Verdict.DELIVERED or answer.status[2:3] == "2":
         return True

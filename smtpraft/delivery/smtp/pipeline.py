@@ -1,14 +1,14 @@
-"""Usual mail over a kept connection, without a coroutine: each reply is acted on where it arrives.
+"""The delivery fast path: sends simple messages over an open connection from callbacks, without coroutines.
 
     ◀ 250 Ok (message 1)   250   250   354
-    ▶ text of message 2   .   MAIL   RCPT   DATA (message 3)       one write, and one round trip for each message
+    ▶ text of message 2   .   MAIL   RCPT   DATA (message 3)       one write and one round trip per message
 
-RFC 2920 §3.1 lets the next envelope follow a final dot. It does so where more messages wait than there are connections;
-else another connection has the next one at once.
+RFC 2920 §3.1 lets the next envelope follow a final dot. That is done when at least as many messages wait as there are
+connections; otherwise another connection can take the next message sooner.
 
-Usual is a message for one recipient, with a text that suits every server and replies that say yes. The lease is asked
-for right before the final dot, as in `client`; inside TLS that write is one record. Whatever is unusual goes on in the
-coroutines of `worker` and `client`, at the stage that it has reached: its replies are still there.
+The fast path handles messages with one recipient, content that needs no conversion, and positive replies. As in
+`client`, the lease is checked right before the final dot; inside TLS that write is one record. Anything else continues
+in the coroutines of `worker` and `client`, from the stage that it has reached and with its replies still unread.
 """
 
 from __future__ import annotations
@@ -35,13 +35,13 @@ from smtpraft.spool.types import MessageInfo, Recipient
 from smtpraft.tls.layer import RECORD_BYTES_MAX
 
 PATIENCE_S: Final = 5.0
-"""A message whose envelope has left waits so long for the one before it; then another connection gets it."""
+"""How long a message whose envelope was sent waits for the previous one, before it moves to another connection."""
 
-ENVELOPE_BYTES_MAX: Final = 1024  # so that a message and the next envelope fit a record of TLS
+ENVELOPE_BYTES_MAX: Final = 1024  # so that a message and the next envelope fit into one TLS record
 
 
 class Attempt:
-    """One message on its way. Without an `envelope` it is unusual, and nothing of it has left."""
+    """One message in the pipeline. If `envelope` is empty, it needs the slow path and nothing of it has been sent."""
 
     __slots__ = ("content", "envelope", "job", "stage", "started", "text", "unsent")
 
@@ -52,13 +52,13 @@ class Attempt:
         self.content: Sequence[bytes] | None = None
         self.envelope = b""
         self.text = b""
-        """As it leaves, the final dot included."""
+        """The dot-stuffed content, including the final dot."""
         self.unsent = b""
-        """The rest of it, if the kernel took a part."""
+        """The bytes that remain after a partial write."""
 
 
 class Pipeline:
-    """The usual mail of one connection."""
+    """Runs the fast path on one connection."""
 
     def __init__(self, desk: Desk, queue: DestinationQueue, connection: SmtpConnection, peer: RemoteHost) -> None:
         self._desk = desk
@@ -73,9 +73,9 @@ class Pipeline:
         self._idle_timer: asyncio.TimerHandle | None = None
 
     async def run(self) -> list[Attempt]:
-        """Deliver until something is unusual; return the attempts that are not over, in their order.
+        """Deliver until a message needs the slow path. Return the unfinished attempts, in order.
 
-        None are left if there was nothing to do for `idle_timeout_s`, or the server has left.
+        The list is empty if the connection was idle for `idle_timeout_s`, or the server closed it while idle.
         """
         connection = self._connection
         connection.on_event, connection.on_late = self._on_event, self._on_late
@@ -89,32 +89,32 @@ class Pipeline:
         return [attempt for attempt in (self._current, self._next) if attempt is not None]
 
     def _leave(self) -> None:
-        """Let the coroutines go on."""
+        """Leave the fast path: make `run` return."""
         if not self._over.done():
             self._over.set_result(None)
 
-    # --- What happens
+    # --- Events
 
     def _on_event(self) -> None:
-        """The server has spoken, or left."""
+        """Handle new replies, or the loss of the connection."""
         try:
             while not self._over.done() and self._go_on():
                 pass
-        except Exception as error:  # the worker ends with it, as with one of its own
+        except Exception as error:  # raised from `run`, so that it ends the worker
             if not self._over.done():
                 self._over.set_exception(error)
 
     def _on_late(self) -> bool:
-        """The server is silent. Return whether to wait on."""
+        """Handle a reply timeout. Return whether to keep waiting."""
         connection, behind = self._connection, self._next
         if self._current is None:
-            return True  # nothing is expected
+            return True  # no reply is expected
         if behind is None:
             return False
         self._next = None
         self._desk.taken_ahead -= 1
         if behind.stage is Stage.ENVELOPE:
-            connection.is_spent = True  # its envelope is over there, and no text will follow
+            connection.is_spent = True  # the server has its envelope, but no text will follow
             connection.next_has_begun = False
         self._desk.put_back(behind.job, first=True)
         self._desk.kick(self._queue)
@@ -122,7 +122,7 @@ class Pipeline:
         return True
 
     def _go_on(self) -> bool:
-        """Do what the replies allow; return whether there may be more to do."""
+        """Act on the replies received so far. Return whether there may be more to do."""
         attempt, replies = self._current, self._connection.replies
         if self._connection.is_broken or (attempt is None and replies):
             self._leave()
@@ -163,7 +163,7 @@ class Pipeline:
         self._connection.in_transaction = True
 
     def _send_text(self, attempt: Attempt) -> None:
-        """Send the text with its final dot, and the next envelope behind it."""
+        """Send the text with its final dot, followed by the next message's envelope."""
         connection, queue = self._connection, self._queue
         behind = None
         if len(queue.ready) >= queue.connections:
@@ -179,7 +179,7 @@ class Pipeline:
             connection.abort()
             self._leave()
             return
-        # Without the last byte of a record the server can use none of it.
+        # The server can use no part of a TLS record before its last byte.
         last = len(data) if connection.is_secure else len(text)
         sent = connection.write_dot(data, self._may_complete) or 0
         if behind is not None and behind.envelope and (sent >= last or connection.is_secure):
@@ -200,7 +200,7 @@ class Pipeline:
         return self._desk.may_complete(self._current.job)
 
     def _delivered(self, attempt: Attempt) -> None:
-        """The server has taken the message. The next one is current, if its envelope has left, or begins."""
+        """Conclude a message that the server has accepted, and continue with the next one."""
         connection, behind = self._connection, self._next
         reply = connection.replies.popleft()
         self._current, self._next = behind, None
@@ -221,17 +221,17 @@ class Pipeline:
     # --- Messages
 
     def _taken(self) -> Attempt | None:
-        """Return the next message that is due, ready to leave if it is usual; None: there is none."""
+        """Take the next due job, prepared for the fast path if possible. Return None if there is none."""
         job = self._desk.take(self._queue)
         if job is None:
             return None
         attempt = Attempt(job, self._loop.time())
-        with suppress(Exception):  # a coroutine meets it too, and says so
+        with suppress(Exception):  # the slow path hits the same error, and reports it
             self._prepare(attempt)
         return attempt
 
     def _prepare(self, attempt: Attempt) -> None:
-        """Make the message ready to leave, if it and the connection are as usual."""
+        """Fill in the attempt's envelope and text, if the message and the connection qualify for the fast path."""
         job, connection = attempt.job, self._connection
         info = job.item.info
         if len(job.recipients) > 1 or info.size_bytes > PIECE_BYTES or connection.messages >= self._messages_max:
@@ -249,7 +249,7 @@ class Pipeline:
         if not stuffer.replaced and not (connection.is_secure and len(text) > RECORD_BYTES_MAX - ENVELOPE_BYTES_MAX):
             attempt.content, attempt.text, attempt.envelope = content, text, envelope
 
-    # --- Nothing to do
+    # --- Idling
 
     def _idle(self) -> None:
         connection = self._connection
@@ -260,7 +260,7 @@ class Pipeline:
         self._idle_timer = self._loop.call_later(self._desk.settings.idle_timeout_s, self._leave)
 
     def _wake(self) -> None:
-        """There may be something to do: not in the middle of what the caller does."""
+        """Look for work in the next iteration of the loop, not inside the caller."""
         self._loop.call_soon(self._begin_again)
 
     def _begin_again(self) -> None:
@@ -281,7 +281,7 @@ class Pipeline:
 
 
 def usual_envelope(info: MessageInfo, recipient: Recipient, extensions: Extensions) -> bytes:
-    """Return MAIL, RCPT and DATA as `client.EnvelopePlan` has them for a text that suits all; b"": it is unusual."""
+    """Return MAIL, RCPT and DATA as `client.EnvelopePlan` would write them, or b"" if the slow path is needed."""
     sender, address = info.sender, recipient.address
     if (
         info.dsn is not None

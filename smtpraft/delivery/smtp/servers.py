@@ -1,6 +1,6 @@
-"""The servers of a destination that the configuration names: the addresses of its host, in order.
+"""Connects to the host or Unix socket that a route names, trying the host's addresses in order.
 
-Those of a domain, which DNS names, are in `internet.servers`.
+For `mx:` routes, see `internet.servers`.
 """
 
 from __future__ import annotations
@@ -20,27 +20,27 @@ from smtpraft.delivery.tls.client import TlsClient
 
 
 class ServerSet(Protocol):
-    """One for each destination, shared by its connections."""
+    """The servers of one destination, shared by its connections."""
 
     async def connect(
         self, *, hostname: str, timeouts: Timeouts, tls: TlsClient, avoided: Collection[Server] = ()
     ) -> SmtpConnection:
-        """Return a session with the first server that serves; with one of `avoided` only if there is no other.
+        """Open a session with the first available server. Those in `avoided` are used only if there is no other.
 
         Raises:
-            DestinationFailed: none does. Always temporary: who does not want to talk to us has said nothing about the
-                mail (Postfix: smtp_skip_5xx_greeting).
+            DestinationFailed: no server is available. This is always temporary, because a refused session says nothing
+                about the mail (Postfix: smtp_skip_5xx_greeting).
         """
 
     def has_other(self, servers: Collection[Server]) -> bool:
-        """Return whether the destination had another server than these when it was looked up last."""
+        """True if the destination's last lookup found a server other than `servers`."""
 
     def failed(self, server: Server) -> None:
-        """`server` did not serve, or stopped to: the others come first for a while."""
+        """Record that `server` has failed, so that the others are tried first for a while."""
 
 
 class Servers:
-    """The servers of one host of ours, or a Unix socket."""
+    """The addresses of one configured host, or a Unix socket."""
 
     def __init__(self, destination: Destination) -> None:
         self._destination = destination
@@ -85,7 +85,7 @@ class Servers:
         if destination.path:
             return (Server(socket.AF_UNIX, destination.path),)
         if len(self._known) == 1 and self._known[0].host == destination.host:
-            return self._known  # an address stays what it is
+            return self._known  # an IP address needs no lookup
         try:
             async with asyncio.timeout(timeout_s):
                 found = await look_up(destination.host, destination.port)

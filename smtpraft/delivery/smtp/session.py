@@ -1,12 +1,12 @@
-"""A session with an SMTP or LMTP server: connection, greeting, EHLO, TLS and login; then commands out and replies in.
+"""An SMTP or LMTP client session: connecting, greeting, EHLO, TLS and login, then sending commands and reading replies.
 
     smtp://    connect  220  EHLO  STARTTLS  220  handshake  EHLO  [AUTH]      (RFC 3207)
     smtps://   connect  handshake  220  EHLO  [AUTH]                           (RFC 8314)
 
-What the demand asks for is reached before anything else is said. Where TLS is only welcome and does not work, the same
-server is asked again at once without it, and for three days no more (`TlsClient`).
+The TLS requirements are met before any login or mail is sent. If opportunistic TLS fails, we reconnect to the same
+server at once without it, and do not try TLS there for three days (`TlsClient`).
 
-What it does not do: know what a command or a reply means for a message (`client`).
+Mail transactions are in `client`.
 """
 
 from __future__ import annotations
@@ -45,12 +45,12 @@ from smtpraft.delivery.tls.layer import ClientLayer
 log = logging.getLogger(__name__)
 
 STARTTLS: Final = "STARTTLS"
-REPLIES_AHEAD_MAX: Final = 1000  # a server that talks without being asked is not buffered without end
-REPLY_LINE_BYTES_MAX: Final = 2048  # RFC 5321 §4.5.3.1.5 asks for 512; of what is longer the beginning counts
+REPLIES_AHEAD_MAX: Final = 1000  # limits the buffering of unsolicited replies
+REPLY_LINE_BYTES_MAX: Final = 2048  # longer lines are truncated; RFC 5321 §4.5.3.1.5 requires 512
 REPLY_BYTES_MAX: Final = 64 * 1024
 REPLY_LINES_MAX: Final = 500
-LINES_AT_ONCE_MAX: Final = 5000  # in one read: 50 for each recipient of a transaction
-UNREAD_CHARS_MAX: Final = 1024 * 1024  # in all replies that wait to be read
+LINES_AT_ONCE_MAX: Final = 5000  # per read: 50 for each recipient of a transaction
+UNREAD_CHARS_MAX: Final = 1024 * 1024  # all unread replies together
 REPLIES_HEARD_MAX: Final = 8
 NAME_CHARS_MAX: Final = 255  # RFC 5321 §4.5.3.1.2
 
@@ -58,30 +58,33 @@ _REPLY_LINE: Final = re.compile(rb"([2-5][0-9][0-9])(?:([ \t-])(.*))?", re.DOTAL
 
 
 class OutgoingSession(asyncio.Protocol):
-    """`open`, and then `quit` or `abort`. For one coroutine at a time, or for `on_event`."""
+    """A client session. Create it with `open`, and end it with `quit` or `abort`.
+
+    It is driven either by one coroutine at a time, or by the `on_event` callback.
+    """
 
     def __init__(self, server: Server, *, lmtp: bool, timeouts: Timeouts) -> None:
         self._lmtp = lmtp
         self.extensions = Extensions()
         self.security = PLAIN_TEXT
-        """What was reached, in words for log and trace: "TLSv1.3 dane", "TLSv1.3 unverified", "plain"."""
+        """The TLS level, for the log and the trace: "TLSv1.3 dane", "TLSv1.3 unverified", "plain"."""
         self._failed_tls: TlsClient | None = None
-        """There is no TLS here because it failed, and not for want of an offer."""
+        """Set if this session is in plain text because TLS failed, rather than because it was not offered."""
         self.greeted_by = ""
-        """The name that the server greeted with."""
+        """The name in the server's greeting."""
         self.host = ""
-        """The name by which DNS led to it; the caller's."""
+        """The MX host name, if there is one. Set by the caller."""
         self.site: Site | None = None
-        """Where it is counted, if DNS led to it; who ends the session tells it."""
+        """The site whose limit this connection counts against, if any. The owner frees the slot on closing."""
         self.server = server
         self.peer = str(server)
         self.timeouts = timeouts
         self._loop = asyncio.get_running_loop()
         self._transport: asyncio.Transport | None = None
-        """What commands and text are written to: the socket's, or TLS on it."""
+        """The transport to write to: the socket's, or the TLS layer on it."""
         self._socket: asyncio.Transport | None = None
         self._fd = -1
-        """Of `_socket`. Inside TLS only whole records may go there."""
+        """The descriptor of `_socket`. Inside TLS, only whole records may be written to it."""
         self._layer: ClientLayer | None = None
         self._parser = ReplyParser()
         self.replies: deque[Reply] = deque()
@@ -96,13 +99,13 @@ class OutgoingSession(asyncio.Protocol):
         self._paused = False
         self._broken = ""
         self.lost: asyncio.Future[None] | None = None
-        """Set it while nobody uses the connection: it is completed when the server speaks or leaves."""
+        """A future that the owner of an idle connection sets. It completes when the server replies or disconnects."""
         self.on_event: Callable[[], None] | None = None
-        """Set it in the place of a coroutine that waits: called when the server speaks or leaves, or the time is up."""
+        """An alternative to a waiting coroutine: called on a reply, a disconnect or a timeout."""
         self.on_late: Callable[[], bool] = lambda: False
-        """With `on_event`: called when the time is up. Return whether to wait on, after another `expect`."""
+        """With `on_event`: called on a timeout. To keep waiting, it calls `expect` again and returns True."""
 
-    # --- From nothing to a session in which mail can be said
+    # --- Opening and closing
 
     @classmethod
     async def open(
@@ -116,10 +119,10 @@ class OutgoingSession(asyncio.Protocol):
         demand: TlsDemand = PLAIN,
         login: Login | None = None,
     ) -> Self:
-        """Connect, reach what is demanded, and say hello as `hostname`. A `login` goes with TLS that is required.
+        """Connect, send EHLO as `hostname`, set up TLS as `demand` says, and log in. A `login` needs required TLS.
 
         Raises:
-            DestinationFailed: no connection, no greeting, no answer to our name, not what `demand` asks for, no login.
+            DestinationFailed: the connection, the greeting, EHLO, required TLS or the login failed.
         """
         assert login is None or demand.use is Use.REQUIRED
         password = await _password(login)
@@ -187,17 +190,18 @@ class OutgoingSession(asyncio.Protocol):
             raise TlsFailed(f"it answered STARTTLS with {reply.code} {reply.text[:TEXT_CHARS_MAX]}")
         await self._secure(tls, demand)
         try:
-            await self._say_hello(hostname)  # RFC 3207 §4.2: what it said before does not count
+            await self._say_hello(hostname)  # RFC 3207 §4.2: the earlier EHLO reply is void
         except DestinationFailed as error:
             if error.answer.code:
                 raise
-            raise TlsFailed(f"{self._why} after the TLS handshake") from None  # some refuse our side of it so
+            # Some servers reject a handshake this way.
+            raise TlsFailed(f"{self._why} after the TLS handshake") from None
 
     async def _secure(self, tls: TlsClient, demand: TlsDemand) -> None:
-        """Have TLS from here on. What came before it is forgotten."""
+        """Do the TLS handshake, and discard all state from before it."""
         assert self._socket is not None
         if self.replies or not self._parser.is_empty:
-            # Somebody on the way could have put them there, to be taken for answers inside TLS.
+            # An attacker could have injected this data, to have it taken for replies inside TLS.
             raise TlsFailed("it sent clear text where the TLS handshake begins")
         self.extensions = Extensions()
         self._parser = ReplyParser()
@@ -214,7 +218,7 @@ class OutgoingSession(asyncio.Protocol):
             return
         if self._lmtp or reply.code < 500:
             raise self._refused(reply, hello)
-        reply = await self._hello("HELO", b"HELO " + hostname + b"\r\n")  # RFC 5321 §3.2: before extensions
+        reply = await self._hello("HELO", b"HELO " + hostname + b"\r\n")  # RFC 5321 §3.2: fall back to HELO
         if reply.code != 250:
             raise self._refused(reply, "HELO")
 
@@ -233,7 +237,7 @@ class OutgoingSession(asyncio.Protocol):
         return DestinationFailed(Answer(Verdict.DEFERRED, reply.code, "4.3.2", text, command, Concern.SESSION))
 
     def quit(self) -> None:
-        """Say goodbye and close, without waiting for an answer that nobody needs."""
+        """Send QUIT and close, without waiting for the reply."""
         self.write(b"QUIT\r\n")
         self._close("closed")
 
@@ -260,23 +264,23 @@ class OutgoingSession(asyncio.Protocol):
         return self._layer is not None
 
     def sealed(self, data: bytes) -> bytes:
-        """Return `data` as it goes to the socket: inside TLS as one record, and nothing else leaves until `unseal`.
+        """Return `data` as it must be written to the socket, or b"" if the connection is closed.
 
-        b"": the connection is over.
+        Inside TLS that is a single record, and nothing else is sent until `unseal`.
         """
         return data if self._layer is None else self._layer.seal(data)
 
     def unseal(self) -> None:
-        """What `sealed` returned has left."""
+        """Allow other writes again, after the result of `sealed` has been written."""
         if self._layer is not None:
             self._layer.unseal()
 
     def write_dot(self, data: bytes, may_complete: Callable[[], bool]) -> int | None:
-        """Check the lease, and hand `data`, which holds a final dot, to the kernel. Every final dot leaves here.
+        """Check the lease, and write `data`, which holds a final dot, to the kernel. Every final dot is sent here.
 
-        `data` is what `sealed` returned. Return how many bytes the kernel took: 0 if it is full, or if this process was
-        paused after the check (`laststep`). None if `may_complete` says no. Nothing is left to the transport; only
-        where there is no descriptor it gets all of it, if nothing waits there.
+        `data` is the result of `sealed`. Return None if `may_complete` returns False, otherwise the number of bytes
+        written: 0 if the socket buffer is full, or if this process was paused after the check (`laststep`). Nothing is
+        buffered in the transport, unless it has no descriptor; then it gets all of `data` if its buffer is empty.
         """
         assert self._socket is not None
         deadline = laststep.deadline()
@@ -290,7 +294,7 @@ class OutgoingSession(asyncio.Protocol):
         return len(data)
 
     def write(self, data: bytes | memoryview) -> None:
-        """Write `data`; what the kernel does not take waits in the transport."""
+        """Write `data`. The transport buffers what the kernel does not take."""
         if data and self._transport is not None and not self._broken:
             self._transport.write(data)
 
@@ -300,7 +304,7 @@ class OutgoingSession(asyncio.Protocol):
         return replies[0] if replies else None
 
     async def _answers(self, count: int, timeout_s: float) -> list[Reply]:
-        """Wait for `count` replies, `timeout_s` for each; return fewer if the session ends or one does not come."""
+        """Wait for `count` replies, up to `timeout_s` for each. Return fewer if the session ends or times out."""
         self._patience_s = timeout_s
         self._deadline = self._loop.time() + timeout_s
         self._wanted = count
@@ -317,7 +321,7 @@ class OutgoingSession(asyncio.Protocol):
         return bool(self.replies) and self.replies[-1].code == 421
 
     async def _flushed(self, timeout_s: float) -> None:
-        """Wait until the kernel has taken everything, or the server speaks or leaves."""
+        """Wait until the kernel has taken all data, or the server replies or disconnects."""
         self._patience_s = timeout_s
         self._deadline = self._loop.time() + timeout_s
         self._wanted = 1
@@ -325,18 +329,18 @@ class OutgoingSession(asyncio.Protocol):
             await self._wait()
 
     def expect(self, timeout_s: float) -> None:
-        """Give the server so long for its next reply, and for each after that; then the connection is broken."""
+        """Set the timeout for the next reply and each one after it. A timeout breaks the connection."""
         self._patience_s = timeout_s
         self._deadline = self._loop.time() + timeout_s
         self._watch()
 
     def _watch(self) -> None:
-        # One timer serves many waits: it looks at the deadline when it fires, and is set anew only to fire earlier.
+        # One timer serves many waits: it checks the deadline when it fires, and is reset only for an earlier one.
         if self._timer is None or self._deadline < self._timer_at:
             self._set_timer(self._deadline)
 
     async def _wait(self) -> None:
-        """Wait for something to happen; at the deadline the connection is broken."""
+        """Wait for a reply, a disconnect or a drained buffer. At the deadline, the connection is broken."""
         self._watch()
         self._waiter = self._loop.create_future()
         try:
@@ -383,7 +387,7 @@ class OutgoingSession(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = self._socket = cast(asyncio.Transport, transport)
         self._fd = sockets.descriptor(transport)
-        # No buffer of ours: `write` goes to the kernel at once, and we hear when it could not take all.
+        # With a limit of 0, `pause_writing` is called whenever the kernel does not take a whole write.
         self._transport.set_write_buffer_limits(high=0)
 
     def data_received(self, data: bytes) -> None:
@@ -457,24 +461,26 @@ class Server(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Timeouts:
-    """RFC 5321 §4.5.3.2, each in its proportion to the time for a command (300 s); each for one reply, not for many."""
+    """The timeouts of RFC 5321 §4.5.3.2, scaled to the command timeout (300 s there). Each applies to one reply."""
 
     connect_s: float
     command_s: float
 
     @property
     def data_s(self) -> float:
-        """DATA to 354: 2 minutes."""
+        """The timeout from DATA to 354: 2 minutes by default."""
         return self.command_s * 2 / 5
 
     @property
     def block_s(self) -> float:
-        """One piece of text to be taken: 3 minutes."""
+        """The timeout for sending one block of text: 3 minutes by default."""
         return self.command_s * 3 / 5
 
     @property
     def dot_s(self) -> float:
-        """Final dot to reply: 10 minutes. To give up early is to send twice (RFC 1047)."""
+        """The timeout from the final dot to its reply: 10 minutes by default. A shorter one causes duplicates (RFC
+        1047).
+        """
         return self.command_s * 2
 
 
@@ -486,18 +492,18 @@ def reason(error: OSError | TimeoutError) -> str:
 
 
 class MalformedReply(ValueError):
-    """What the server sent is no reply, or too long for one."""
+    """The server sent something that is not a valid reply, or is too long."""
 
 
 class ReplyParser:
-    """Cuts what arrives into replies: 3DIGIT "-" text CRLF … 3DIGIT " " text CRLF (RFC 5321 §4.2)."""
+    """An incremental parser of replies: 3DIGIT "-" text CRLF … 3DIGIT " " text CRLF (RFC 5321 §4.2)."""
 
     def __init__(self) -> None:
         self._rest = b""
         self._lines: list[bytes] = []
         self._size = 0
         self._heard: dict[bytes, Reply] = {}
-        """Replies of one line: a server says the same to each MAIL, RCPT and DATA."""
+        """A cache of single-line replies: a server sends the same ones for each MAIL, RCPT and DATA."""
 
     @property
     def is_empty(self) -> bool:
@@ -508,7 +514,7 @@ class ReplyParser:
         """Return the replies that `data` completes.
 
         Raises:
-            MalformedReply: the connection is of no use any more.
+            MalformedReply: the data is invalid, and the connection must be closed.
         """
         if len(data) > LINES_AT_ONCE_MAX and data.count(b"\n") > LINES_AT_ONCE_MAX:
             raise MalformedReply(f"more than {LINES_AT_ONCE_MAX} reply lines at once")
@@ -517,7 +523,7 @@ class ReplyParser:
         replies: list[Reply] = []
         start = 0
         while (end := data.find(b"\n", start)) >= 0:
-            # A bare LF ends a line here. We only read: it is the server that would be fooled by its own reply.
+            # A bare LF is accepted as a line end. That is safe, because replies are only read, never passed on.
             line = data[start : end - 1] if end > start and data[end - 1] == 0x0D else data[start:end]
             start = end + 1
             reply = self._heard.get(line) if not self._lines else None
@@ -534,7 +540,7 @@ class ReplyParser:
         match = _REPLY_LINE.fullmatch(line)
         if match is None:
             raise MalformedReply(f"reply line without a code: {line[:80]!a}")
-        text = (match[3] or b"")[:REPLY_LINE_BYTES_MAX]  # were a long one an error, what it accepts would be sent again
+        text = (match[3] or b"")[:REPLY_LINE_BYTES_MAX]  # truncated: failing on a long 250 would cause a duplicate
         self._size += len(text) + 4
         if self._size > REPLY_BYTES_MAX:
             raise MalformedReply(f"reply longer than {REPLY_BYTES_MAX} bytes")
@@ -553,17 +559,17 @@ class ReplyParser:
 
 @dataclass(frozen=True, slots=True)
 class Extensions:
-    """What a server offered in its answer to EHLO or LHLO."""
+    """The extensions in a server's reply to EHLO or LHLO."""
 
     pipelining: bool = False
     eight_bit: bool = False
     smtputf8: bool = False
     size: bool = False
     size_bytes_max: int = 0
-    """The largest message it takes; 0 if it did not say."""
+    """The server's SIZE limit, or 0 if it names none."""
     starttls: bool = False
     auth: tuple[str, ...] = ()
-    """Ways to log in (RFC 4954)."""
+    """The offered SASL mechanisms (RFC 4954)."""
     dsn: bool = False
 
     @classmethod

@@ -1,8 +1,8 @@
-"""TLS to other servers.
+"""TLS for outgoing connections.
 
-demand        what a session with one server must reach before any mail is said there
-client        what all connections of a node share, and the handshake
-layer         TLS between a socket and a session
-dane          does a certificate match what DNS publishes?
-failure       why it came to nothing, in words
+demand        the TLS requirements for a session with one server
+client        the state that a node's connections share, and the handshake
+layer         the TLS layer between a socket and a session
+dane          checks a certificate against TLSA records
+failure       the reasons why TLS failed
 """

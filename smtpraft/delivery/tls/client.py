@@ -1,6 +1,6 @@
-"""What a node's connections to other servers share of TLS: whom they trust, with whom it failed, and counts.
+"""The TLS state that a node's outgoing connections share: contexts, servers where TLS failed, and counters.
 
-No certificate of ours is shown: servers ask for none, and know nothing by it.
+We send no client certificate: mail servers do not ask for one.
 """
 
 from __future__ import annotations
@@ -25,51 +25,51 @@ from smtpraft.tls.layer import OLD_CIPHERS, shared_buffer
 
 log = logging.getLogger(__name__)
 
-FAILED_KEPT_S: Final = 3 * 86_400.0  # a server that offers TLS and cannot speak it is seldom mended within hours
+FAILED_KEPT_S: Final = 3 * 86_400.0  # a server with broken TLS is seldom fixed within hours
 FAILED_MAX: Final = 10_000
 HANDSHAKE_THREADS: Final = 2
-TRUST_KEPT_S: Final = 86_400.0  # the system's list of authorities changes with its updates
+TRUST_KEPT_S: Final = 86_400.0  # the system's CA certificates are reloaded this often, to pick up updates
 SUCCESS: Final = "success"
-_HASHED_NAME: Final = re.compile(r"[0-9a-f]{8}\.[0-9]+")  # of a certificate in a directory, see openssl-rehash(1)
+_HASHED_NAME: Final = re.compile(r"[0-9a-f]{8}\.[0-9]+")  # a certificate's file name, see openssl-rehash(1)
 _SERVER_NAME: Final = re.compile(r"(?=.{1,253}\Z)[\w-]{1,63}(\.[\w-]{1,63})*", re.ASCII)
 
 
 class TlsClient:
-    """One for a node."""
+    """Does the TLS handshakes of outgoing connections. One per node."""
 
     def __init__(self, *, offered: bool = True, clock: Callable[[], float] = time.monotonic) -> None:
-        """Without `offered` there is TLS only where it is required."""
+        """If `offered` is False, TLS is used only where it is required."""
         self.offered = offered
         self._clock = clock
         self.failed_at: dict[str, float] = {}
-        """By address and port: where TLS failed, and when. Usually there are none, and nobody need be asked for."""
-        self._threads = ThreadPoolExecutor(HANDSHAKE_THREADS, thread_name_prefix="tls")  # begun when they are needed
+        """When TLS last failed, by address and port. Normally empty, which lets callers skip the lookup."""
+        self._threads = ThreadPoolExecutor(HANDSHAKE_THREADS, thread_name_prefix="tls")  # started on first use
         self._buffer = shared_buffer()
         self._contexts: dict[Check | None, tuple[ssl.SSLContext, float]] = {}
         self.results: dict[str, int] = dict.fromkeys((SUCCESS, *RESULTS), 0)
-        """Attempts to have TLS with a server, by how they ended (RFC 8460 §4.3)."""
+        """The number of TLS attempts by result (RFC 8460 §4.3)."""
 
-    # --- Whom we ask for it
+    # --- Opportunistic TLS
 
     def demand(self, peer: str, demand: TlsDemand) -> TlsDemand:
-        """Return what is left of `demand` for `peer`, an address and port: nothing where TLS would be for nothing."""
+        """Return `demand` for `peer` (address and port), or PLAIN if opportunistic TLS is off or failed there recently."""
         if demand.use is Use.OFFERED and (not self.offered or self.has_failed(peer)):
             return PLAIN
         return demand
 
     def failed(self, peer: str) -> None:
-        """TLS with `peer` failed, and mail goes there without it: for three days it is not tried again."""
+        """Record that TLS with `peer` failed while plain text works. TLS is not tried there for three days."""
         self.failed_at.pop(peer, None)
         while len(self.failed_at) >= FAILED_MAX:
             del self.failed_at[next(iter(self.failed_at))]
         self.failed_at[peer] = self._clock()
 
     def forget_failure(self, peer: str) -> None:
-        """`peer` insists on TLS: the next session tries it again."""
+        """Try TLS with `peer` again in the next session, because it insists on TLS."""
         self.failed_at.pop(peer, None)
 
     def has_failed(self, peer: str) -> bool:
-        """Return whether mail goes to `peer` without TLS because that failed lately."""
+        """True if TLS with `peer` failed within the last three days."""
         failed_at = self.failed_at.get(peer)
         return failed_at is not None and self._clock() - failed_at < FAILED_KEPT_S
 
@@ -78,10 +78,10 @@ class TlsClient:
     async def secure(
         self, transport: asyncio.Transport, session: asyncio.Protocol, demand: TlsDemand, timeout_s: float
     ) -> ClientLayer:
-        """Return the session's new transport: TLS on the one that it had, as `demand` asks for.
+        """Do the handshake on `transport`, check the certificate as `demand` says, and return the new transport.
 
         Raises:
-            TlsFailed: there is none. Nothing but the connection's end may follow.
+            TlsFailed: the handshake or the check failed. The caller must close the connection.
         """
         context = await self._context(demand)
         layer = ClientLayer(session, context, _server_name(demand), self._buffer)
@@ -92,7 +92,7 @@ class TlsClient:
             raise failure_of(error) from None
         match demand.check:
             case Check.DANE:
-                from smtpraft.delivery.tls import dane  # `Domains` has loaded it: it takes a tenth of a second
+                from smtpraft.delivery.tls import dane  # slow to import, so `Domains` has preloaded it
 
                 # In a thread: the server chooses the keys, and one signature may take milliseconds to verify.
                 await asyncio.get_running_loop().run_in_executor(
@@ -107,7 +107,7 @@ class TlsClient:
         return layer
 
     async def _context(self, demand: TlsDemand) -> ssl.SSLContext:
-        """Return how to speak TLS where `demand` holds."""
+        """Return the cached SSL context for `demand`."""
         kind = None if demand.use is Use.OFFERED else demand.check
         context, made_at = self._contexts.get(kind, (None, 0.0))
         if context is None or (kind is Check.NAMES and self._clock() - made_at > TRUST_KEPT_S):
@@ -117,15 +117,15 @@ class TlsClient:
 
 
 def _server_name(demand: TlsDemand) -> str:
-    """Return the name that a server is asked for (SNI), "" if there is none: DNS may name hosts that TLS cannot."""
+    """Return the name to send as SNI, or "" if there is none: some names are valid in DNS but not in TLS."""
     name = demand.names[0].removesuffix(".") if demand.names else ""
     return name if _SERVER_NAME.fullmatch(name) else ""
 
 
 def trusting_context() -> ssl.SSLContext:
-    """Return how to speak TLS with a server for which an authority of this system vouches, whatever its name is.
+    """Return a context that verifies the chain against the system's CAs, but does not check the host name.
 
-    That takes some 50 ms: call it in a thread.
+    It takes about 50 ms, so call it in a thread.
     """
     context = _bare_context()
     context.minimum_version = max(context.minimum_version, ssl.TLSVersion.TLSv1_2)  # RFC 8461 §7.2
@@ -134,7 +134,7 @@ def trusting_context() -> ssl.SSLContext:
 
 
 def has_trusted_roots() -> bool:
-    """Return whether this system trusts any certificate authority. May take as long as `trusting_context`."""
+    """True if this system trusts any certificate authority. May take as long as `trusting_context`."""
     # OpenSSL reads its directories only when it needs an issuer, so their certificates are not counted in a context.
     paths = ssl.get_default_verify_paths()
     for directory in os.environ.get(paths.openssl_capath_env, paths.openssl_capath).split(os.pathsep):
@@ -146,8 +146,8 @@ def has_trusted_roots() -> bool:
 
 def _bare_context() -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname = False  # we do it, for there may be several
-    # Not what each Python has by default: 3.13 refuses certificates that 3.11 takes.
+    context.check_hostname = False  # we check names ourselves, because several may be acceptable
+    # Set explicitly, because the defaults differ: Python 3.13 rejects certificates that 3.11 accepts.
     context.verify_flags = ssl.VERIFY_X509_TRUSTED_FIRST
     context.options |= ssl.OP_NO_RENEGOTIATION
     return context
@@ -159,7 +159,7 @@ def _make_context(kind: Check | None) -> ssl.SSLContext:
     context = _bare_context()
     context.verify_mode = ssl.CERT_NONE
     if kind is None:
-        # Where plain text is the other choice, old protocols and keys are better than it (RFC 7435).
+        # The alternative is plain text, so even old protocols and weak keys are accepted (RFC 7435).
         context.minimum_version = ssl.TLSVersion.MINIMUM_SUPPORTED
         context.set_ciphers(OLD_CIPHERS)
     return context

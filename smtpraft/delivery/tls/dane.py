@@ -1,10 +1,10 @@
-"""Match a server's certificate against what DNS publishes for it (RFC 7672). No I/O.
+"""Checks a server's certificate against its TLSA records (RFC 7672). No I/O.
 
-    usage 3, DANE-EE    the certificate itself. Neither its names nor its dates count (§3.1.1)
-    usage 2, DANE-TA    one that vouches for it, from the chain that the server sent. All are in date, and the
-                        server's own has one of the names (§3.1.2)
+    usage 3, DANE-EE    matches the server's certificate, whose names and dates are ignored (§3.1.1)
+    usage 2, DANE-TA    matches an issuer in the server's chain. No certificate on the path may have expired,
+                        and the server's must have one of the names (§3.1.2)
 
-A chain is in DER, the server's own certificate first.
+A chain is a list of DER certificates, the server's own first.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ from smtpraft.tls.certificate import is_for, names_of, public_key
 
 EE: Final = 3
 TA: Final = 2
-CHAIN_MAX: Final = 10  # certificates that are read of the server's chain, and as many of its TLSA records
-SIGNATURES_MAX: Final = 20  # that are verified for one chain
+CHAIN_MAX: Final = 10  # certificates read from the server's chain, and as many from its TLSA records
+SIGNATURES_MAX: Final = 20  # signatures verified per chain
 
 _UNREADABLE: Final = (
     ValueError,
@@ -44,10 +44,10 @@ _FORMS: Final[dict[int, Callable[[bytes], bytes]]] = {
 
 
 def check(records: Sequence[Tlsa], chain: Sequence[bytes], names: Sequence[str], now: dt.datetime) -> None:
-    """Return if one of the `records` vouches for the server.
+    """Check that one of `records` authenticates the server.
 
     Raises:
-        TlsFailed: none does.
+        TlsFailed: no record does.
     """
     if not chain:
         raise TlsFailed("it sent no certificate")
@@ -60,7 +60,7 @@ def check(records: Sequence[Tlsa], chain: Sequence[bytes], names: Sequence[str],
 
 
 def _matches(records: Sequence[Tlsa], certificate: bytes) -> bool:
-    """Return whether one of `records` matches. Each form of the certificate is computed once."""
+    """True if one of `records` matches `certificate`. Each digest is computed once."""
     forms = {
         (selector, matching): _FORMS[matching](public_key(certificate) if selector else certificate)
         for selector, matching in {(record.selector, record.matching) for record in records}
@@ -69,14 +69,14 @@ def _matches(records: Sequence[Tlsa], certificate: bytes) -> bool:
 
 
 def _check_chain(records: Sequence[Tlsa], chain: Sequence[bytes], names: Sequence[str], now: dt.datetime) -> None:
-    """Go from the server's certificate to its issuers, and to theirs, until a record matches one."""
-    # An authority may be in DNS as a whole, and then the server need not send it.
+    """Follow the issuers from the server's certificate until a record matches one. Raises TlsFailed if none does."""
+    # A record may hold a full CA certificate, and then the server need not send it.
     published = [record.data for record in records if (record.selector, record.matching) == (0, 0)]
     others = [*chain[1:CHAIN_MAX], *published[:CHAIN_MAX]] if records else []
     unused = [x509.load_der_x509_certificate(data) for data in dict.fromkeys(others)]
     paths = [[x509.load_der_x509_certificate(chain[0])]]
     signatures = 0
-    for path in paths:  # grows meanwhile
+    for path in paths:  # breadth first: the list grows during the loop
         issuer_name = path[-1].issuer
         for issuer in [other for other in unused if other.subject == issuer_name]:
             signatures += 1
@@ -96,7 +96,7 @@ def _check_chain(records: Sequence[Tlsa], chain: Sequence[bytes], names: Sequenc
 
 
 def _vouches(issuer: x509.Certificate, subject: x509.Certificate, below: int) -> bool:
-    """Return whether `issuer` is an authority and has signed `subject`, which has `below` authorities under it."""
+    """True if `issuer` is a CA and has signed `subject`. `below` is the number of CAs under `issuer` on the path."""
     try:
         rights = issuer.extensions.get_extension_for_class(x509.BasicConstraints).value
         if not rights.ca or (rights.path_length is not None and rights.path_length < below):
@@ -121,7 +121,7 @@ def _check_own(
 
 
 def _may_certify(issuer: x509.Certificate, name: str) -> bool:
-    """Return whether the name constraints of `issuer`, if it has any, allow `name` (RFC 5280 §4.2.1.10)."""
+    """True if the name constraints of `issuer`, if it has any, allow `name` (RFC 5280 §4.2.1.10)."""
     try:
         constraints = issuer.extensions.get_extension_for_class(x509.NameConstraints).value
     except x509.ExtensionNotFound:

@@ -1,12 +1,12 @@
-"""What a session with one server must reach before any mail is said there. No I/O.
+"""The TLS requirements that a session must meet before any mail is sent. No I/O.
 
-What the far side, or our own configuration, asks for decides:
+The remote domain's policy, or our own configuration, decides them:
 
     policy found                        use         check
-    usable TLSA records                 REQUIRED    DANE       one of `tlsa` matches; no CA is asked (RFC 7672)
-    MTA-STS "enforce", a smart host     REQUIRED    NAMES      a CA that we trust vouches for one of `names`
+    usable TLSA records                 REQUIRED    DANE       one of `tlsa` matches; no CA is needed (RFC 7672)
+    MTA-STS "enforce", a smart host     REQUIRED    NAMES      a trusted CA has certified one of `names`
     TLSA records, none usable           REQUIRED    NOTHING    RFC 7672 §2.2
-    none, or MTA-STS "testing"          OFFERED     NOTHING    without TLS if it is not offered, or fails
+    none, or MTA-STS "testing"          OFFERED     NOTHING    plain text if TLS is not offered, or fails
     delivery.tls = "off"                NEVER       NOTHING
 """
 
@@ -18,11 +18,11 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 MTA_STS: Final = "mta-sts"
-NAMES_MAX: Final = 1000  # of a certificate, that are compared; public authorities issue up to 250
+NAMES_MAX: Final = 1000  # names compared per certificate; public CAs issue up to 250
 
 
 class Use(enum.Enum):
-    """TLS with a server."""
+    """Whether a session uses TLS."""
 
     NEVER = "never"
     OFFERED = "if offered"
@@ -30,7 +30,7 @@ class Use(enum.Enum):
 
 
 class Check(enum.Enum):
-    """What its certificate must prove."""
+    """How the server's certificate is verified."""
 
     NOTHING = "nothing"
     NAMES = "names"
@@ -48,28 +48,27 @@ class Tlsa(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class TlsDemand:
-    """What one server must show."""
+    """The TLS requirements for one server."""
 
     use: Use = Use.OFFERED
     check: Check = Check.NOTHING
     names: tuple[str, ...] = ()
-    """The server is asked for the first one (SNI). Its certificate must have one of them with NAMES, and with DANE
-    where a record names an authority (DANE-TA)."""
+    """The acceptable names; the first is sent as SNI. The certificate must have one with NAMES, and with DANE-TA."""
     tlsa: tuple[Tlsa, ...] = ()
     """Usable records, see `records_to_check`."""
     implicit: bool = False
-    """TLS from the first byte (`smtps`, port 465)."""
+    """True for implicit TLS (`smtps`, port 465)."""
     source: str = ""
-    """Who demands it, for log and trace: "dane", "mta-sts", "route"; "" if nobody does."""
+    """The origin of the requirement, for the log and the trace: "dane", "mta-sts", "route", or "" for none."""
 
     @property
     def accepts_common_name(self) -> bool:
-        """True if the subject's CN counts in a certificate without alternative names. Not so in RFC 8461 §4.2."""
+        """True if the CN counts in a certificate without alternative names. MTA-STS forbids that (RFC 8461 §4.2)."""
         return self.source != MTA_STS
 
 
 PLAIN_TEXT: Final = "plain"
-"""What a session without TLS has reached, in words; one with TLS: its version and one of `PROOFS`, "TLSv1.3 dane"."""
+"""The security level of a session without TLS. With TLS it is the version and one of `PROOFS`: "TLSv1.3 dane"."""
 PROOFS: Final = {Check.NOTHING: "unverified", Check.NAMES: "verified", Check.DANE: "dane"}
 
 IF_OFFERED: Final = TlsDemand()
@@ -77,7 +76,7 @@ PLAIN: Final = TlsDemand(Use.NEVER)
 
 
 def usable(record: Tlsa) -> bool:
-    """Return whether `record` can be checked; RFC 7672 §3.1.3: usages 0 and 1 are not for SMTP."""
+    """True if `record` is well-formed and usable for SMTP, which excludes usages 0 and 1 (RFC 7672 §3.1.3)."""
     lengths = {0: len(record.data) or 1, 1: 32, 2: 64}
     return record.usage in (2, 3) and record.selector in (0, 1) and lengths.get(record.matching) == len(record.data)
 

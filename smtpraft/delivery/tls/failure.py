@@ -1,4 +1,4 @@
-"""Why TLS with a server did not come to what was demanded: in words, and by the names of RFC 8460 §4.3."""
+"""Describes why TLS with a server failed, as text and as a result type of RFC 8460 §4.3."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ NAMES_CHARS_MAX: Final = 200
 UNSUPPORTED_STATUS: Final = "4.7.4"  # RFC 3463 §3.8: security features not supported
 FAILED_STATUS: Final = "4.7.5"  # cryptographic failure
 
-_NOT_YET_VALID: Final = 9  # of OpenSSL's X509_V_ERR_…
+_NOT_YET_VALID: Final = 9  # OpenSSL's X509_V_ERR_* codes
 _EXPIRED: Final = 10
 _UNTRUSTED: Final = (2, 18, 19, 20, 21)
 
 
 class TlsFailed(SmtpRaftError):
-    """`result` is one of `RESULTS`."""
+    """TLS with a server failed, or did not meet the requirements. `result` is one of `RESULTS`."""
 
     def __init__(self, text: str, result: str = OTHER) -> None:
         super().__init__(text)
@@ -37,12 +37,12 @@ class TlsFailed(SmtpRaftError):
 
     @property
     def status(self) -> str:
-        """The enhanced status code of what waits for it."""
+        """The enhanced status code for the mail that is deferred."""
         return UNSUPPORTED_STATUS if self.result == NOT_OFFERED else FAILED_STATUS
 
 
 def failure_of(error: ssl.SSLError | OSError | TimeoutError) -> TlsFailed:
-    """Return what went wrong in a handshake."""
+    """Convert the error of a handshake to a `TlsFailed`."""
     if isinstance(error, ssl.SSLCertVerificationError):
         said = error.verify_message
         if error.verify_code == _EXPIRED:
@@ -60,7 +60,7 @@ def failure_of(error: ssl.SSLError | OSError | TimeoutError) -> TlsFailed:
 
 
 def other_name(certified: Sequence[str], wanted: Sequence[str]) -> TlsFailed:
-    """Return the failure of a certificate that is for `certified`, and for no name of `wanted`."""
+    """Return the failure for a certificate whose names, `certified`, include none of `wanted`."""
     found = ", ".join(certified[:NAMES_SHOWN_MAX])[:NAMES_CHARS_MAX] or "no name"
-    found = "".join(character if character.isprintable() else "?" for character in found)  # anybody can make one
+    found = "".join(character if character.isprintable() else "?" for character in found)  # the names are untrusted
     return TlsFailed(f"its certificate is for {found}, not for {' or '.join(wanted)}", OTHER_NAME)

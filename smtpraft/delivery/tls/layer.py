@@ -1,4 +1,4 @@
-"""TLS to a server: what a client adds to the layer that both ends share, the final dot above all."""
+"""The client side of the TLS layer: the handshake, the server's certificate, and the sealed record of a final dot."""
 
 from __future__ import annotations
 
@@ -16,28 +16,28 @@ _DER: Final = 2  # _ssl.ENCODING_DER
 
 
 class ClientLayer(TlsLayer):
-    """One TLS connection, as the client of it. `shake_hands` first."""
+    """The client end of one TLS connection. Call `shake_hands` first."""
 
     def __init__(
         self, session: asyncio.Protocol, context: ssl.SSLContext, server_name: str, buffer: memoryview
     ) -> None:
-        """`server_name` is what the server is asked for (SNI); "": nothing."""
+        """`server_name` is sent as SNI, unless it is ""."""
         wrap = partial(context.wrap_bio, server_hostname=server_name or None)
         super().__init__(asyncio.get_running_loop(), session, wrap, buffer)
         self._is_sealed = False
 
     async def shake_hands(self, transport: asyncio.Transport, threads: Executor) -> None:
-        """Take the connection over from its protocol, and agree on keys with the server.
+        """Take over `transport` from its protocol, and do the handshake.
 
         Raises:
-            ssl.SSLError: they cannot agree, or the server's certificate was refused.
-            ConnectionError: the server left.
+            ssl.SSLError: the handshake failed, or the server's certificate was rejected.
+            ConnectionError: the server closed the connection.
         """
         over: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
         def agreed(error: Exception | None) -> None:
             if over.done():
-                return  # nobody waits any more
+                return  # the caller was cancelled
             if error is None:
                 over.set_result(None)
             else:
@@ -48,15 +48,15 @@ class ClientLayer(TlsLayer):
 
     @property
     def chain(self) -> list[bytes]:
-        """The server's certificate, and those that it sent to vouch for it; in DER, not checked."""
+        """The unverified certificate chain that the server sent, in DER."""
         if sys.version_info >= (3, 13):
             return self.connection.get_unverified_chain()
         inner: Any = self.connection
-        chain = inner._sslobj.get_unverified_chain()  # what 3.13 made public
+        chain = inner._sslobj.get_unverified_chain()  # private before Python 3.13
         return [certificate.public_bytes(_DER) for certificate in chain or ()]
 
     def names(self, *, with_common_name: bool) -> list[str]:
-        """Return the alternative names of the verified certificate; `with_common_name`: its CN if it has none."""
+        """Return the verified certificate's alternative names. If it has none, return its CN if `with_common_name`."""
         found = cast("dict[str, Any]", self.connection.getpeercert() or {})
         names = [name for kind, name in found.get("subjectAltName", ()) if kind in ("DNS", "IP Address")]
         if names or not with_common_name:
@@ -65,10 +65,10 @@ class ClientLayer(TlsLayer):
         return [name for kind, name in subject if kind == "commonName"][:NAMES_MAX]
 
     def seal(self, data: bytes) -> bytes:
-        """Return `data` as one record, which the caller writes to the socket; nothing else leaves until `unseal`.
+        """Encrypt `data` as one record, which the caller writes to the socket. Nothing else is sent until `unseal`.
 
-        The server cannot use a record before it has the last byte. What was written before has left this layer. Nothing
-        is returned if the connection is over.
+        The server cannot use a record before it has its last byte. All earlier writes have already left this layer. The
+        result is empty if the connection is closed.
         """
         assert len(data) <= RECORD_BYTES_MAX
         assert not self._is_sealed
@@ -77,7 +77,7 @@ class ClientLayer(TlsLayer):
         return self._outgoing.read()
 
     def unseal(self) -> None:
-        """The sealed record has left."""
+        """Resume writing, after the caller has written the sealed record."""
         self._is_sealed = False
         self._flush()
 
