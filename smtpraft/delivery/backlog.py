@@ -108,13 +108,13 @@ class Backlog:
         """True if a search by time will find a message due at `due_ms`, so that it need not be kept."""
         return self.horizon is not None and (due_ms, number) > self.horizon
 
-    def draw_in(self, due_ms: int, number: int) -> None:
+    def lower_horizon(self, due_ms: int, number: int) -> None:
         """Move the horizon back, if necessary, to cover a message that is due at `due_ms` and is not in memory."""
         before = (due_ms, number - 1)
         if self.horizon is None or before < self.horizon:
             self.horizon = before
 
-    def look_after(self, number: int, due_by_ms: int) -> None:
+    def mark_unseen(self, number: int, due_by_ms: int) -> None:
         """Mark as unseen the messages numbered above `number` that were due by `due_by_ms`."""
         self.unseen = number if self.unseen is None else min(self.unseen, number)
         self.unseen_due_ms = max(self.unseen_due_ms, due_by_ms)
@@ -134,7 +134,7 @@ class Backlog:
         if self.unseen is not None and number > self.unseen and due_ms <= self.unseen_due_ms:
             return  # the scan of unseen messages will find it
         if self.noted >= NOTED_MAX:
-            self.look_after(number - 1, now_ms)
+            self.mark_unseen(number - 1, now_ms)
             return
         for queue in queues:
             numbers = self._noted.get(queue)

@@ -36,7 +36,7 @@ RETURNED_BYTES_MAX: Final = 50_000  # Postfix: bounce_size_limit
 HEADER_BYTES_MAX: Final = 16_000
 TEXT_BYTES_MAX: Final = 500
 ALL_TEXT_BYTES_MAX: Final = 100_000  # the report on all recipients of an attempt must fit into one log entry
-PEOPLE_RECIPIENTS_MAX: Final = 100  # in the human-readable part; the report lists all
+EXPLAINED_RECIPIENTS_MAX: Final = 100  # in the human-readable part; the report lists all
 
 _HEX: Final = re.compile(r"\+([0-7][0-9A-F])")
 _CONTROL: Final = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029\ud800-\udfff]+")
@@ -132,8 +132,8 @@ def notification(
     utf8 = not to.isascii()
     limit = max(80, min(TEXT_BYTES_MAX, ALL_TEXT_BYTES_MAX // max(1, len(recipients))))
     actions = {recipient.action for recipient in recipients}
-    people = _for_people(returned, recipients, hostname, limit)
-    report, programs = _for_programs(returned, recipients, hostname, now_ms, limit)
+    people = _explanation(returned, recipients, hostname, limit)
+    report, programs = _status_report(returned, recipients, hostname, now_ms, limit)
     has_failed = Action.FAILED in actions
     # RFC 3461 §4.3: only a failure returns the whole message.
     kind, original = _original(returned.content, utf8, only_header=returned.only_header or not has_failed)
@@ -167,17 +167,17 @@ def notification(
     return Notification("\r\n".join(lines).encode() + b"".join(blocks), smtputf8=utf8)
 
 
-def _for_people(returned: Returned, recipients: Sequence[Undelivered], hostname: str, limit: int) -> bytes:
+def _explanation(returned: Returned, recipients: Sequence[Undelivered], hostname: str, limit: int) -> bytes:
     lines = [f"This is the mail system at host {hostname}.", ""]
-    told = recipients[:PEOPLE_RECIPIENTS_MAX]
+    told = recipients[:EXPLAINED_RECIPIENTS_MAX]
     for action, words in _WORDS.items():
         if concerned := [recipient for recipient in told if recipient.action is action]:
             lines += [*words, ""]
             if action is Action.DELAYED and returned.expires_ms:
                 lines += [f"It is tried until {_date(returned.expires_ms)}.", ""]
             lines += _explained(concerned, limit)
-    if len(recipients) > PEOPLE_RECIPIENTS_MAX:
-        lines += [f"and {len(recipients) - PEOPLE_RECIPIENTS_MAX} more, listed in the delivery report.", ""]
+    if len(recipients) > EXPLAINED_RECIPIENTS_MAX:
+        lines += [f"and {len(recipients) - EXPLAINED_RECIPIENTS_MAX} more, listed in the delivery report.", ""]
     return "\r\n".join([*lines, ""]).encode()
 
 
@@ -194,7 +194,7 @@ def _explained(recipients: Sequence[Undelivered], limit: int) -> list[str]:
     return lines
 
 
-def _for_programs(
+def _status_report(
     returned: Returned, recipients: Sequence[Undelivered], hostname: str, now_ms: int, limit: int
 ) -> tuple[str, bytes]:
     """Return the report's subtype, which is also the notification's `report-type` (RFC 6522 §3), and its text."""

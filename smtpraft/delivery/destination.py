@@ -149,7 +149,7 @@ class DestinationQueue:
         return FailureEffect.DOWN
 
     def session_broke(self, answer: Answer, now: float) -> FailureEffect:
-        """Record a session that broke during a message. One may be the message's fault; three in a row are an outage."""
+        """Record a broken session. One may be the message's fault; three in a row are an outage."""
         self.strikes += 1
         if self.strikes < STRIKES_MAX:
             return FailureEffect.STILL_UP
@@ -163,12 +163,12 @@ class DestinationQueue:
         self.outage = None
         return ended
 
-    def hurry(self) -> None:
+    def probe_now(self) -> None:
         """Allow the next probe at once, for an operator's flush."""
         if self.outage is not None:
             self.outage = Outage(self.outage.since, self.outage.answer, 0, 0.0)
 
-    def gives_up(self, now: float) -> bool:
+    def should_defer(self, now: float) -> bool:
         """True if the destination has been down so long that its mail should be deferred."""
         return self.outage is not None and now - self.outage.since >= KEEP_WAITING_S
 

@@ -47,13 +47,13 @@ class Discarder:
         ended: list[MessageInfo] = []
         find = self._routes.find
         for info in infos:
-            is_usual = len(ended) < count_max and len(info.recipients) == 1 and info.dsn is None
-            if is_usual and ((found := find(info.recipients[0].address)) is DISCARD or found == DISCARD):
+            is_simple = len(ended) < count_max and len(info.recipients) == 1 and info.dsn is None
+            if is_simple and ((found := find(info.recipients[0].address)) is DISCARD or found == DISCARD):
                 ended.append(info)
             else:
                 others.append(info)
         if ended:
             self._schedule.ended.update([(info.id, info.epoch) for info in ended])
-            self._outbox.put_all(self._concluder.delivered_alike(ended, DISCARDED, DISCARD))
+            self._outbox.put_all(self._concluder.delivered_batch(ended, DISCARDED, DISCARD))
             self._metrics.observe(DISCARD.transport.value, 0.0, len(ended))
         return others

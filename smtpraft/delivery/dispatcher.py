@@ -27,7 +27,7 @@ LEASE_MARGIN_S: Final = 0.1  # no attempt begins this close to the end of the le
 LEASE_POLL_S: Final = 0.05
 WORKERS_MAX: Final = 4000
 """Concurrent workers for all destinations. An unresponsive destination ties one up, with a connection, for minutes."""
-SERVING_SHARE: Final = 4  # 1/4 of the workers is reserved for destinations that have an open session
+RESERVED_SHARE: Final = 4  # 1/4 of the workers is reserved for destinations that have an open session
 BEGUN_AT_ONCE: Final = 8  # workers started per `BEGIN_PAUSE_S`
 BEGIN_PAUSE_S: Final = 0.01
 
@@ -95,7 +95,7 @@ class Dispatcher:
         return True
 
     def _begin(self, queue: DestinationQueue) -> int | None:
-        """Start or wake the workers that `queue` needs. Return how many were started, or None if no attempt may begin."""
+        """Start or wake the workers that `queue` needs. Return how many started, or None if no attempt may begin."""
         now = self._loop.time()
         due = len(queue.ready)
         if (
@@ -127,7 +127,7 @@ class Dispatcher:
 
     def _has_worker(self, queue: DestinationQueue) -> bool:
         """True if `queue` may start another worker. Without an open session it cannot use the reserved share."""
-        limit = WORKERS_MAX if queue.connections else WORKERS_MAX - WORKERS_MAX // SERVING_SHARE
+        limit = WORKERS_MAX if queue.connections else WORKERS_MAX - WORKERS_MAX // RESERVED_SHARE
         return len(self.workers) < limit
 
     async def _run_worker(self, queue: DestinationQueue) -> None:

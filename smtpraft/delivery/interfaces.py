@@ -46,7 +46,7 @@ class LeaseHolder(Protocol):
         """True if this node reaches a majority, so that a result can be recorded. Thread-safe."""
 
 
-class Remembered(Protocol):
+class RecordStore(Protocol):
     """The cluster's replicated key-value records (`spool.recordclient.Records`)."""
 
     def of(self, space: Space) -> Mapping[str, bytes]:

@@ -77,7 +77,7 @@ class MaildirWriter:
                 _sync_directory(os.path.join(maildir, "new"))
             except OSError as error:
                 for i in indexes:
-                    answers[i] = _trouble(error)
+                    answers[i] = _deferral(error)
         return answers
 
     def _deposit(self, deposit: Deposit) -> Answer | None:
@@ -108,7 +108,7 @@ class MaildirWriter:
                     os.unlink(tmp)
                 raise
         except OSError as error:
-            return _trouble(error)
+            return _deferral(error)
         return Answer(Verdict.DELIVERED, 0, "2.0.0", "delivered to Maildir", COMMAND)
 
     def _unique_name(self, message: str) -> str:
@@ -173,7 +173,7 @@ def _sync_directory(path: str) -> None:
         os.close(descriptor)
 
 
-def _trouble(error: OSError) -> Answer:
+def _deferral(error: OSError) -> Answer:
     """Log a file system error and return a temporary failure: such an error is never the sender's fault."""
     log.error("maildir path=%r error=%s", error.filename or "", error.strerror or error)
     return deferred(_STATUS.get(error.errno or 0, "4.3.0"), f"mailbox: {error.strerror or error}", COMMAND)

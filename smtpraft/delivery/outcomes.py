@@ -177,23 +177,23 @@ class Concluder:
                 results.append(self._delivered(info, recipient, answer, destination, peer))
                 if info.dsn is not None and not answer.reports and "SUCCESS" in info.dsn.notify(recipient.ordinal):
                     action = Action.RELAYED if destination.transport is RouteKind.SMTP else Action.DELIVERED
-                    told.append(_told(info, recipient, answer, answer.status, site, action))
+                    told.append(_report_entry(info, recipient, answer, answer.status, site, action))
                 continue
-            reply = _words(answer)
+            reply = _reply_text(answer)
             delay_ms = 0
             if answer.verdict is Verdict.FAILED:
                 result = spool.failed(recipient, reply, answer.status)
-                lost.append(_told(info, recipient, answer, answer.status, site))
+                lost.append(_report_entry(info, recipient, answer, answer.status, site))
             else:
                 retry = self._domains_retry if destination.mx else self._retry
                 wait_ms = self._wait_ms(retry, delays, info, recipient.attempts + 1, now_ms)
                 if wait_ms is None:
                     result = spool.expired(recipient, reply)
-                    lost.append(_told(info, recipient, answer, result.status, site, expired=True))
+                    lost.append(_report_entry(info, recipient, answer, result.status, site, expired=True))
                 else:
                     delay_ms = wait_ms
                     result = spool.deferred(recipient, delay_ms, reply, answer.status)
-                    late.append(_told(info, recipient, answer, answer.status, site, Action.DELAYED))
+                    late.append(_report_entry(info, recipient, answer, answer.status, site, Action.DELAYED))
             results.append(result)
             self._count(result)
             log_result(info, recipient, destination, result.state, answer, peer, delay_ms)
@@ -209,13 +209,13 @@ class Concluder:
     def with_notification(self, info: MessageInfo, outcome: Outcome, notice: Notice, written: bytes) -> Outcome:
         """Return `outcome` with its notification; `written` is the result of the step `notification`."""
         if not written:
-            self._tell_nobody(info, notice.recipients)
+            self._dead_letter(info, notice.recipients)
             return Outcome(outcome.message, outcome.epoch, outcome.results)
         self._metrics.bounces += 1
         return replace(outcome, bounce=written[1:], bounce_smtputf8=bool(written[0]))
 
-    def delivered_alike(self, infos: Sequence[MessageInfo], answer: Answer, destination: Destination) -> list[Outcome]:
-        """Like `outcome`, for a batch of new single-recipient messages that were all delivered locally with `answer`."""
+    def delivered_batch(self, infos: Sequence[MessageInfo], answer: Answer, destination: Destination) -> list[Outcome]:
+        """Like `outcome`, for new single-recipient messages that were all delivered locally with `answer`."""
         self._metrics.recipients["delivered"] += len(infos)
         if (told := event_writer(log)) is not None:
             where = (destination.name, destination.site)
@@ -223,14 +223,14 @@ class Concluder:
             for info in infos:
                 address = info.recipients[0].address
                 told(MessageEvent(DELIVERY, (info.id, info.sender, address, *where, info.size_bytes, *how)))
-        results = (spool.delivered(infos[0].recipients[0], _words(answer), answer.status),)
+        results = (spool.delivered(infos[0].recipients[0], _reply_text(answer), answer.status),)
         return [Outcome(info.id, info.epoch, results) for info in infos]
 
     def _delivered(
         self, info: MessageInfo, recipient: Recipient, answer: Answer, destination: Destination, peer: RemoteHost
     ) -> Result:
         """Log and count a successful delivery, and return its result."""
-        reply = _words(answer)
+        reply = _reply_text(answer)
         if peer.security not in ("", PLAIN_TEXT):  # shown in the message's trace
             reached = f" [{peer.security}]"
             reply = clipped(reply, REPLY_BYTES_MAX - len(reached)) + reached
@@ -243,7 +243,7 @@ class Concluder:
     def _wait_ms(
         self, retry: RetrySchedule, delays: dict[int, int | None], info: MessageInfo, attempts: int, now_ms: int
     ) -> int | None:
-        """Return the retry delay, or None on expiry. Recipients with equal `attempts` share it, so they stay together."""
+        """Return the retry delay, or None on expiry. Recipients with equal `attempts` get the same jitter."""
         if attempts not in delays:
             at_ms = retry.next_attempt_ms(attempts=attempts, accepted_ms=self._counts_from_ms(info), now_ms=now_ms)
             delays[attempts] = None if at_ms is None else at_ms - now_ms
@@ -257,7 +257,7 @@ class Concluder:
         self, info: MessageInfo, recipients: Sequence[bounce.Undelivered], content: Sequence[bytes], now_ms: int
     ) -> Notice | None:
         if not info.sender:
-            self._tell_nobody(info, recipients)
+            self._dead_letter(info, recipients)
             return None
         content = _beginning(content)
         token = f"{self._rng.getrandbits(64):016x}"
@@ -275,7 +275,7 @@ class Concluder:
         )
         return Notice(returned, recipients, self._hostname, now_ms, token)
 
-    def _tell_nobody(self, info: MessageInfo, recipients: Sequence[bounce.Undelivered]) -> None:
+    def _dead_letter(self, info: MessageInfo, recipients: Sequence[bounce.Undelivered]) -> None:
         """Count and log the failures of a message whose sender cannot be notified."""
         if lost := sum(one.action is Action.FAILED for one in recipients):
             self._metrics.dead_letters += lost
@@ -294,12 +294,12 @@ def _beginning(content: Sequence[bytes]) -> list[bytes]:
     return kept
 
 
-def _words(answer: Answer) -> str:
+def _reply_text(answer: Answer) -> str:
     """Return the text of an answer as it is stored in the log entry."""
     return clipped(f"{answer.code} {answer.text}" if answer.code else answer.text, REPLY_BYTES_MAX)
 
 
-def _told(
+def _report_entry(
     info: MessageInfo,
     recipient: Recipient,
     answer: Answer,
@@ -326,7 +326,7 @@ def _late_elsewhere(info: MessageInfo, answered: Sequence[tuple[Recipient, Answe
     for recipient in info.open_recipients:
         if recipient.state is RecipientState.DEFERRED and recipient.ordinal not in here:
             answer = deferred(recipient.last_status, recipient.last_reply)
-            yield _told(info, recipient, answer, recipient.last_status, "", Action.DELAYED)
+            yield _report_entry(info, recipient, answer, recipient.last_status, "", Action.DELAYED)
 
 
 def log_result(

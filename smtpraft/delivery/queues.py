@@ -12,8 +12,8 @@ from typing import Final
 
 from smtpraft.config import DeliverySettings
 from smtpraft.delivery.destination import ALL_BYTES_MAX, PROBE_S_MIN, ByteBudget, DestinationQueue
-from smtpraft.delivery.interfaces import Remembered
-from smtpraft.delivery.internet.sites import FIRST, MOST, Sites
+from smtpraft.delivery.interfaces import RecordStore
+from smtpraft.delivery.internet.sites import CONNECTIONS_INITIAL, CONNECTIONS_MAX, Sites
 from smtpraft.delivery.pace import Limits
 from smtpraft.delivery.routes import Destination, RouteKind, Routes
 from smtpraft.delivery.schedule import Schedule
@@ -46,7 +46,7 @@ class DestinationQueues:
         now_ms: Callable[[], int],
         is_us: Callable[[str], bool],
         nodes: Callable[[], int],
-        records: Remembered | None,
+        records: RecordStore | None,
         down_count: Callable[[], int],
     ) -> None:
         """`down_count` returns how many destinations wait for a probe. See `Delivery` for the other arguments."""
@@ -133,7 +133,7 @@ class Domains:
         rng: random.Random,
         now_ms: Callable[[], int],
         nodes: Callable[[], int],
-        records: Remembered | None = None,
+        records: RecordStore | None = None,
     ) -> None:
         """`is_us` recognises the cluster's names and addresses. `nodes` returns its size, and `now_ms` its time."""
         import smtpraft.delivery.tls.dane  # noqa: F401  # load it now, not during the first handshake
@@ -150,7 +150,7 @@ class Domains:
 def connections(settings: DeliverySettings) -> tuple[int, int]:
     """Return the initial and the maximum number of connections per site."""
     given = settings.connections_per_route
-    return (FIRST, MOST) if given == _DEFAULTS.connections_per_route else (given, given)
+    return (CONNECTIONS_INITIAL, CONNECTIONS_MAX) if given == _DEFAULTS.connections_per_route else (given, given)
 
 
 def messages_per_connection(settings: DeliverySettings) -> int:

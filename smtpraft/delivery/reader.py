@@ -31,7 +31,7 @@ class QueueLoader:
         self._schedule = schedule
         self._loaded = loaded
         self._wanted = asyncio.Event()
-        self._doubted: dict[MessageId, None] = {}
+        self._to_reread: dict[MessageId, None] = {}
         self._resync = False
 
     def resync(self) -> None:
@@ -41,7 +41,7 @@ class QueueLoader:
 
     def doubt(self, message: MessageId) -> None:
         """Have `message` read again."""
-        self._doubted[message] = None
+        self._to_reread[message] = None
         self._wanted.set()
 
     def go_on(self) -> None:
@@ -58,9 +58,9 @@ class QueueLoader:
             try:
                 if self._resync:
                     self._resync = False
-                    self._doubted.update(dict.fromkeys(self._schedule.unsure))
-                while self._doubted:
-                    await self._reread(next(iter(self._doubted)))
+                    self._to_reread.update(dict.fromkeys(self._schedule.unsure))
+                while self._to_reread:
+                    await self._reread(next(iter(self._to_reread)))
                 await self._search()
             except Stopped:
                 return
@@ -79,7 +79,7 @@ class QueueLoader:
             self._schedule.end_reading()
             raise
         if self._schedule.end_rereading(message, info, self._client.now_ms()):
-            self._doubted.pop(message, None)
+            self._to_reread.pop(message, None)
 
     async def _search(self) -> None:
         """Read one page of what `Schedule` wants next."""

@@ -138,7 +138,7 @@ def parse_destination(url: str, login: Login | None = None) -> Destination:
             if port is None:
                 port = {"smtp": SMTP_PORT, "smtps": SMTPS_PORT, "lmtp": LMTP_PORT}[parts.scheme]
             if port == 0:
-                raise ConfigError(f"route to {url!r}: port 0 is no port")
+                raise ConfigError(f"route to {url!r}: port 0 is not a valid port")
             return Destination(transport, host=_canonical_host(parts.hostname), port=port, smtps=smtps, login=login)
         case "lmtp+unix" | "maildir":
             if parts.netloc or not parts.path.startswith("/") or len(parts.path) < 2 or "\0" in parts.path:

@@ -24,21 +24,21 @@ from smtpraft.types import NodeId
 
 __all__ = ["Job", "Schedule"]
 
-DOUBTED_MS: Final = 10_000
+NOT_FOUND_RETRY_MS: Final = 10_000
 ATTEMPT_RECIPIENTS_MAX: Final = 500  # per attempt: its results and its notification must fit into one log entry
 WAITING_STALE_MAX: Final = 1000
 KEPT_SHARE: Final = 8  # an eviction keeps the earliest 1/8 of the waiting jobs
 LEVEL_SHARE: Final = 64  # levelling frees 1/64 of the capacity at once, which takes some milliseconds
-RIPE_AT_ONCE: Final = 500
+PROMOTE_AT_ONCE: Final = 500
 SEARCH_PAUSE_MS: Final = 50  # the pause after a search that loaded nothing
 TIME_PAUSE_MS: Final = 250
 SEARCH_MESSAGES: Final = 256
 LOOK_SHARE: Final = 10  # a scan of unseen messages that loaded nothing is followed by a pause 10 times as long
 REFILL_MESSAGES: Final = 64  # the most messages loaded at once from one destination's backlog
-UNPROVEN_READY_MAX: Final = 8  # due jobs of a destination without a session, once memory is half full
+UNCONNECTED_READY_MAX: Final = 8  # due jobs of a destination without a session, once memory is half full
 DUE_AHEAD_MS: Final = 15_000
-HANDS_OFF: Final = (JobState.BUSY, JobState.REPORTED, JobState.COUNTED, JobState.VOID)
-SHOWS_LATER: Final = (JobState.REPORTED, JobState.COUNTED)
+IN_PROGRESS: Final = (JobState.BUSY, JobState.REPORTED, JobState.COUNTED, JobState.VOID)
+AWAITING_APPLY: Final = (JobState.REPORTED, JobState.COUNTED)
 
 
 class Schedule:
@@ -61,7 +61,7 @@ class Schedule:
         self._order = itertools.count()
         self._touched: set[MessageId] | None = None
         self._overtaken = False
-        self._hungry: dict[DestinationQueue, None] = {}
+        self._needs_refill: dict[DestinationQueue, None] = {}
         self._level_ms = self._refill_ms = self._time_ms = self._look_ms = 0  # the earliest time for each step
         self._time_is_next = False
         self.backlog = Backlog()
@@ -83,10 +83,10 @@ class Schedule:
         if changes.resync:
             self.forget_all(now_ms)
         for infos in (changes.accepted, changes.moved_here, changes.deferred, changes.released, changes.flushed):
-            self.foresee(infos, now_ms)
+            self.load_committed(infos, now_ms)
         for info in changes.flushed:
             for queue in {self._queue_of(recipient) for recipient in info.open_recipients}:
-                queue.hurry()
+                queue.probe_now()
                 self.woken[queue] = None
         for messages in (changes.held, changes.done, changes.deleted, changes.moved_away):
             if self._touched is not None:
@@ -94,7 +94,7 @@ class Schedule:
             for message in filter(self._items.__contains__, messages):
                 self._remove(message)
 
-    def foresee(self, infos: Iterable[MessageInfo], now_ms: int) -> None:
+    def load_committed(self, infos: Iterable[MessageInfo], now_ms: int) -> None:
         """Load messages that are committed, and may not be applied yet.
 
         A concurrent read does not see them. If they are dropped for that reason, `change` loads them again.
@@ -122,7 +122,7 @@ class Schedule:
         elif item.gone or item.unsure or info.epoch != before.epoch:
             item.gone = item.unsure = False
             self._arrange(item, now_ms)
-        elif info.recipients != before.recipients:  # otherwise `foresee` has loaded this state already
+        elif info.recipients != before.recipients:  # otherwise `load_committed` has loaded this state already
             self._follow(item, before.recipients, now_ms)
 
     def _take_in(self, info: MessageInfo, now_ms: int, noted: bool) -> None:
@@ -141,7 +141,7 @@ class Schedule:
             if behind or self._is_crowded(info, queues, now_ms):
                 self.backlog.note(number_of(info.id), due_ms, queues, now_ms)
                 for queue in queues:
-                    self._consider(queue)
+                    self._request_refill(queue)
                 return
         item = self._items[info.id] = Item(info)
         self.loaded += len(info.recipients)
@@ -172,7 +172,7 @@ class Schedule:
 
     def _place_each(self, item: Item, jobs: Sequence[Job], now_ms: int) -> None:
         for job in jobs:
-            if job.state in HANDS_OFF and not (job.state in SHOWS_LATER and job.recorded):
+            if job.state in IN_PROGRESS and not (job.state in AWAITING_APPLY and job.recorded):
                 continue
             due_ms = job.next_due_ms()
             if due_ms is None:
@@ -213,7 +213,7 @@ class Schedule:
             heapq.heappop(self._waiting)
         first = self._waiting[0][0] if self._waiting else None
         moments = [first] if first is not None else []
-        if self._hungry:
+        if self._needs_refill:
             moments.append(self._refill_ms)
         if self.backlog.unseen is not None:
             moments.append(self._look_ms)
@@ -221,9 +221,9 @@ class Schedule:
             moments.append(max(self.backlog.horizon[0], self._time_ms))
         return min((moment for moment in moments if moment > now_ms), default=first)
 
-    def ripen(self, now_ms: int) -> None:
-        """Make up to `RIPE_AT_ONCE` due jobs ready. If more remain, `next_due_ms` is in the past."""
-        for _ in range(RIPE_AT_ONCE):
+    def promote_due(self, now_ms: int) -> None:
+        """Make up to `PROMOTE_AT_ONCE` due jobs ready. If more remain, `next_due_ms` is in the past."""
+        for _ in range(PROMOTE_AT_ONCE):
             if not self._waiting or (self._waiting[0][0] > now_ms and _waits(self._waiting[0])):
                 return
             entry = heapq.heappop(self._waiting)
@@ -233,7 +233,7 @@ class Schedule:
     # --- Attempts
 
     def take(self, queue: DestinationQueue, now_ms: int) -> Job | None:
-        """Return the next due job with its recipients set, or None. The caller owns it until `reported` or `put_back`."""
+        """Return the next due job with its recipients set. The caller owns it until `reported` or `put_back`."""
         ready = queue.ready
         found = None
         while ready and found is None:
@@ -251,7 +251,7 @@ class Schedule:
                 job.epoch = job.item.info.epoch
                 found = job
         if self.backlog.noted:
-            self._consider(queue)
+            self._request_refill(queue)
         return found
 
     def put_back(self, job: Job, now_ms: int, *, first: bool = False) -> None:
@@ -264,7 +264,7 @@ class Schedule:
             return
         job.state = JobState.IDLE
         if job.item.gone:
-            self._let_go(job)
+            self._release(job)
         else:
             self._arrange(job.item, now_ms)
 
@@ -306,7 +306,7 @@ class Schedule:
         if job.state is not JobState.REPORTED:
             return False
         if job.item.gone:
-            self._let_go(job)
+            self._release(job)
             return False
         if counted:
             job.state = JobState.COUNTED  # `change` brings the new state
@@ -324,13 +324,13 @@ class Schedule:
         self._overtaken = True
         for item in list(self._items.values()):
             for job in list(item.jobs.values()):
-                if job.state not in HANDS_OFF:
+                if job.state not in IN_PROGRESS:
                     self._drop_job(job)
             if item.jobs:
                 item.unsure = True
             else:
                 self._drop(item)
-        self._hungry.clear()
+        self._needs_refill.clear()
         self.backlog.forget(now_ms)
 
     @property
@@ -355,12 +355,12 @@ class Schedule:
         for job in list(item.jobs.values()):
             # A reported job stays until its report is answered. The message may return to this node before that, and
             # must not be sent again.
-            if job.state not in HANDS_OFF or job.state is JobState.COUNTED:
+            if job.state not in IN_PROGRESS or job.state is JobState.COUNTED:
                 self._drop_job(job)
         if not item.jobs:
             self._drop(item)
 
-    def _let_go(self, job: Job) -> None:
+    def _release(self, job: Job) -> None:
         """Drop a job whose item was kept only for its attempt."""
         self._drop_job(job)
         if not job.item.jobs:
@@ -417,15 +417,15 @@ class Schedule:
         self._arrange(item, now_ms)
         for job in void:
             if job.state is JobState.READY and not job.reported:
-                self._place(job, now_ms + DOUBTED_MS, now_ms)  # it exists, but its body was not found: back off
+                self._place(job, now_ms + NOT_FOUND_RETRY_MS, now_ms)  # it exists, but its body was not found: back off
         return True
 
     def wants_search(self, now_ms: int) -> bool:
         """True if there are messages to read from the queue now. `next_due_ms` says when there will be."""
-        return bool(self._hungry and now_ms >= self._refill_ms) or bool(self._searches(now_ms))
+        return bool(self._needs_refill and now_ms >= self._refill_ms) or bool(self._searches(now_ms))
 
     def begin_search(self, now_ms: int) -> Search | None:
-        """Return the next search, or None if there is none or no room. Call `end_search` or `give_up_search` after it."""
+        """Return the next search, or None if none can run now. End it with `end_search` or `give_up_search`."""
         search: Search | None = self._refill(now_ms)
         if search is None:
             searches = self._searches(now_ms)
@@ -442,17 +442,17 @@ class Schedule:
 
     def _refill(self, now_ms: int) -> ByNumber | None:
         """Return a search for the noted messages of destinations that have few in memory, as far as there is room."""
-        if not self._hungry or now_ms < self._refill_ms:
+        if not self._needs_refill or now_ms < self._refill_ms:
             return None
         self._refill_ms = now_ms + SEARCH_PAUSE_MS  # `end_search` lifts the pause if the search loads something
         if not self._has_room(max(1, self._loaded_max // 32), now_ms, kept=self._share):
             return None
         left = min(SEARCH_MESSAGES, self._loaded_max - self.loaded)
         asked: dict[DestinationQueue, list[int]] = {}
-        while self._hungry and left > 0:
-            queue = next(iter(self._hungry))
-            del self._hungry[queue]
-            numbers = self.backlog.take(queue, min(self._appetite(queue), left))
+        while self._needs_refill and left > 0:
+            queue = next(iter(self._needs_refill))
+            del self._needs_refill[queue]
+            numbers = self.backlog.take(queue, min(self._refill_count(queue), left))
             if numbers:
                 asked[queue] = numbers
                 left -= len(numbers)
@@ -479,14 +479,14 @@ class Schedule:
         if isinstance(search, ByTime):
             self._time_is_next = False
             if not whole:
-                self.backlog.draw_in(infos[-1].next_attempt_ms, number_of(infos[-1].id) + 1)
+                self.backlog.lower_horizon(infos[-1].next_attempt_ms, number_of(infos[-1].id) + 1)
             elif search.until_ms < WHENEVER_MS:
-                self.backlog.draw_in(search.until_ms + 1, 0)
+                self.backlog.lower_horizon(search.until_ms + 1, 0)
                 self._time_ms = now_ms + TIME_PAUSE_MS
         elif isinstance(search, ById):
             self._time_is_next = True
             if not whole:
-                self.backlog.look_after(number_of(infos[-1].id), search.due_by_ms)
+                self.backlog.mark_unseen(number_of(infos[-1].id), search.due_by_ms)
         before = self.loaded
         noted = isinstance(search, ByNumber)
         for info in infos:
@@ -499,7 +499,7 @@ class Schedule:
         if self.loaded > before or not infos:
             self._refill_ms = now_ms
         for queue in search.asked:
-            self._consider(queue)
+            self._request_refill(queue)
 
     def give_up_search(self, search: Search) -> None:
         """Undo `begin_search` after a failed read, so that the search is repeated."""
@@ -509,38 +509,38 @@ class Schedule:
         if isinstance(search, ByNumber):
             for queue, numbers in search.asked.items():
                 self.backlog.note_first(queue, numbers)
-                self._consider(queue)
+                self._request_refill(queue)
         elif isinstance(search, ByTime):
-            self.backlog.draw_in(search.after[0], search.after[1] + 1)
+            self.backlog.lower_horizon(search.after[0], search.after[1] + 1)
         else:
-            self.backlog.look_after(search.after, search.due_by_ms)
+            self.backlog.mark_unseen(search.after, search.due_by_ms)
 
-    def _consider(self, queue: DestinationQueue) -> None:
+    def _request_refill(self, queue: DestinationQueue) -> None:
         """Schedule a refill for `queue` if it has noted messages and few in memory."""
-        if queue not in self._hungry and self.backlog.count(queue) and self._appetite(queue):
-            self._hungry[queue] = None
+        if queue not in self._needs_refill and self.backlog.count(queue) and self._refill_count(queue):
+            self._needs_refill[queue] = None
 
     @property
     def _share(self) -> int:
         """The quota of a destination that has a backlog. It keeps unresponsive ones from filling memory for minutes."""
         return max(1, min(REFILL_MESSAGES, self._loaded_max // (2 * self.backlog.destinations + 1)))
 
-    def _appetite(self, queue: DestinationQueue) -> int:
+    def _refill_count(self, queue: DestinationQueue) -> int:
         """Return how many messages to load for `queue` now."""
         if queue.connections or queue in self.deferring:
             return self._share if 2 * len(queue.ready) < self._share else 0
-        return 0 if queue.ready else min(self._share, UNPROVEN_READY_MAX)
+        return 0 if queue.ready else min(self._share, UNCONNECTED_READY_MAX)
 
     # --- Eviction
 
     def _is_crowded(self, info: MessageInfo, queues: Iterable[DestinationQueue], now_ms: int) -> bool:
         """True if there is no room for a message that is due at `queues`. Called when memory is half full."""
-        if all(not queue.connections and len(queue.ready) >= UNPROVEN_READY_MAX for queue in queues):
+        if all(not queue.connections and len(queue.ready) >= UNCONNECTED_READY_MAX for queue in queues):
             return True
         return not self._has_room(len(info.recipients), now_ms)
 
     def _has_room(self, needed: int, now_ms: int, kept: int = 0) -> bool:
-        """True if `needed` recipients fit, after evictions. With `kept`, only stalled queues are cut, to that length."""
+        """True if `needed` recipients fit, after evictions. `kept` cuts only stalled queues, to that length."""
         if self.loaded + needed <= self._loaded_max:
             return True
         if now_ms < self._level_ms:
@@ -562,7 +562,7 @@ class Schedule:
         if not self.backlog.waits_beyond(due_ms, number):
             if roomy:
                 return False
-            self.backlog.draw_in(due_ms, number)
+            self.backlog.lower_horizon(due_ms, number)
         return True
 
     def _evict_waiting(self, now_ms: int) -> None:
@@ -573,8 +573,8 @@ class Schedule:
                 info = job.item.info
                 number, due_ms = number_of(info.id), info.next_attempt_ms
                 if due_ms > now_ms:
-                    self.backlog.draw_in(due_ms, number)
-                else:  # delayed only in memory (`DOUBTED_MS`), so a search by time would miss it
+                    self.backlog.lower_horizon(due_ms, number)
+                else:  # delayed only in memory (`NOT_FOUND_RETRY_MS`), so a search by time would miss it
                     self.backlog.note(number, due_ms, job.item.jobs, now_ms)
                 self._drop(job.item)
         self._waiting = [entry for entry in entries if _waits(entry)]  # a sorted list is a heap
@@ -607,7 +607,7 @@ class Schedule:
             if job.state is not JobState.READY:
                 continue
             item = job.item
-            if any(other.state in HANDS_OFF for other in item.jobs.values()):
+            if any(other.state in IN_PROGRESS for other in item.jobs.values()):
                 kept.append(job)
                 continue
             numbers.append(number := number_of(item.info.id))

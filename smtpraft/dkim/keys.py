@@ -82,7 +82,7 @@ def load(pem: bytes) -> PrivateKey:
         from cryptography.hazmat.primitives.serialization import load_pem_private_key
     except ModuleNotFoundError as error:
         raise UnusableKey(
-            f"needs the Python package `cryptography`, which is not installed whole ({error}); "
+            f"needs the Python package `cryptography`, which is missing or incomplete ({error}); "
             "install it with `pip install cryptography`"
         ) from None
     try:
@@ -90,8 +90,7 @@ def load(pem: bytes) -> PrivateKey:
         key = load_pem_private_key(pem, None, unsafe_skip_rsa_key_validation=True)
     except TypeError:
         raise UnusableKey(
-            "is encrypted with a password, which nobody is there to type; write it without: "
-            "`openssl pkey -in FILE -out NEW`"
+            "is encrypted with a password; remove the password with `openssl pkey -in FILE -out NEW`"
         ) from None
     except (ValueError, UnsupportedAlgorithm):
         what = "is a public key" if b"PUBLIC KEY" in pem else "holds no private key in PEM"
@@ -161,7 +160,7 @@ def _try(pem: bytes) -> str:
     try:
         key.public_key().verify(sign(key, b"smtpraft"), b"smtpraft", PKCS1v15(), SHA256())
     except (InvalidSignature, ValueError):
-        raise UnusableKey("is damaged: its signatures are wrong; copy it anew, or make a new one") from None
+        raise UnusableKey("is damaged: its signatures are wrong; copy it again, or make a new one") from None
     if key.key_size < RSA_BITS:
         return f"has {key.key_size} bits; receivers expect {RSA_BITS}: make a new one with `smtpraft dkim new DOMAIN`"
     if key.key_size > RSA_BITS_MAX:

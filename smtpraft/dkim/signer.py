@@ -25,9 +25,9 @@ from smtpraft.mail.mailbox import DOMAIN_CHARS_MAX, canonical_domain, split
 if TYPE_CHECKING:
     from smtpraft.dkim.keys import PrivateKey
 
-ALONE: Final = (b"from", b"subject", b"date", b"to", b"cc")
+OVERSIGNED: Final = (b"from", b"subject", b"date", b"to", b"cc")
 """Oversigned fields: listed once more than they occur, so that adding one breaks the signature (RFC 6376 §8.15)."""
-IF_THERE: Final = (
+SIGNED_IF_PRESENT: Final = (
     *(b"reply-to", b"message-id", b"in-reply-to", b"references"),
     *(b"mime-version", b"content-type", b"content-transfer-encoding"),
     *(b"list-unsubscribe", b"list-unsubscribe-post"),  # RFC 8058 §4: one-click needs both to be signed
@@ -126,8 +126,8 @@ def signed_data(fields: Sequence[bytes], names: Sequence[bytes], signature: byte
 
 def _names(fields: Sequence[bytes]) -> list[bytes]:
     counts = Counter(map(relaxed_name, fields))
-    alone = [name for name in ALONE for _ in range(counts[name] + 1)]
-    return alone + [name for name in IF_THERE for _ in range(counts[name])]
+    alone = [name for name in OVERSIGNED for _ in range(counts[name] + 1)]
+    return alone + [name for name in SIGNED_IF_PRESENT for _ in range(counts[name])]
 
 
 def _signature(key: _Key, fields: Sequence[bytes], names: Sequence[bytes], text_digest: bytes, time_s: int) -> bytes:

@@ -207,7 +207,7 @@ def repaired(address: str) -> str:
         raise ValueError(f"{address!a} has no domain after its @")
     if not (_DOT_STRING.fullmatch(local_part) or _QUOTED_STRING.fullmatch(local_part)):
         if not _QUOTABLE.fullmatch(local_part):
-            raise ValueError(f"{address!a} is no mail address")
+            raise ValueError(f"{address!a} is not a valid mail address")
         local_part = f'"{local_part}"'
     return f"{local_part}@{domain.removesuffix('.')}" if domain else local_part
 

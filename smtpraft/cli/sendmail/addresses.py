@@ -32,12 +32,14 @@ _LOCAL_PART_BYTES_MAX: Final = 255  # the same limit as the SMTP server's
 _WORD_CHARS_MAX: Final = 1024  # twice the longest address
 _ROUTE: Final = re.compile(r"(?:@[^:]*|mailto):", re.IGNORECASE)  # RFC 5321 §4.1.2: a source route is ignored
 _UNCLOSED_MAX: Final = 3  # each unclosed "(" scans the rest of the text, so later ones count as plain text
-_NOBODY: Final = re.compile(r"undisclosed[- ]recipients?|\"undisclosed[- ]recipients?:?;?\"(?:@.*)?", re.IGNORECASE)
+_UNDISCLOSED: Final = re.compile(
+    r"undisclosed[- ]recipients?|\"undisclosed[- ]recipients?:?;?\"(?:@.*)?", re.IGNORECASE
+)
 """The empty group `undisclosed-recipients:;`, and the forms in which programs have turned it into an address."""
 
 
 class ParsedAddresses(NamedTuple):
-    """An address and its offsets in the text, without display name or brackets. It may lack a domain, as `root` does."""
+    """An address and its offsets in the text, without display name or brackets. It may lack a domain."""
 
     start: int
     end: int
@@ -69,7 +71,7 @@ def read_list(text: str, offset: int = 0) -> tuple[list[ParsedAddresses], list[s
         if angles:
             for place, content in angles:
                 _read_angle(content, place + offset, found, unreadable)
-        elif words and not _NOBODY.fullmatch(piece):
+        elif words and not _UNDISCLOSED.fullmatch(piece):
             addresses = [_read_word(word, offset) for word in words]
             if len(words) > 1 and not all("@" in word.text for word in words):
                 addresses = [None]  # `Joe Smith` is not an address; `Joe Smith joe@x` lacks brackets or quotes
@@ -142,7 +144,7 @@ def _read_angle(content: str, start: int, found: list[ParsedAddresses], unreadab
         skipped = len(content) - len(content.lstrip()) + route.end()
         content, start = content[skipped:], start + skipped
     text = content.strip()
-    if not text or _NOBODY.fullmatch(text):
+    if not text or _UNDISCLOSED.fullmatch(text):
         return
     address = mailbox(text)
     if address:

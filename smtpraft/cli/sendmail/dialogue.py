@@ -20,7 +20,7 @@ from smtpraft.client.exits import CommandError, Exit
 
 _BLOCK_BYTES: Final = 64 * 1024
 _BARE_LF: Final = re.compile(rb"(?<!\r)\n")
-_LAST_WORDS: Final = re.compile(rb"(?:\A|\n)(?:221|421)[^\n]*\n\Z")
+_CLOSING_REPLY: Final = re.compile(rb"(?:\A|\n)(?:221|421)[^\n]*\n\Z")
 
 
 def converse(servers: Sequence[SubmissionServer], source: int, target: int) -> None:
@@ -82,7 +82,7 @@ def _relay(server: socket.socket, source: int, target: int) -> bool:
             last = (last + data)[-1000:]
     except ConnectionError:
         return False
-    return ended.is_set() or _LAST_WORDS.search(last) is not None
+    return ended.is_set() or _CLOSING_REPLY.search(last) is not None
 
 
 class _Lines:

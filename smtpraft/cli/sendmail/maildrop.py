@@ -70,7 +70,7 @@ def send_kept(servers: Sequence[SubmissionServer], domain: str) -> None:
                 if not about.st_nlink:
                     continue  # another process has sent it meanwhile
                 if not stat.S_ISREG(about.st_mode) or about.st_nlink > 1 or about.st_size > _BYTES_MAX:
-                    raise ValueError("it is no message")
+                    raise ValueError("not a message file")
                 envelope = json.loads(file.readline())
                 mail = Mail(str(envelope["sender"]), tuple(map(str, envelope["recipients"])), file.read())
                 problem = _forward(mail, servers, domain, about.st_mtime_ns // 1_000_000)

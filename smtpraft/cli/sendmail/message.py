@@ -32,7 +32,7 @@ _BOM: Final = re.compile(codecs.BOM_UTF8)
 _DROPPED: Final = frozenset((b"bcc", b"resent-bcc", b"return-path", b"content-length"))
 """Bcc is confidential. The others are out of date, and only final delivery may add them (RFC 5321 §4.4)."""
 _RECIPIENTS: Final = (b"to", b"cc", b"bcc")
-_PEOPLE: Final = frozenset((b"from", b"sender", b"reply-to", b"to", b"cc"))
+_ADDRESS_FIELDS: Final = frozenset((b"from", b"sender", b"reply-to", b"to", b"cc"))
 _TRACE: Final = frozenset((b"received", b"return-path"))
 _WORD_BYTES_MAX: Final = 45  # the text that fits an encoded word of 75 characters (RFC 2047 §2)
 
@@ -109,7 +109,7 @@ def compose(
         found += _from_header(fields, resent, unreadable)
     if not found:
         reason = "no recipients: name some" + ("" if from_header else ", or give -t to take them from the header")
-        raise CommandError(Exit.USAGE, reason, *(f"this is no address: {piece}" for piece in unreadable))
+        raise CommandError(Exit.USAGE, reason, *(f"not a valid address: {piece}" for piece in unreadable))
     sender = _sender(author)
     if any(b"\0" in field.raw for field in fields):
         raise CommandError(Exit.DATA, "the header of the message has a NUL in it")
@@ -180,7 +180,7 @@ def named(recipients: Sequence[str]) -> list[str]:
     for word in recipients:
         addresses, pieces = read_list(word)
         if pieces:
-            raise CommandError(Exit.DATA, f"{pieces[0]!r} is no mail address")
+            raise CommandError(Exit.DATA, f"{pieces[0]!r} is not a valid mail address")
         found += [each.address for each in addresses]
     return found
 
@@ -192,13 +192,13 @@ def _sender(author: Author) -> str:
         return ""
     addresses, pieces = read_list(author.sender)
     if pieces or len(addresses) != 1:
-        raise CommandError(Exit.DATA, f"{author.sender!r} is no mail address")
+        raise CommandError(Exit.DATA, f"{author.sender!r} is not a valid mail address")
     return complete(addresses[0].address, author.domain)
 
 
 def _completed(field: _Field, domain: str) -> _Field:
     """Return `field` with a domain for each address that lacks one, and with all domains in ASCII."""
-    if field.name.removeprefix(b"resent-") not in _PEOPLE:
+    if field.name.removeprefix(b"resent-") not in _ADDRESS_FIELDS:
         return field
     start = field.raw.index(b":") + 1
     value = field.value

@@ -23,11 +23,13 @@ class SendmailOption(NamedTuple):
     attached: bool = False
 
 
-_PASSED_OVER: Final = "taken for compatibility, without effect"
+_IGNORED: Final = "accepted for compatibility, and ignored"
 OPTIONS: Final = (
-    SendmailOption("t", "", "send to those in the header too: To, Cc and Bcc, or the latest Resent-To, -Cc and -Bcc"),
+    SendmailOption(
+        "t", "", "also send to the recipients in the header: To, Cc and Bcc, or the latest Resent-To, -Cc and -Bcc"
+    ),
     SendmailOption("i", "", "a line with a single dot does not end the message"),
-    SendmailOption("fr", "ADDRESS", "the envelope's sender, who hears of failures; <> for none"),
+    SendmailOption("fr", "ADDRESS", "the envelope sender, which receives bounces; <> for none"),
     SendmailOption("F", "NAME", "the sender's name, if the header has no From"),
     SendmailOption(
         "b", "MODE", "m: send (default); s: SMTP on stdin; p: list the queue; v: check addresses; i: nothing to do"
@@ -40,16 +42,16 @@ OPTIONS: Final = (
     ),
     SendmailOption("O", "NAME=X", "an option by its name: IgnoreDots, ErrorMode; others do nothing"),
     SendmailOption("e", "MODE", "as -oe"),
-    SendmailOption("v", "", "print what the server says to the message"),
+    SendmailOption("v", "", "print the server's reply to the message"),
     SendmailOption("N", "WHEN", "ask for reports: never, or of success, failure, delay; for servers that know DSN"),
     SendmailOption("R", "full|hdrs", "how much of the message a report returns; for servers that know DSN"),
     SendmailOption("V", "ID", "an id that reports name; for servers that know DSN"),
-    SendmailOption("n", "", "send to names as they are, whatever /etc/aliases says"),
-    SendmailOption("G", "", "the message is another machine's: leave its header as it is"),
+    SendmailOption("n", "", "do not expand the aliases in /etc/aliases"),
+    SendmailOption("G", "", "the message is relayed from another machine: do not complete its addresses"),
     SendmailOption("I", "", "as -bi"),
-    SendmailOption("ABCDLMQSXahpz", "X", _PASSED_OVER),
-    SendmailOption("Tdx", "X", _PASSED_OVER, attached=True),
-    SendmailOption("46EUcms", "", _PASSED_OVER),
+    SendmailOption("ABCDLMQSXahpz", "X", _IGNORED),
+    SendmailOption("Tdx", "X", _IGNORED, attached=True),
+    SendmailOption("46EUcms", "", _IGNORED),
 )
 MODES: Final = {
     "m": "send",

@@ -72,7 +72,7 @@ def _run(request: Request) -> int:
             advice = (
                 "`smtpraft serve` runs a node, which tries deferred mail by itself; with systemd: smtpraft@.service"
             )
-            raise CommandError(Exit.USAGE, f"sendmail is no daemon here: {advice}")
+            raise CommandError(Exit.USAGE, f"sendmail does not run as a daemon: {advice}")
         case "help":
             from smtpraft.cli.parser import build_parser
 
@@ -103,7 +103,7 @@ def _send(request: Request) -> int:
     if request.verbose:
         print(said)
     for piece in unreadable:
-        print(f"smtpraft: sent, but not to {piece!r}, which is no address", file=sys.stderr)
+        print(f"smtpraft: sent, but not to {piece!r}, which is not a valid address", file=sys.stderr)
     return Exit.OK
 
 

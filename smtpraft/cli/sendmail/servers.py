@@ -20,7 +20,7 @@ SERVERS_FILE: Final = "smtp-servers"
 SERVERS_VARIABLE: Final = "SMTPRAFT_SMTP_SERVERS"
 SOCKET_UNITS: Final = "/etc/systemd/system/sockets.target.wants/smtpraft@{}.socket"
 PORT_OF_SOCKET_UNIT: Final = 25
-PORTS_OF_PEOPLE: Final = ("465", "587")
+SUBMISSION_PORTS: Final = ("465", "587")
 
 
 class SubmissionServer(NamedTuple):
@@ -63,7 +63,7 @@ def find_servers(given: str, environ: Mapping[str, str]) -> tuple[list[Submissio
 def _wants_login(role: str, address: str, has_certificate: bool) -> bool:
     """True if a listener requires a login. This mirrors `config.ListenerRole`, which is too slow to import."""
     return role.startswith("submission") or (
-        not role and has_certificate and address.rpartition(":")[2] in PORTS_OF_PEOPLE
+        not role and has_certificate and address.rpartition(":")[2] in SUBMISSION_PORTS
     )
 
 
@@ -82,7 +82,7 @@ def _items(text: str) -> list[str]:
 def _server(text: str) -> SubmissionServer:
     host, _, port = text.rpartition(":")
     if not host or not port.isascii() or not port.isdigit() or not 0 < int(port[:6]) < 65536:
-        raise CommandError(Exit.USAGE, f"{text!r} is no server: write host:port")
+        raise CommandError(Exit.USAGE, f"{text!r} is not a valid server: write host:port")
     return SubmissionServer(host.strip("[]"), int(port))
 
 

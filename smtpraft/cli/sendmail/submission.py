@@ -129,7 +129,7 @@ class SubmissionConnection:
             match = _REPLY_LINE.fullmatch(line)
             size += len(line)
             if match is None or size > _REPLY_BYTES_MAX:
-                raise NoReply("what answers there does not speak SMTP")
+                raise NoReply("the server does not speak SMTP")
             lines.append((match[3] or b"").rstrip())
             if match[2] != b"-":
                 return ServerReply(int(match[1]), b"\n".join(lines).decode("utf-8", "replace"))
@@ -301,7 +301,7 @@ def _safe(address: str) -> str:
     local_part, domain = split(address)
     outside = domain if local_part.startswith('"') else address
     if not address.isprintable() or re.search(r"[\s<>]", outside):
-        raise CommandError(Exit.DATA, f"{address!r} is no mail address")
+        raise CommandError(Exit.DATA, f"{address!r} is not a valid mail address")
     return address
 
 

@@ -72,7 +72,7 @@ def in_ascii(field: bytes, *, certainly: bool = False) -> bytes:
         return masked(field) if certainly else field
     name = header.name(field)
     text = field.decode("utf-8", "surrogateescape")
-    if name and (certainly or not _is_foreign(text)) and not _KEPT.fullmatch(name):
+    if name and (certainly or not _is_not_utf8(text)) and not _KEPT.fullmatch(name):
         label, _, value = text.partition(":")
         written = _writer(name)(value.replace("\r\n", "").rstrip(" \t"))
         if written.isascii():
@@ -83,7 +83,7 @@ def in_ascii(field: bytes, *, certainly: bool = False) -> bytes:
 def encoded_words(text: str) -> str:
     """Return `text` as encoded words separated by spaces, which decoders drop. No character is split across words."""
     octets = text.encode("utf-8", "surrogateescape")
-    charset = "unknown-8bit" if _is_foreign(text) else "utf-8"  # RFC 1428 §3
+    charset = "unknown-8bit" if _is_not_utf8(text) else "utf-8"  # RFC 1428 §3
     room = WORD_CHARS_MAX - len(f"=?{charset}?q??=")
     quoted = _q(octets)
     if len(quoted) <= room:  # a single Q-encoded word stays readable
@@ -114,7 +114,7 @@ def _q(octets: bytes) -> str:
     return octets.decode("latin-1").translate(_Q)
 
 
-def _is_foreign(text: str) -> bool:
+def _is_not_utf8(text: str) -> bool:
     """True if `text` was not valid UTF-8, so that decoding left surrogates in it."""
     return _SURROGATE.search(text) is not None
 
@@ -214,7 +214,7 @@ def _parameters(value: str) -> str:
             if len(sections[-1]) + len(character) > PARAMETER_CHARS_MAX:
                 sections.append("")
             sections[-1] += character
-        sections[0] = ("''" if _is_foreign(text) else "utf-8''") + sections[0]
+        sections[0] = ("''" if _is_not_utf8(text) else "utf-8''") + sections[0]
         if len(sections) == 1:
             return f"; {name}*={sections[0]}"
         return "".join([f"; {name}*{number}*={section}" for number, section in enumerate(sections)])

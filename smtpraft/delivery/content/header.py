@@ -29,7 +29,7 @@ mailbox format misleads mail readers, and only final delivery may add Return-Pat
 QUICK_SEARCH_BYTES: Final = 16 * 1024
 """How far to search for `END_OR_MENDED`. A longer header takes the slow path, which counts its lines first."""
 
-_USUAL: Final = re.compile(rb"\n(?:from|to|subject|date|mime-version|content-type)" + COLON, re.IGNORECASE)
+_COMMON_FIELD: Final = re.compile(rb"\n(?:from|to|subject|date|mime-version|content-type)" + COLON, re.IGNORECASE)
 """If one of these fields follows it, a line that is not a field is a malformed one (`X Mailer: 1`), not the body."""
 _NO_FIELD: Final = re.compile(rb"\n(?!%b%b|[ \t]|\Z)" % (NAME, COLON))
 _TRACE: Final = re.compile(rb"(?:received" + _FIELD_END + rb")+", re.IGNORECASE)
@@ -82,7 +82,7 @@ def _mended(section: bytes) -> bytes:
     text = _NO_FIELD.search(rest)
     if text is not None and text.start() == 0:  # there is no header
         return before + b"\r\n" + section[start:]
-    if text is not None and not _USUAL.search(rest, text.start()):
+    if text is not None and not _COMMON_FIELD.search(rest, text.start()):
         header, rest = rest[: text.end()], rest[text.start() :]
         before += _DROPPED.sub(b"\n", header)[1:] + b"\r\n"
     return before + _DROPPED.sub(b"\n", rest)[1:]  # also after a non-field line, which may be a malformed field

@@ -111,8 +111,8 @@ class _Converter:
         self._parts_left = PARTS_MAX
         self._header_bytes_left = HEADERS_BYTES_MAX
 
-    def part(self, start: int, end: int, depth: int = 0, usual_type: bytes = b"text/plain") -> _Part:
-        """Convert the message or one of its parts, including the header. `usual_type` is the default content type.
+    def part(self, start: int, end: int, depth: int = 0, default_type: bytes = b"text/plain") -> _Part:
+        """Convert the message or one of its parts, including the header. `default_type` is the default content type.
 
         Raises:
             _TooComplex: a limit is reached.
@@ -128,7 +128,7 @@ class _Converter:
         gap = message[section_end:body_start]
         content_type = _value(fields, b"content-type")
         before = _encoding(fields)
-        body, after = self._body(body_start, end, content_type or usual_type, before, depth)
+        body, after = self._body(body_start, end, content_type or default_type, before, depth)
         if after != before:
             fields = _relabelled(fields, after)
             gap = b"\r\n"
@@ -157,9 +157,9 @@ class _Converter:
         if not too_long and (is_signed or not offends):
             return _Part(list(lines.chunks(self._message, start, end)), is_ascii), before
         if is_composite:
-            usual_type = b"message/rfc822" if kind == b"multipart/digest" else b"text/plain"
+            default_type = b"message/rfc822" if kind == b"multipart/digest" else b"text/plain"
             if boundary:
-                whole = self._parts(start, end, boundary, depth, usual_type)
+                whole = self._parts(start, end, boundary, depth, default_type)
             else:
                 whole = self.part(start, end, depth + 1)
             return whole, b"7bit" if before and whole.is_ascii else before
@@ -180,14 +180,16 @@ class _Converter:
             return _Part(list(map(lines.masked, broken)), is_ascii=True), before
         return _Part(list(broken), is_ascii), before
 
-    def _parts(self, start: int, end: int, boundary: bytes, depth: int, usual_type: bytes) -> _Part:
+    def _parts(self, start: int, end: int, boundary: bytes, depth: int, default_type: bytes) -> _Part:
         """Convert the body of a multipart: its parts, delimiters, preamble and epilogue."""
         blocks: list[bytes] = []
         is_ascii = boundary.isascii()
         at, is_part = start, False
         for line_start, line_end, opens in self._delimiters(start, end, boundary):
             if is_part:
-                part = self.part(at, line_start, depth + 1, usual_type) if line_start > at else _Part([], is_ascii=True)
+                part = (
+                    self.part(at, line_start, depth + 1, default_type) if line_start > at else _Part([], is_ascii=True)
+                )
                 blocks += part.blocks
                 is_ascii = is_ascii and part.is_ascii
             else:

@@ -69,7 +69,7 @@ async def plan(dns: Dns, domain: str, *, is_us: Callable[[str], bool], rng: rand
     return HostOrder(_without_us(domain, hosts, is_us), found.secure, expanded_domain=found.name)
 
 
-def comes_back(domain: str) -> Undeliverable:
+def mail_loop(domain: str) -> Undeliverable:
     """Return the permanent failure for a domain whose mail would loop back to this cluster."""
     return Undeliverable(failed("5.4.6", f"mail for {domain} would come back to this server", COMMAND))
 
@@ -83,7 +83,7 @@ def _without_us(domain: str, hosts: list[Exchanger], is_us: Callable[[str], bool
     limit = min((host.preference for host in hosts if is_us(host.host)), default=None)
     left = hosts if limit is None else [host for host in hosts if host.preference < limit]
     if not left:
-        raise comes_back(domain)
+        raise mail_loop(domain)
     return tuple(left[:HOSTS_MAX])
 
 

@@ -34,7 +34,7 @@ _CHAIN_MAX: Final = 16  # CNAMEs in a row, as in common resolvers
 _NAME_CHARS_MAX: Final = 253
 
 
-class Odd(ValueError):
+class InvalidResponse(ValueError):
     """The message is truncated, malformed, or not an answer to the question."""
 
 
@@ -73,7 +73,7 @@ def wire_name(name: str) -> bytes:
     """
     labels = [label.encode("ascii") for label in name.removesuffix(".").split(".")] if name else []
     if not all(0 < len(label) < 64 for label in labels) or sum(map(len, labels)) + len(labels) > 254:
-        raise ValueError(f"{name!r} is no domain")
+        raise ValueError(f"{name!r} is not a valid domain")
     return b"".join(bytes((len(label),)) + label for label in labels) + b"\0"
 
 
@@ -81,23 +81,23 @@ def read(message: bytes, id: int, name: str, type: str) -> DnsAnswer:
     """Parse `message` as the response to the query with this `id`, `name` and `type`.
 
     Raises:
-        Odd: it is truncated, malformed, or answers another question.
+        InvalidResponse: it is truncated, malformed, or answers another question.
         TooLarge: it exceeds `RECORDS_MAX` or `LABELS_MAX`.
     """
     try:
         return _read(message, id, name.removesuffix(".").lower(), TYPES[type])
     except (struct.error, IndexError, UnicodeDecodeError) as error:
-        raise Odd(str(error)) from None
+        raise InvalidResponse(str(error)) from None
 
 
 def _read(message: bytes, id: int, name: str, type: int) -> DnsAnswer:
     found_id, flags, questions, answers, authorities, _ = _HEADER.unpack_from(message)
     if found_id != id or flags & 0xFA00 != 0x8000 or questions != 1:  # an answer, a plain query, not truncated
-        raise Odd("not a complete answer")
+        raise InvalidResponse("not a complete answer")
     names = _Names(message)
     asked, at = names.read(_HEADER.size)
     if asked != name or struct.unpack_from(">HH", message, at) != (type, _IN):
-        raise Odd("an answer to another question")
+        raise InvalidResponse("an answer to another question")
     if answers > RECORDS_MAX:
         raise TooLarge(f"the answer has {answers} records; the limit is {RECORDS_MAX}")
     at += 4
@@ -108,7 +108,7 @@ def _read(message: bytes, id: int, name: str, type: int) -> DnsAnswer:
         kind, class_, ttl_s, length = _RECORD.unpack_from(message, at)
         at += _RECORD.size
         if at + length > len(message):
-            raise Odd("it ends too early")
+            raise InvalidResponse("it ends too early")
         if class_ == _IN and kind == type:
             data.setdefault(owner, []).append((ttl_s, _data(message, names, at, length, type)))
         elif class_ == _IN and kind == TYPES["CNAME"]:
@@ -117,7 +117,7 @@ def _read(message: bytes, id: int, name: str, type: int) -> DnsAnswer:
     ttls = [1 << 31]
     while name in aliases and name not in data:
         if len(ttls) > _CHAIN_MAX:
-            raise Odd(f"more than {_CHAIN_MAX} CNAMEs in a row")
+            raise InvalidResponse(f"more than {_CHAIN_MAX} CNAMEs in a row")
         ttl_s, name = aliases[name]
         ttls.append(ttl_s)
     code, authentic = flags & 15, bool(flags & 0x20)
@@ -145,7 +145,7 @@ def _data(message: bytes, names: _Names, at: int, length: int, type: int) -> byt
         return message[at : at + length]
     name, end = names.read(at + _NAME_AT[type])
     if end != at + length:
-        raise Odd("a name that does not fill its record")
+        raise InvalidResponse("a name that does not fill its record")
     names.spend(name.count("."))  # a pointer is cheap to read, but every label behind it is written out
     return message[at : at + _NAME_AT[type]] + wire_name(name)
 
@@ -173,7 +173,7 @@ class _Names:
                 end = end or at + 2
                 at = (length & 0x3F) << 8 | message[at + 1]
                 if at >= earliest:
-                    raise Odd("a compression pointer that does not point back")
+                    raise InvalidResponse("a compression pointer that does not point back")
                 earliest = at
                 if not labels:
                     start = at  # the whole name is at the target: remember it there
@@ -183,12 +183,12 @@ class _Names:
                 continue
             label = message[at + 1 : at + 1 + length].decode("ascii").lower()
             if length > 63 or "." in label or len(label) != length or not label.isprintable():
-                raise Odd("a label that no host name has")
+                raise InvalidResponse("a label that is not valid in a host name")
             labels.append(label)
             at += 1 + length
         name = ".".join(labels)
         if len(name) > _NAME_CHARS_MAX:
-            raise Odd("a name that is too long")
+            raise InvalidResponse("a name that is too long")
         self._known[start] = name
         return name, end or at + 1
 
@@ -215,14 +215,14 @@ def pointer(data: bytes) -> str:
 def association(data: bytes) -> tuple[int, int, int, bytes]:
     """Return (usage, selector, matching type, data) of a TLSA record."""
     if len(data) < 3:
-        raise Odd("a TLSA record that is too short")
+        raise InvalidResponse("a TLSA record that is too short")
     return data[0], data[1], data[2], data[3:]
 
 
 def address(data: bytes) -> str:
     """Return the address of an A or AAAA record."""
     if len(data) not in (4, 16):
-        raise Odd("an address of another length")
+        raise InvalidResponse("an address of the wrong length")
     return str(ipaddress.ip_address(data))
 
 

@@ -113,7 +113,7 @@ async def _ask_one(
         try:
             async with asyncio.timeout(patience_s):
                 answer = message.read(await _by_udp(server, question), id, name, type)
-        except message.Odd:
+        except message.InvalidResponse:
             async with asyncio.timeout(TCP_TIMEOUT_S):
                 data = await _by_tcp(server, question)
             async with turn:
@@ -121,7 +121,7 @@ async def _ask_one(
                 answer = message.read(data, id, name, type)
     except TimeoutError:
         raise
-    except message.Odd as error:
+    except message.InvalidResponse as error:
         raise OSError(f"sends an invalid answer: {error}") from None
     except (OSError, EOFError) as error:
         raise OSError(f"cannot be asked: {error}") from None

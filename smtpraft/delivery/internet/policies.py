@@ -22,10 +22,10 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Final
 
-from smtpraft.delivery.interfaces import Remembered
+from smtpraft.delivery.interfaces import RecordStore
 from smtpraft.delivery.internet.cache import ByteCache
 from smtpraft.delivery.internet.policy import BadPolicy, Mode, Policy, policy_id
-from smtpraft.delivery.internet.policy_records import Known, PolicyRecords
+from smtpraft.delivery.internet.policy_records import FetchedPolicy, PolicyRecords
 from smtpraft.delivery.internet.resolver import Dns, Found, Kind
 
 log = logging.getLogger(__name__)
@@ -57,14 +57,14 @@ class Policies:
         dns: Dns,
         fetch: Callable[[str], Awaitable[Policy]],
         now_ms: Callable[[], int],
-        records: Remembered | None = None,
+        records: RecordStore | None = None,
     ) -> None:
         """`fetch` returns a domain's policy or raises BadPolicy; `now_ms` is the cluster's time."""
         self._dns = dns
         self._fetch = fetch
         self._now_ms = now_ms
         self._records = PolicyRecords(records, now_ms) if records is not None else None
-        self._cache: ByteCache[str, Known] = ByteCache(CACHE_BYTES_MAX)
+        self._cache: ByteCache[str, FetchedPolicy] = ByteCache(CACHE_BYTES_MAX)
         self._retry_ms: ByteCache[str, int] = ByteCache(NOTES_BYTES_MAX)
         """The earliest time of the next request, for domains whose last request failed."""
         self._logged_expiry_ms: ByteCache[str, int] = ByteCache(NOTES_BYTES_MAX)
@@ -109,17 +109,17 @@ class Policies:
             return None
         return await asyncio.shield(self._begin(domain, id)) or (known.policy if known is not None else None)
 
-    def _newest(self, domain: str) -> Known | None:
+    def _newest(self, domain: str) -> FetchedPolicy | None:
         """Return this node's policy or the cluster's, whichever was fetched later, even if it has expired."""
         recorded = self._records.get(domain) if self._records is not None else None
         found = [known for known in (self._cache.get(domain), recorded) if known is not None]
         return max(found, key=lambda known: known.fetched_ms, default=None)
 
-    def _current(self, domain: str) -> Known | None:
+    def _current(self, domain: str) -> FetchedPolicy | None:
         newest = self._newest(domain)
         return newest if newest is not None and self._now_ms() < newest.until_ms else None
 
-    def _store(self, domain: str, known: Known) -> None:
+    def _store(self, domain: str, known: FetchedPolicy) -> None:
         size_bytes = (
             _ENTRY_BYTES + _RENEWAL_BYTES + len(domain) + sum(sys.getsizeof(each) + 8 for each in known.patterns)
         )
@@ -158,7 +158,7 @@ class Policies:
         if policy.mode is not Mode.ENFORCE and (before is None or before.mode is not policy.mode):
             log.info("MTA-STS policy does not require TLS domain=%s mode=%s", domain, policy.mode.value)
         patterns = policy.patterns if policy.mode is Mode.ENFORCE else ()
-        known = Known(id, policy.mode, patterns, policy.max_age_s, self._now_ms())
+        known = FetchedPolicy(id, policy.mode, patterns, policy.max_age_s, self._now_ms())
         self._store(domain, known)
         if self._records is not None:
             self._records.offer(domain, known)
@@ -234,11 +234,11 @@ class Policies:
             self._renewers.discard(asyncio.current_task())
 
 
-def _renewal_ms(known: Known) -> int:
+def _renewal_ms(known: FetchedPolicy) -> int:
     """Return when a policy is due for renewal."""
     return known.fetched_ms + min(REFRESH_MS, known.max_age_s * 500)
 
 
-def _id_to_renew(known: Known, texts: Found[str]) -> str:
+def _id_to_renew(known: FetchedPolicy, texts: Found[str]) -> str:
     """Return the id to renew a policy under; "" if it may expire: DNSSEC proves that its TXT record is gone."""
     return policy_id(texts.records) or (known.id if known.mode is Mode.ENFORCE and not texts.secure else "")

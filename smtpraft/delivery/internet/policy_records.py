@@ -23,7 +23,7 @@ from typing import Final
 
 import msgspec
 
-from smtpraft.delivery.interfaces import Remembered
+from smtpraft.delivery.interfaces import RecordStore
 from smtpraft.delivery.internet.policy import Mode, Policy
 from smtpraft.errors import SmtpRaftError
 from smtpraft.spool.records import RECORDS_MAX, Space
@@ -41,7 +41,7 @@ _SURVEYED_AT_ONCE: Final = 20
 _PUBLIC_SECOND_LEVELS: Final = frozenset({"ac", "co", "com", "edu", "go", "gov", "ne", "net", "or", "org"})
 
 
-class Known(msgspec.Struct, array_like=True, frozen=True):
+class FetchedPolicy(msgspec.Struct, array_like=True, frozen=True):
     """A policy, and when it was fetched."""
 
     id: str
@@ -63,7 +63,7 @@ class Known(msgspec.Struct, array_like=True, frozen=True):
 class PolicyRecords:
     """Reads and writes the cluster's MTA-STS records. One per node; loop thread only."""
 
-    def __init__(self, records: Remembered, now_ms: Callable[[], int]) -> None:
+    def __init__(self, records: RecordStore, now_ms: Callable[[], int]) -> None:
         self._records = records
         self._recorded = records.of(Space.POLICIES)
         self._now_ms = now_ms
@@ -75,14 +75,14 @@ class PolicyRecords:
         self._crowded: frozenset[str] = frozenset()
         """Registered domains with more than `FAMILY_SIZE_SAFE` records, as of the last survey."""
 
-    def get(self, domain: str) -> Known | None:
+    def get(self, domain: str) -> FetchedPolicy | None:
         """Return the recorded policy of `domain`, even if it has expired."""
         record = self._recorded.get(domain)
         return None if record is None else _decoded(record)
 
-    def offer(self, domain: str, known: Known) -> None:
+    def offer(self, domain: str, known: FetchedPolicy) -> None:
         """Record a policy that was just fetched, in the background, if the cluster needs it."""
-        if not self._is_news(domain, known):
+        if not self._needs_write(domain, known):
             return
         record = msgspec.msgpack.encode(known)
         if len(record) > RECORD_BYTES_MAX:
@@ -100,7 +100,7 @@ class PolicyRecords:
             self._writer.cancel()
             await asyncio.gather(self._writer, return_exceptions=True)
 
-    def _is_news(self, domain: str, known: Known) -> bool:
+    def _needs_write(self, domain: str, known: FetchedPolicy) -> bool:
         """True if the policy differs from its record, or the record is getting old. Each write is a log entry."""
         recorded = self.get(domain)
         if recorded is None:
@@ -157,9 +157,9 @@ class PolicyRecords:
         self._crowded = frozenset(family for family, size in sizes.items() if size > FAMILY_SIZE_SAFE)
 
 
-def _decoded(record: bytes) -> Known | None:
+def _decoded(record: bytes) -> FetchedPolicy | None:
     try:
-        return msgspec.msgpack.decode(record, type=Known)
+        return msgspec.msgpack.decode(record, type=FetchedPolicy)
     except msgspec.DecodeError:
         return None  # written by a newer release; the policy is fetched again
 

@@ -43,7 +43,7 @@ QUESTIONS_MAX: Final = 200  # concurrent queries
 LOOK_EVERY_S: Final = 60.0  # how often /etc/resolv.conf is checked for changes
 _ENTRY_BYTES: Final = 500  # the overhead of a cache entry, without its names and records
 
-_DANE_CURE: Final = (
+_DANE_ADVICE: Final = (
     "TLSA records are ignored. Run a validating name server such as unbound on this machine and name it in "
     'delivery.nameservers; or set delivery.dnssec to "on" if the name servers validate and the way to them is safe, '
     'or to "off"'
@@ -207,7 +207,7 @@ class Resolver:
             if self._dnssec == "off":
                 log.info("DANE is off: %s", servers.distrust)
             elif servers.distrust:
-                log.warning("DANE is off: %s. %s", servers.distrust, _DANE_CURE)
+                log.warning("DANE is off: %s. %s", servers.distrust, _DANE_ADVICE)
         self._servers, self._conf_seen = servers, seen
         return servers
 
@@ -219,7 +219,7 @@ class Resolver:
             log.info("cannot find out whether the name servers validate DNSSEC reason=%r", str(error))
             return
         if answer.records and not answer.authentic:
-            log.warning("DANE is off: the name servers do not validate DNSSEC. %s", _DANE_CURE)
+            log.warning("DANE is off: the name servers do not validate DNSSEC. %s", _DANE_ADVICE)
 
 
 def absolute(name: str) -> dns.name.Name | None:

@@ -22,8 +22,8 @@ from typing import Final
 
 from smtpraft.config import DeliverySettings
 from smtpraft.delivery.attempt import LOOKUP_STATUS, DestinationFailed, Undeliverable, deferred, failed
-from smtpraft.delivery.interfaces import Remembered
-from smtpraft.delivery.internet.exchangers import COMMAND, HostOrder, comes_back, plan
+from smtpraft.delivery.interfaces import RecordStore
+from smtpraft.delivery.internet.exchangers import COMMAND, HostOrder, mail_loop, plan
 from smtpraft.delivery.internet.policies import Policies
 from smtpraft.delivery.internet.policy_fetch import PolicyFetcher
 from smtpraft.delivery.internet.reserved import is_reserved
@@ -81,7 +81,7 @@ def internet_of(
     rng: random.Random,
     now_ms: Callable[[], int],
     sites: Sites,
-    records: Remembered | None = None,
+    records: RecordStore | None = None,
 ) -> Internet:
     """Build an `Internet` from the `[delivery]` settings. `now_ms` and `records` are the cluster's time and records."""
     resolver = Resolver(settings.nameservers, dnssec=settings.dnssec, for_dane=True)
@@ -153,7 +153,7 @@ class DomainServers:
         if internet.is_us(connection.greeted_by):
             connection.quit()
             log.warning("mail server is this cluster domain=%s host=%s", self._domain, candidate.host)
-            raise comes_back(self._domain)
+            raise mail_loop(self._domain)
         return connection
 
     def has_other(self, servers: Collection[Server]) -> bool:
@@ -187,7 +187,7 @@ class DomainServers:
                 addresses, answers = ([host.host], []) if found.is_literal else await self._addresses(host.host)
                 if any(map(self._internet.is_us, addresses)):
                     if not self._known and not refusals:
-                        raise comes_back(self._domain)
+                        raise mail_loop(self._domain)
                     self._hosts_left = 0
                     break  # the remaining hosts are not preferred to us
                 open_to_us = [a for a in addresses if self._internet.private_destinations or not is_reserved(a)]
@@ -215,7 +215,7 @@ class DomainServers:
             tried += 1
             yield candidate
         if not tried:
-            raise self._nobody(refusals, reserved)
+            raise self._no_server_error(refusals, reserved)
 
     async def _demand(self, found: HostOrder, host: str, addresses: Sequence[Found[str]]) -> TlsDemand:
         return await demand_of(
@@ -228,7 +228,7 @@ class DomainServers:
             policy_of=self._internet.policy,
         )
 
-    def _nobody(
+    def _no_server_error(
         self, refusals: Sequence[DestinationFailed], reserved: Sequence[str]
     ) -> Undeliverable | DestinationFailed:
         if refusals:

@@ -19,9 +19,9 @@ from smtpraft.errors import SmtpRaftError
 
 log = logging.getLogger(__name__)
 
-FIRST: Final = 5
-MOST: Final = 20
-INVITED_S: Final = 5.0  # how long a slot is reserved for a destination that was called back
+CONNECTIONS_INITIAL: Final = 5
+CONNECTIONS_MAX: Final = 20
+RESERVED_S: Final = 5.0  # how long a slot is reserved for a destination that was called back
 
 
 class SiteFull(SmtpRaftError):
@@ -40,13 +40,13 @@ class SiteFull(SmtpRaftError):
 class Site:
     """The connection limit of one set of mail hosts."""
 
-    def __init__(self, nodes: Callable[[], int], first: int = FIRST, most: int = MOST) -> None:
+    def __init__(self, nodes: Callable[[], int], first: int = CONNECTIONS_INITIAL, most: int = CONNECTIONS_MAX) -> None:
         """`nodes` returns how many nodes share the limit."""
         self._nodes = nodes
         self._limit = float(first)
         self._most = most
         self._waiting: dict[Hashable, Callable[[], None]] = {}
-        self._invited: dict[Hashable, float] = {}
+        self._reserved: dict[Hashable, float] = {}
         self.connections = 0
 
     @property
@@ -62,7 +62,7 @@ class Site:
     @property
     def is_idle(self) -> bool:
         """True if the site has no connections, no waiters and no reserved slots."""
-        return not (self.connections or self._waiting or self._invited)
+        return not (self.connections or self._waiting or self._reserved)
 
     def enter(self, who: Hashable) -> None:
         """Take a connection slot for `who`.
@@ -71,53 +71,53 @@ class Site:
             SiteFull: no slot is free, or other destinations are already waiting.
         """
         now = asyncio.get_running_loop().time()
-        self._invited = {guest: until for guest, until in self._invited.items() if until > now}
-        if self._invited.pop(who, None) is None and (
-            self._waiting or self.connections + len(self._invited) >= self.limit
+        self._reserved = {guest: until for guest, until in self._reserved.items() if until > now}
+        if self._reserved.pop(who, None) is None and (
+            self._waiting or self.connections + len(self._reserved) >= self.limit
         ):
             raise SiteFull(self, who)
         self.connections += 1
 
     def wait(self, who: Hashable, call: Callable[[], None]) -> None:
-        """Call `call` when a slot is free for `who`. The slot is reserved until `enter`, or for `INVITED_S`."""
+        """Call `call` when a slot is free for `who`. The slot is reserved until `enter`, or for `RESERVED_S`."""
         self._waiting.setdefault(who, call)
-        self._invite()
+        self._reserve_slots()
 
     def leave(self) -> None:
         """Free the slot of a closed connection."""
         self.connections -= 1
-        self._invite()
+        self._reserve_slots()
 
     def succeeded(self) -> None:
         """Record a successful session, which raises the limit by one."""
         self._limit = min(self._limit + 1, self._most)
-        self._invite()
+        self._reserve_slots()
 
     def refused(self) -> None:
         """Record a refused session. If others are open, the site is limiting us, so halve the limit."""
         if self.connections:
             self._limit = max(1.0, self._limit / 2)
 
-    def _invite(self) -> None:
-        while self._waiting and self.connections + len(self._invited) < self.limit:
+    def _reserve_slots(self) -> None:
+        while self._waiting and self.connections + len(self._reserved) < self.limit:
             who = next(iter(self._waiting))
             call = self._waiting.pop(who)
             loop = asyncio.get_running_loop()
-            self._invited[who] = loop.time() + INVITED_S
-            loop.call_later(INVITED_S, self._expire, who)
+            self._reserved[who] = loop.time() + RESERVED_S
+            loop.call_later(RESERVED_S, self._expire, who)
             call()
 
     def _expire(self, who: Hashable) -> None:
-        until = self._invited.get(who)
+        until = self._reserved.get(who)
         if until is not None and until <= asyncio.get_running_loop().time():
-            del self._invited[who]
-            self._invite()
+            del self._reserved[who]
+            self._reserve_slots()
 
 
 class Sites:
     """All sites that a node knows."""
 
-    def __init__(self, nodes: Callable[[], int], first: int = FIRST, most: int = MOST) -> None:
+    def __init__(self, nodes: Callable[[], int], first: int = CONNECTIONS_INITIAL, most: int = CONNECTIONS_MAX) -> None:
         self._make: Callable[[], Site] = lambda: Site(nodes, first, most)
         self._sites: dict[bytes, Site] = {}
         self._sweep_at = 1000

@@ -46,7 +46,7 @@ class Failures:
         self._failed_at = {other: at for other, at in self._failed_at.items() if now - at < AVOIDED_S}
         self._failed_at[server] = now
 
-    def forgive(self, server: Server) -> None:
+    def remove(self, server: Server) -> None:
         """Record that `server` works again."""
         self._failed_at.pop(server, None)
 
@@ -83,7 +83,7 @@ async def first_session(
                 candidate = trying.pop(task)
                 error = task.exception()
                 if error is None:
-                    failures.forgive(candidate.server)
+                    failures.remove(candidate.server)
                     return task.result(), candidate
                 failures.add(candidate.server)
                 if not isinstance(error, DestinationFailed):

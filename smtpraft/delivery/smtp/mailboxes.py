@@ -99,7 +99,7 @@ class _Server:
         if self._task is not None:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
-        self._tell(list(self._waiting), None)
+        self._answer(list(self._waiting), None)
         self._leave()
 
     async def _run(self) -> None:
@@ -111,16 +111,16 @@ class _Server:
                     async with asyncio.timeout(ANSWER_S):
                         answers = await self._verified(addresses)
                 except (DestinationFailed, TimeoutError) as error:
-                    self._fell_silent("timed out" if isinstance(error, TimeoutError) else error.answer.text)
+                    self._mark_unavailable("timed out" if isinstance(error, TimeoutError) else error.answer.text)
                     continue
                 except Exception:
                     log.exception("mailboxes not asked server=%s", self._destination)
-                    self._fell_silent("internal error")
+                    self._mark_unavailable("internal error")
                     continue
                 self._is_silent = False
                 for address, answer in zip(addresses, answers, strict=True):
                     if answer.verdict is not Verdict.NOT_NOW:  # else it is asked in the next round
-                        self._tell([address], meaning(answer))
+                        self._answer([address], meaning(answer))
         finally:
             self._task = None
         if self._connection is not None:
@@ -140,7 +140,7 @@ class _Server:
             if connection.usable or not was_used:
                 return answers
 
-    def _fell_silent(self, reason: str) -> None:
+    def _mark_unavailable(self, reason: str) -> None:
         if not self._is_silent:
             log.warning("mailboxes cannot be asked for server=%s reason=%r", self._destination, reason)
         self._is_silent = True
@@ -148,9 +148,9 @@ class _Server:
         if self._connection is not None:
             self._connection.abort()
             self._connection = None
-        self._tell(list(self._waiting), None)
+        self._answer(list(self._waiting), None)
 
-    def _tell(self, addresses: Sequence[str], known: bool | None) -> None:
+    def _answer(self, addresses: Sequence[str], known: bool | None) -> None:
         for address in addresses:
             for answered in self._waiting.pop(address, ()):
                 try:

@@ -238,7 +238,7 @@ class Pipeline:
             return
         if self._current is None and (not connection.usable or connection.in_transaction):
             return
-        envelope = usual_envelope(info, job.recipients[0], connection.extensions)
+        envelope = fast_path_envelope(info, job.recipients[0], connection.extensions)
         if not envelope or len(envelope) > ENVELOPE_BYTES_MAX:
             return
         content = self._desk.body_in_memory(info)
@@ -280,7 +280,7 @@ class Pipeline:
             self._queue.idle.remove(self._wake)
 
 
-def usual_envelope(info: MessageInfo, recipient: Recipient, extensions: Extensions) -> bytes:
+def fast_path_envelope(info: MessageInfo, recipient: Recipient, extensions: Extensions) -> bytes:
     """Return MAIL, RCPT and DATA as `client.EnvelopePlan` would write them, or b"" if the slow path is needed."""
     sender, address = info.sender, recipient.address
     if (

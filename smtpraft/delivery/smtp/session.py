@@ -51,7 +51,7 @@ REPLY_BYTES_MAX: Final = 64 * 1024
 REPLY_LINES_MAX: Final = 500
 LINES_AT_ONCE_MAX: Final = 5000  # per read: 50 for each recipient of a transaction
 UNREAD_CHARS_MAX: Final = 1024 * 1024  # all unread replies together
-REPLIES_HEARD_MAX: Final = 8
+REPLIES_CACHED_MAX: Final = 8
 NAME_CHARS_MAX: Final = 255  # RFC 5321 §4.5.3.1.2
 
 _REPLY_LINE: Final = re.compile(rb"([2-5][0-9][0-9])(?:([ \t-])(.*))?", re.DOTALL)
@@ -502,7 +502,7 @@ class ReplyParser:
         self._rest = b""
         self._lines: list[bytes] = []
         self._size = 0
-        self._heard: dict[bytes, Reply] = {}
+        self._cached: dict[bytes, Reply] = {}
         """A cache of single-line replies: a server sends the same ones for each MAIL, RCPT and DATA."""
 
     @property
@@ -526,7 +526,7 @@ class ReplyParser:
             # A bare LF is accepted as a line end. That is safe, because replies are only read, never passed on.
             line = data[start : end - 1] if end > start and data[end - 1] == 0x0D else data[start:end]
             start = end + 1
-            reply = self._heard.get(line) if not self._lines else None
+            reply = self._cached.get(line) if not self._lines else None
             if reply is None:
                 reply = self._line(line)
             if reply is not None:
@@ -550,8 +550,8 @@ class ReplyParser:
         if match[2] == b"-":
             return None
         reply = Reply(int(match[1]), b"\n".join(self._lines).decode("utf-8", "replace"))
-        if len(self._lines) == 1 and len(self._heard) < REPLIES_HEARD_MAX and len(line) <= REPLY_LINE_BYTES_MAX:
-            self._heard[line] = reply
+        if len(self._lines) == 1 and len(self._cached) < REPLIES_CACHED_MAX and len(line) <= REPLY_LINE_BYTES_MAX:
+            self._cached[line] = reply
         self._lines.clear()
         self._size = 0
         return reply

@@ -82,7 +82,7 @@ def _check_chain(records: Sequence[Tlsa], chain: Sequence[bytes], names: Sequenc
             signatures += 1
             if signatures > SIGNATURES_MAX:
                 raise TlsFailed(f"its certificate chain takes more than {SIGNATURES_MAX} signatures to check")
-            if not _vouches(issuer, path[-1], len(path) - 1):
+            if not _has_issued(issuer, path[-1], len(path) - 1):
                 continue
             unused.remove(issuer)
             if _matches(records, issuer.public_bytes(Encoding.DER)):
@@ -95,7 +95,7 @@ def _check_chain(records: Sequence[Tlsa], chain: Sequence[bytes], names: Sequenc
     raise TlsFailed("its certificate matches none of the TLSA records")
 
 
-def _vouches(issuer: x509.Certificate, subject: x509.Certificate, below: int) -> bool:
+def _has_issued(issuer: x509.Certificate, subject: x509.Certificate, below: int) -> bool:
     """True if `issuer` is a CA and has signed `subject`. `below` is the number of CAs under `issuer` on the path."""
     try:
         rights = issuer.extensions.get_extension_for_class(x509.BasicConstraints).value

@@ -64,7 +64,7 @@ def test_a_dead_destination_is_probed_less_and_less_often() -> None:
         pauses.append(dead.outage.retry_at - now)
         now = dead.outage.retry_at
     assert pauses == [1, 2, 4, 8, 16, 32, 60, 60, 60]
-    assert dead.gives_up(now)
+    assert dead.should_defer(now)
     assert dead.succeeded()
     assert dead.outage is None
     assert not dead.succeeded()
@@ -73,8 +73,8 @@ def test_a_dead_destination_is_probed_less_and_less_often() -> None:
 def test_what_waits_is_kept_for_a_servers_restart() -> None:
     dead = queue()
     dead.session_failed(REFUSED, 0)
-    assert not dead.gives_up(KEEP_WAITING_S - 1)
-    assert dead.gives_up(KEEP_WAITING_S)
+    assert not dead.should_defer(KEEP_WAITING_S - 1)
+    assert dead.should_defer(KEEP_WAITING_S)
 
 
 def test_a_refused_connection_beside_open_ones_is_a_limit_and_no_outage() -> None:
@@ -99,5 +99,5 @@ def test_three_broken_sessions_in_a_row_are_an_outage() -> None:
 def test_an_operator_can_hurry_a_probe() -> None:
     dead = queue()
     dead.session_failed(REFUSED, 0)
-    dead.hurry()
+    dead.probe_now()
     assert dead.slots_allowed(0) == 1

@@ -118,9 +118,9 @@ def test_what_is_deferred_waits_for_its_time() -> None:
     plan.load(message(1, due_ms=500, attempts=1), 0)
     assert take(plan) is None
     assert plan.next_due_ms(0) == 500
-    plan.ripen(499)
+    plan.promote_due(499)
     assert take(plan, 499) is None
-    plan.ripen(500)
+    plan.promote_due(500)
     assert take(plan, 500) is not None
     assert plan.next_due_ms(500) is None
 
@@ -264,7 +264,7 @@ def test_what_waits_beyond_memory_is_found_in_its_time() -> None:
             assert isinstance(search, ByTime)
             found = [i for i in waiting if search.after < (i.next_attempt_ms, number_of(i.id))]
             plan.end_search(search, [i for i in found if i.next_attempt_ms <= search.until_ms], now_ms, 0)
-        plan.ripen(now_ms)
+        plan.promote_due(now_ms)
         while (job := take(plan, now_ms)) is not None:
             served.append(job.item.info.id)
             plan.reported(job, outcome(job))
@@ -473,7 +473,7 @@ class World:
             self.tell(deleted=(info.id,))
 
     def take(self) -> None:
-        self.plan.ripen(self.now_ms)
+        self.plan.promote_due(self.now_ms)
         job = take(self.plan, self.now_ms)
         if job is not None:
             assert job.current
@@ -638,7 +638,7 @@ def test_no_history_makes_it_send_twice_or_forget(seed: int, monkeypatch: pytest
 
 def test_what_is_foreseen_is_taken_once_and_ends_with_its_end() -> None:
     plan = schedule()
-    plan.foresee([message(1)], 0)
+    plan.load_committed([message(1)], 0)
     job = take(plan)
     assert job is not None
     plan.reported(job, outcome(job))
@@ -651,7 +651,7 @@ def test_what_is_foreseen_is_taken_once_and_ends_with_its_end() -> None:
 
 def test_what_is_foreseen_and_then_told_is_taken_once() -> None:
     plan = schedule()
-    plan.foresee([message(1)], 0)
+    plan.load_committed([message(1)], 0)
     job = take(plan)
     assert job is not None
     plan.change(Changes(7, accepted=(message(1),)), 0)
@@ -666,14 +666,14 @@ def test_what_is_foreseen_and_then_told_is_taken_once() -> None:
 
 def test_what_is_foreseen_and_held_before_it_was_taken_is_not_taken() -> None:
     plan = schedule()
-    plan.foresee([message(1)], 0)
+    plan.load_committed([message(1)], 0)
     plan.change(Changes(7, held=(message_id(1),)), 0)
     assert take(plan) is None
 
 
 def test_a_foreseen_message_that_a_read_does_not_find_comes_back_with_its_change() -> None:
     plan = schedule()
-    plan.foresee([message(1)], 0)
+    plan.load_committed([message(1)], 0)
     job = take(plan)
     assert job is not None
     plan.change(Changes(5, resync=True), 0)

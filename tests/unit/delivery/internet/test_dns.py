@@ -72,7 +72,7 @@ def test_what_is_no_whole_answer_to_the_question_is_odd() -> None:
         (answer_to(query, found, flags=dns.flags.TC), 7, "example.org", "A"),
         (message.question(7, "example.org", "A"), 7, "example.org", "A"),
     ):
-        with pytest.raises(message.Odd):
+        with pytest.raises(message.InvalidResponse):
             message.read(data, id, name, type)
 
 
@@ -87,7 +87,7 @@ def test_broken_answers_end_in_an_error_or_an_answer_never_in_a_loop() -> None:
             for _ in range(source.randrange(5)):
                 if len(data) > 12:
                     data[source.randrange(12, len(data))] = source.choice([0, 0xC0, 0xFF, source.randrange(256)])
-            with contextlib.suppress(message.Odd):
+            with contextlib.suppress(message.InvalidResponse):
                 message.read(bytes(data), 7, "example.org", type)
 
 

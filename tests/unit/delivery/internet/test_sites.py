@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from smtpraft.delivery.internet import sites
-from smtpraft.delivery.internet.sites import FIRST, MOST, Site, SiteFull, Sites
+from smtpraft.delivery.internet.sites import CONNECTIONS_INITIAL, CONNECTIONS_MAX, Site, SiteFull, Sites
 
 
 def one_node() -> int:
@@ -14,19 +14,24 @@ def one_node() -> int:
 
 async def test_a_site_gets_more_with_each_success_and_half_when_it_refuses() -> None:
     site = Site(one_node)
-    for place in range(FIRST):
+    for place in range(CONNECTIONS_INITIAL):
         site.enter(place)
     with pytest.raises(SiteFull):
         site.enter("one more")
-    for _ in range(3 * MOST):
+    for _ in range(3 * CONNECTIONS_MAX):
         site.succeeded()
-    assert site.limit == MOST
+    assert site.limit == CONNECTIONS_MAX
     site.refused()
-    assert site.limit == MOST // 2
+    assert site.limit == CONNECTIONS_MAX // 2
 
 
 async def test_the_cluster_shares_a_limit() -> None:
-    assert [Site(lambda nodes=nodes: nodes).limit for nodes in (0, 1, 3, 100)] == [FIRST, FIRST, 2, 1]
+    assert [Site(lambda nodes=nodes: nodes).limit for nodes in (0, 1, 3, 100)] == [
+        CONNECTIONS_INITIAL,
+        CONNECTIONS_INITIAL,
+        2,
+        1,
+    ]
 
 
 async def test_who_waits_longest_is_called_first_and_nobody_overtakes_him() -> None:
@@ -48,7 +53,7 @@ async def test_who_waits_longest_is_called_first_and_nobody_overtakes_him() -> N
 
 
 async def test_who_does_not_come_when_called_gives_up_his_place(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sites, "INVITED_S", 0.0)
+    monkeypatch.setattr(sites, "RESERVED_S", 0.0)
     site = Site(one_node, first=1, most=1)
     site.enter("a")
     with pytest.raises(SiteFull) as full:

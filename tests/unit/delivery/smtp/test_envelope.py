@@ -9,7 +9,7 @@ from msgspec.structs import replace as changed
 from smtpraft.delivery.attempt import OutgoingMail
 from smtpraft.delivery.content.text import MailText
 from smtpraft.delivery.smtp.client import EnvelopePlan
-from smtpraft.delivery.smtp.pipeline import usual_envelope
+from smtpraft.delivery.smtp.pipeline import fast_path_envelope
 from smtpraft.delivery.smtp.session import Extensions
 from smtpraft.spool.types import DsnRequest
 from tests.integration.fake_queue import CONTENT, FakeQueue
@@ -31,7 +31,7 @@ def test_the_usual_envelope_is_that_of_the_plan(sender: str, to: str, extensions
     info = FakeQueue().accept([to], sender=sender, silent=True)
     if asks_dsn:
         info = changed(info, dsn=DsnRequest("FULL", "1", (("NEVER", ""),)))
-    usual = usual_envelope(info, info.recipients[0], extensions)
+    usual = fast_path_envelope(info, info.recipients[0], extensions)
     text = MailText([CONTENT])
     form = text.form(extensions.eight_bit, extensions.smtputf8)
     assert form is not None
