@@ -188,7 +188,7 @@ async def test_nothing_is_begun_that_could_not_be_recorded(house: House) -> None
 
 @pytest.mark.parametrize("comes_back", [True, False])
 @pytest.mark.virtual_time
-async def test_the_dot_waits_for_a_majority(house: House, mail_loop: bool) -> None:
+async def test_the_dot_waits_for_a_majority(house: House, comes_back: bool) -> None:
     def rule(stage: str, said: str) -> str:
         if stage == "data" and len(sink.sessions) == 1:
             house.node.contact = False
@@ -199,7 +199,7 @@ async def test_the_dot_waits_for_a_majority(house: House, mail_loop: bool) -> No
         await sink.wait(lambda: bool(sink.sessions) and "DATA" in sink.sessions[0].commands)
         await asyncio.sleep(0.1)
         assert not sink.received
-        if not mail_loop:
+        if not comes_back:
             house.node.lease = False
             await sink.sessions[0].over.wait()
             assert b"\r\n.\r\n" not in sink.sessions[0].got
@@ -207,7 +207,7 @@ async def test_the_dot_waits_for_a_majority(house: House, mail_loop: bool) -> No
         house.node.contact = True
         await house.queue.wait_empty()
         assert len(sink.received) == 1
-        assert len(sink.sessions) == (1 if mail_loop else 2)
+        assert len(sink.sessions) == (1 if comes_back else 2)
 
 
 async def test_a_lease_lost_just_before_the_dot_keeps_the_dot(house: House) -> None:

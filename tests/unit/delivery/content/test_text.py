@@ -238,7 +238,7 @@ PARTS = text(
     "eins;zwei=drei;fünf",
     "--outer",
     "Content-Type: text/plain",
-    "X-InvalidResponse:   spaces   stay",
+    "X-Odd:   spaces   stay",
     "",
     "plain  text = untouched",
     "--outer",
@@ -259,7 +259,7 @@ def test_parts_are_converted_one_by_one() -> None:
     assert read(result) == read(PARTS)
     kinds = [part["Content-Transfer-Encoding"] for part in leaf(result).walk()]
     assert kinds == ["7bit", "quoted-printable", "base64", None, None, "quoted-printable"]
-    assert b"X-InvalidResponse:   spaces   stay\r\n\r\nplain  text = untouched\r\n" in result
+    assert b"X-Odd:   spaces   stay\r\n\r\nplain  text = untouched\r\n" in result
     assert sent(PARTS, eight_bit=True) == PARTS
     assert sent(PARTS, eight_bit=False, smtputf8=True) == PARTS
 
