@@ -7,9 +7,17 @@ import shlex
 from typing import Final
 
 from smtpraft.cli.grammar import Subcommand, read, walk
+from smtpraft.cli.parser import build_parser
+from smtpraft.client.exits import Exit
 
 SHELLS: Final = ("bash", "zsh", "fish")
 _FILES: Final = ("FILE", "DIR", "DATA_DIR", "NEW.toml")
+
+
+def completion(arguments: argparse.Namespace) -> int:
+    """Print the completion script for the chosen shell."""
+    print(script(build_parser(), arguments.shell), end="")
+    return Exit.OK
 
 
 def script(parser: argparse.ArgumentParser, shell: str) -> str:
@@ -50,8 +58,8 @@ def _key(command: Subcommand) -> str:
 
 
 def _candidates(command: Subcommand) -> list[str]:
-    words = [below.path[-1] for below in command.actions]
-    words += [choice for word in command.words for choice in word.choices]
+    words = [below.path[-1] for below in command.subcommands]
+    words += [choice for word in command.positionals for choice in word.choices]
     return words + [name for option in command.options for name in option.names]
 
 
@@ -94,17 +102,17 @@ def _zsh(root: Subcommand) -> str:
                 value = f":{_zsh_text(option.value)}:{kind}"
             specs += [f"{each}[{_zsh_text(option.help)}]{value}" for each in option.names]
         lines.append(f"{name}() {{")
-        if command.actions:
+        if command.subcommands:
             specs += ["1: :->action", "*:: :->rest"]
             lines += ["    local state line", "    local -a actions", "    actions=("]
-            lines += [f"        {shlex.quote(f'{b.path[-1]}:{_zsh_text(b.help)}')}" for b in command.actions]
+            lines += [f"        {shlex.quote(f'{b.path[-1]}:{_zsh_text(b.help)}')}" for b in command.subcommands]
             lines += ["    )", f"    _arguments -C {' '.join(map(shlex.quote, specs))}", "    case $state in"]
             lines += ["        action) _describe action actions ;;", "        rest)", "            case $words[1] in"]
-            for below in command.actions:
+            for below in command.subcommands:
                 lines.append(f"                {below.path[-1]}) {name}_{below.path[-1].replace('-', '_')} ;;")
             lines += ["            esac ;;", "    esac"]
         else:
-            for word in command.words:
+            for word in command.positionals:
                 kind = f"({' '.join(word.choices)})" if word.choices else "_files" if word.name in _FILES else " "
                 specs.append(f"{'*' if word.many else ''}:{_zsh_text(word.name)}:{kind}")
             lines.append(f"    _arguments {' '.join(map(shlex.quote, specs))}")
@@ -118,13 +126,13 @@ def _fish(root: Subcommand) -> str:
     lines = ["# smtpraft completion for fish", "complete -c smtpraft -f"]
     for command in walk(root):
         conditions = [f"__fish_seen_subcommand_from {word}" for word in command.path]
-        if command.actions:
-            names = " ".join(below.path[-1] for below in command.actions)
+        if command.subcommands:
+            names = " ".join(below.path[-1] for below in command.subcommands)
             conditions.append(f"not __fish_seen_subcommand_from {names}")
         condition = f"-n {shlex.quote('; and '.join(conditions))}" if conditions else ""
         lines += [
             f"complete -c smtpraft {condition} -a {below.path[-1]} -d {shlex.quote(below.help)}"
-            for below in command.actions
+            for below in command.subcommands
         ]
         for option in command.options:
             names = " ".join(f"-l {n[2:]}" if n.startswith("--") else f"-s {n[1:]}" for n in option.names)
@@ -133,7 +141,7 @@ def _fish(root: Subcommand) -> str:
                 value = f" -x -a {shlex.quote(' '.join(option.choices))}" if option.choices else " -r"
                 value += " -F" if option.value in _FILES else ""
             lines.append(f"complete -c smtpraft {condition} {names}{value} -d {shlex.quote(option.help)}")
-        for word in command.words:
+        for word in command.positionals:
             if word.choices:
                 lines.append(f"complete -c smtpraft {condition} -a {shlex.quote(' '.join(word.choices))}")
             elif word.name in _FILES:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import sys
 import time
+from argparse import Namespace
 
 import msgspec
 
@@ -15,14 +16,13 @@ from smtpraft.client.output import print_json, print_rows, printable
 from smtpraft.cluster.network.secret import read_secret
 from smtpraft.config import Config, ConfigError
 from smtpraft.dkim.keys import read_keys
-from smtpraft.node.configuration import load_or_fail
-from smtpraft.node.settings import examine
+from smtpraft.node.settings import examine, load_or_fail
 from smtpraft.tls.certificates import doubts, read_certificates
 
 
-def check(path: str | None, style: str) -> int:
-    """Report whether a node could start with the configuration at `path` and the current environment."""
-    loaded, problems = examine(path, as_unit=True)
+def check(arguments: Namespace) -> int:
+    """Report whether a node could start with the given configuration file and the current environment."""
+    loaded, problems = examine(arguments.file or arguments.config, as_unit=True)
     problems += secret_problems(loaded.config)
     warnings = list(loaded.warnings)
     try:
@@ -33,7 +33,7 @@ def check(path: str | None, style: str) -> int:
         warnings += doubts(read_certificates(loaded.config.tls), time.time())
     except ConfigError as error:
         problems += error.problems
-    if style == "json":
+    if arguments.write_out == "json":
         print_json({"ok": not problems, "problems": problems, "warnings": warnings})
     else:
         for problem in problems:
@@ -61,9 +61,10 @@ def secret_problems(config: Config) -> list[str]:
     return problems
 
 
-def show(path: str | None, style: str, *, effective: bool) -> int:
-    """Print the settings that are set explicitly, or with `effective` all settings and the source of each."""
-    loaded = load_or_fail(path, as_unit=True)
+def show(arguments: Namespace) -> int:
+    """Print the settings that are set explicitly, or with `--effective` all settings and the source of each."""
+    style, effective = arguments.write_out, arguments.effective
+    loaded = load_or_fail(arguments.file or arguments.config, as_unit=True)
     tree: dict[str, dict[str, object]] = msgspec.to_builtins(loaded.config)
     rows = [
         (section, key, value, loaded.sources[f"{section}.{key}"])

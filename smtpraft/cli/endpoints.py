@@ -14,30 +14,37 @@ if TYPE_CHECKING:
 Command = Callable[[argparse.Namespace], int]
 
 
-def add_asking(parser: argparse.ArgumentParser, patience_s: float) -> None:
-    """Add the connection options to `parser`, with `patience_s` as the default timeout.
+def add_client_options(parser: argparse.ArgumentParser, timeout_s: float) -> None:
+    """Add the connection options to `parser`, with `timeout_s` as the default timeout.
 
     Each default timeout needs its own parent parser, because argparse shares a parent's defaults with its children.
     """
     parser.add_argument(
         "--endpoints",
         metavar="HOST:PORT,…",
-        help="admin addresses; also a port of this machine, https://…, unix:PATH (SMTPRAFT_ENDPOINTS; none: this "
-        "machine's own node)",
+        help="admin API addresses; a local port, https://… and unix:PATH work too (SMTPRAFT_ENDPOINTS; default: the "
+        "local node)",
     )
     parser.add_argument(
-        "-c", "--config", metavar="FILE", help="ask the node of this file (SMTPRAFT_CONFIG, /etc/smtpraft/*.toml)"
+        "-c",
+        "--config",
+        metavar="FILE",
+        help="use the node that this file configures (SMTPRAFT_CONFIG, /etc/smtpraft/*.toml)",
     )
-    for name, text in (("cacert", "authority to trust"), ("cert", "our own certificate"), ("key", "its key")):
-        told = f"for https endpoints: {text} (SMTPRAFT_{name.upper()})"
-        parser.add_argument(f"--{name}", dest=f"tls_{name}", metavar="FILE", help=told)
+    for name, text in (
+        ("cacert", "CA certificate to trust"),
+        ("cert", "client certificate"),
+        ("key", "key of the client certificate"),
+    ):
+        description = f"for https endpoints: {text} (SMTPRAFT_{name.upper()})"
+        parser.add_argument(f"--{name}", dest=f"tls_{name}", metavar="FILE", help=description)
     parser.add_argument("--token-file", metavar="FILE", help="bearer token of the admin API (SMTPRAFT_TOKEN_FILE)")
     parser.add_argument(
         "--command-timeout",
         metavar="S",
         type=seconds,
-        default=patience_s,
-        help=f"wait so long for an answer ({patience_s:g})",
+        default=timeout_s,
+        help=f"request timeout in seconds ({timeout_s:g})",
     )
 
 
@@ -73,5 +80,5 @@ def seconds(text: str) -> float:
     except ValueError:
         value = math.nan
     if not 0 < value <= 86_400:
-        raise argparse.ArgumentTypeError(f"{text!r} is no number of seconds above 0, at most 86400")
+        raise argparse.ArgumentTypeError(f"{text!r} is not a number of seconds above 0 and at most 86400")
     return value

@@ -5,13 +5,15 @@ from __future__ import annotations
 import errno
 import os
 import sys
+from argparse import Namespace
 from collections.abc import Sequence
+from pkgutil import resolve_name
 from typing import Final
 
-from smtpraft.cli.endpoints import Command
+from smtpraft.cli.endpoints import with_client
 from smtpraft.cli.parser import build_parser
 from smtpraft.client.exits import CommandError, Exit
-from smtpraft.client.output import printable, take_any_text
+from smtpraft.client.output import printable, set_output_fallback
 
 __all__ = ["build_parser", "main"]
 
@@ -24,14 +26,9 @@ def main(argv: Sequence[str] | None = None) -> int:
     words = list(sys.argv[1:] if argv is None else argv)
     if argv is None:
         words = [*_LINKS.get(os.path.basename(sys.argv[0]), ()), *words]
-    take_any_text()
+    set_output_fallback()
     try:
-        if words[:1] == ["sendmail"]:
-            status = _sendmail(words[1:])
-        else:
-            arguments = build_parser().parse_args(words)
-            command: Command = arguments.command
-            status = int(command(arguments))
+        status = _sendmail(words[1:]) if words[:1] == ["sendmail"] else run(build_parser().parse_args(words))
         if sys.stdout is not None:  # None if stdout is closed: `>&-`
             sys.stdout.flush()
         return status
@@ -50,6 +47,14 @@ def main(argv: Sequence[str] | None = None) -> int:
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # or the flush at exit would fail again
         print(f"smtpraft: cannot write the output: {error.strerror}", file=sys.stderr)
         return int(Exit.FAILED)
+
+
+def run(arguments: Namespace) -> int:
+    """Import and call the function that the parsed command names; return its exit status."""
+    function = resolve_name(f"smtpraft.{arguments.command}")
+    if "endpoints" in arguments:
+        function = with_client(function)
+    return int(function(arguments))
 
 
 def _sendmail(words: Sequence[str]) -> int:

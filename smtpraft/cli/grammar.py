@@ -18,7 +18,7 @@ class Option:
 
 
 @dataclass(frozen=True, slots=True)
-class Word:
+class Positional:
     """A positional argument. If `many`, it may be repeated; if `optional`, it may be omitted."""
 
     name: str
@@ -30,26 +30,26 @@ class Word:
 
 @dataclass(frozen=True, slots=True)
 class Subcommand:
-    """A command. `path` is the words after `smtpraft`. It has subcommands (`actions`) or positionals (`words`)."""
+    """A command. `path` is the words after `smtpraft`. It has either subcommands or positionals."""
 
     path: tuple[str, ...]
     help: str
     options: tuple[Option, ...]
-    words: tuple[Word, ...]
-    actions: tuple[Subcommand, ...]
+    positionals: tuple[Positional, ...]
+    subcommands: tuple[Subcommand, ...]
 
 
 def read(parser: argparse.ArgumentParser, path: tuple[str, ...] = (), text: str = "") -> Subcommand:
     """Return the grammar of `parser`, including all its subcommands."""
     options: list[Option] = []
-    words: list[Word] = []
-    actions: list[Subcommand] = []
+    positionals: list[Positional] = []
+    subcommands: list[Subcommand] = []
     for action in parser._actions:
         if isinstance(action, argparse._SubParsersAction):
             helps = {choice.dest: choice.help or "" for choice in action._choices_actions}
             for name, below in action.choices.items():
                 if name in helps:
-                    actions.append(read(below, (*path, name), _text(below, helps[name])))
+                    subcommands.append(read(below, (*path, name), _text(below, helps[name])))
             continue
         if action.help == argparse.SUPPRESS:
             continue
@@ -63,14 +63,16 @@ def read(parser: argparse.ArgumentParser, path: tuple[str, ...] = (), text: str 
         else:
             many = action.nargs in ("*", "+")
             optional = action.nargs in ("*", "?")
-            words.append(Word(_metavar(action, ()), choices, optional, many, _text(parser, action.help, action)))
-    return Subcommand(path, text, tuple(options), tuple(words), tuple(actions))
+            positionals.append(
+                Positional(_metavar(action, ()), choices, optional, many, _text(parser, action.help, action))
+            )
+    return Subcommand(path, text, tuple(options), tuple(positionals), tuple(subcommands))
 
 
 def walk(command: Subcommand) -> Iterator[Subcommand]:
     """Yield `command` and all its subcommands, recursively, in the order of the help text."""
     yield command
-    for below in command.actions:
+    for below in command.subcommands:
         yield from walk(below)
 
 

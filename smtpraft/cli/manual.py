@@ -6,27 +6,35 @@ import argparse
 from typing import Final
 
 from smtpraft._version import __version__
-from smtpraft.cli.grammar import Option, Subcommand, Word, read, walk
+from smtpraft.cli.grammar import Option, Positional, Subcommand, read, walk
+from smtpraft.cli.parser import build_parser
+from smtpraft.client.exits import Exit
 
 _STATUSES: Final = (
-    ("0", "it is done"),
-    ("1", "it is not"),
-    ("64", "the command line is wrong"),
-    ("65", "the input is wrong"),
+    ("0", "success"),
+    ("1", "failure"),
+    ("64", "invalid command line"),
+    ("65", "invalid input"),
     ("67", "no such message, key, node, user, alias or ban"),
-    ("69", "no node answers, or a port or a directory is taken"),
+    ("69", "no node answers, or a port or a directory is in use"),
     ("70", "the node had to stop; its log says why"),
-    ("75", "not now: no majority, or no answer in time. Try again"),
-    ("78", "a setting, a secret or a data directory: what an operator must change"),
+    ("75", "temporary failure: no majority, or a timeout; try again"),
+    ("78", "an operator must fix a setting, a secret or a data directory"),
 )
-_FILES: Final = (
+_VARIABLES: Final = (
     ("SMTPRAFT_CONFIG", "the configuration, if --config is not given"),
     ("SMTPRAFT_SECTION__KEY", "one setting, instead of the one in the file"),
     ("SMTPRAFT_ENDPOINTS", "addresses of the admin API, separated by commas"),
     ("SMTPRAFT_TOKEN_FILE", "the file with its bearer token"),
-    ("SMTPRAFT_PURE=1", "run without the compiled half: correct, but slow"),
-    ("SMTPRAFT_LANE=0", "run without the compiled lane for usual mail: to compare, or if it has a defect"),
+    ("SMTPRAFT_PURE=1", "run without the compiled extensions: correct, but slow"),
+    ("SMTPRAFT_LANE=0", "run without the compiled fast path: for comparison, or if it has a defect"),
 )
+
+
+def manual(arguments: argparse.Namespace) -> int:
+    """Print the man page."""
+    print(page(build_parser()), end="")
+    return Exit.OK
 
 
 def page(parser: argparse.ArgumentParser) -> str:
@@ -41,17 +49,17 @@ def page(parser: argparse.ArgumentParser) -> str:
         r".I COMMAND",
         r"[\fIoptions\fR]",
         ".SH DESCRIPTION",
-        "Several nodes take mail together; a message is answered 250 only when it is synced to disk",
+        "Several nodes receive mail together; a message is answered 250 only when it is synced to disk",
         "on a majority of them.",
         r".B smtpraft serve",
-        "runs a node; the other commands look at nodes and change them, through their admin API.",
+        "runs a node; the other commands inspect and change nodes through their admin API.",
         ".SH COMMANDS",
     ]
     for command in walk(root):
-        if command.path and not command.actions:
+        if command.path and not command.subcommands:
             lines += _command(command)
     lines += [".SH EXIT STATUS", *(line for number, text in _STATUSES for line in (".TP", _bold(number), _plain(text)))]
-    lines += [".SH ENVIRONMENT", *(line for name, text in _FILES for line in (".TP", _bold(name), _plain(text)))]
+    lines += [".SH ENVIRONMENT", *(line for name, text in _VARIABLES for line in (".TP", _bold(name), _plain(text)))]
     return "\n".join(lines) + "\n"
 
 
@@ -59,9 +67,9 @@ def _command(command: Subcommand) -> list[str]:
     synopsis = [_bold(f"smtpraft {' '.join(command.path)}")]
     if any(option.names[0] not in ("-h", "--help") for option in command.options):
         synopsis.append("[options]")
-    synopsis += [_synopsis_word(word) for word in command.words]
+    synopsis += [_synopsis_word(word) for word in command.positionals]
     lines = [".SS " + " ".join(command.path), " ".join(synopsis), ".br", _plain(command.help)]
-    for word in command.words:
+    for word in command.positionals:
         if word.help:
             lines += [".TP", f"\\fI{_escape(word.name)}\\fR", _plain(word.help)]
     for option in command.options:
@@ -70,7 +78,7 @@ def _command(command: Subcommand) -> list[str]:
     return lines
 
 
-def _synopsis_word(word: Word) -> str:
+def _synopsis_word(word: Positional) -> str:
     text = f"\\fI{_escape(word.name)}\\fR" + ("..." if word.many else "")
     return f"[{text}]" if word.optional else text
 

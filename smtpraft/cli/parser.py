@@ -1,24 +1,21 @@
-"""What can be typed: the grammar of the command line, and what carries out each command.
+"""The command line: every command with its arguments, its help and the function that runs it.
 
-Nothing heavy is imported here: `smtpraft status` must answer while a hurried operator's finger is still on the key.
+A command names its function as a string, such as `"cli.queue:show"`, and `entry.run` imports it on demand. A function
+takes the parsed arguments, preceded by an `ApiClient` if the command has `--endpoints`, and returns the exit status.
+
+This module imports only the standard library, so that commands start fast and the build can generate the manual page.
 """
 
 from __future__ import annotations
 
 import argparse
 import sys
-from collections.abc import Callable
-from typing import TYPE_CHECKING, NoReturn, TypeAlias
+from typing import NoReturn, TypeAlias
 
 from smtpraft._version import __version__
-from smtpraft.cli.endpoints import Command, add_asking, seconds, with_client
-from smtpraft.cli.people.grammar import add_postmaster
+from smtpraft.cli.endpoints import add_client_options, seconds
 from smtpraft.cli.sendmail.options import OPTIONS
-from smtpraft.cli.status_commands import add_looking
 from smtpraft.client.exits import Exit
-
-if TYPE_CHECKING:
-    from smtpraft.client.api import ApiClient
 
 _Commands: TypeAlias = "argparse._SubParsersAction[_Parser]"
 
@@ -34,279 +31,395 @@ def build_parser() -> _Parser:
     parser = _Parser(prog="smtpraft", description="A highly available SMTP server.", allow_abbrev=False)
     parser.add_argument("--version", action="version", version=f"smtpraft {__version__}")
     commands = parser.add_subparsers(metavar="COMMAND", required=True)
-    shape = _Parser(add_help=False)
-    shape.add_argument(
+    output = _Parser(add_help=False)
+    output.add_argument(
         "-w", "--write-out", choices=("simple", "table", "json"), default="simple", help="output format (simple)"
     )
-    remote, patient = _asking(shape, 5.0), _asking(shape, 15.0)
+    remote, slow_remote = _client_options(output, 5.0), _client_options(output, 15.0)
     configured = _Parser(add_help=False)
-    configured.add_argument("-c", "--config", metavar="FILE", help="TOML file (SMTPRAFT_CONFIG; none: the defaults)")
+    configured.add_argument(
+        "-c", "--config", metavar="FILE", help="TOML file (SMTPRAFT_CONFIG; without one, the defaults apply)"
+    )
 
-    serve = commands.add_parser("serve", parents=[configured], help="run a node")
+    serve = _command(commands, "serve", "node.serve:serve", "run a node", configured)
     serve.add_argument(
-        "--join", metavar="HOST:PORT,…", help="cluster addresses of members: with an empty data directory, join theirs"
+        "--join", metavar="HOST:PORT,…", help="join the cluster of these members if the data directory is empty"
     )
-    serve.set_defaults(command=_serve)
 
-    status = commands.add_parser("status", parents=[remote], help="the state of the nodes")
-    status.add_argument("--cluster", action="store_true", help="also members that no endpoint stands for")
-    status.set_defaults(command=_remote("status"))
-    health = commands.add_parser("health", parents=[remote], help="can the nodes commit?")
-    health.set_defaults(command=_remote("health"))
+    status = _command(commands, "status", "cli.status:status", "show the state of the nodes", remote)
+    status.add_argument("--cluster", action="store_true", help="include members that are not among the endpoints")
+    _command(commands, "health", "cli.status:health", "check that the nodes can commit", remote)
 
-    leader = commands.add_parser("leader", help="hand leadership over").add_subparsers(metavar="ACTION", required=True)
-    transfer = leader.add_parser("transfer", parents=[remote], help="to NODE, or to the most up-to-date voter")
+    leader = _group(commands, "leader", "change the leader")
+    transfer = _command(
+        leader,
+        "transfer",
+        "cli.member:transfer",
+        "transfer leadership to NODE, or to the most up-to-date voter",
+        remote,
+    )
     transfer.add_argument("node", metavar="NODE", nargs="?")
-    transfer.set_defaults(command=_remote("transfer"))
-    down = leader.add_parser("step-down", parents=[remote], help="hand over, and do not campaign for a while")
-    down.add_argument("--seconds", metavar="S", type=seconds, default=10.0, help="do not stand for election (10)")
-    down.set_defaults(command=_remote("step_down"))
-    forget = leader.add_parser("forget", parents=[remote], help="the first endpoint may vote for another at once")
-    forget.set_defaults(command=_remote("forget"))
-    _add_member(commands, remote, patient)
+    down = _command(
+        leader, "step-down", "cli.member:step_down", "transfer leadership and stay out of elections for a while", remote
+    )
+    down.add_argument(
+        "--seconds", metavar="S", type=seconds, default=10.0, help="how long to stay out of elections (10)"
+    )
+    _command(
+        leader, "forget", "cli.member:forget", "make a node forget its leader, so that it can vote at once", remote
+    )
+    _add_member(commands, remote, slow_remote)
 
-    _add_queue(commands, remote, _asking(shape, 30.0))
-    add_postmaster(commands, remote)
+    _add_queue(commands, remote, _client_options(output, 30.0))
+    _add_user(commands, remote)
+    _add_alias(commands, remote)
+    _add_ban(commands, remote)
     _add_kv(commands, remote)
-    add_looking(commands, remote, _asking(shape, 30.0), _positive, with_client)
-    _add_snapshot(commands, shape, remote, configured)
-    _add_recover(commands, shape)
-    _add_config(commands, shape, configured)
-    _add_wal(commands, shape)
-    setup = commands.add_parser("setup", parents=[shape], help="make the cluster's secret and the operators' token")
+    _add_inspection(commands, remote, _client_options(output, 30.0))
+    _add_snapshot(commands, output, remote, configured)
+    _add_recover(commands, output)
+    _add_config(commands, output, configured)
+    _add_wal(commands, output)
+    setup = _command(commands, "setup", "cli.setup:setup", "create the cluster secret and the admin token", output)
     setup.add_argument(
-        "directory", metavar="DIR", nargs="?", default="/etc/smtpraft", help="where (/etc/smtpraft); existing ones stay"
+        "directory",
+        metavar="DIR",
+        nargs="?",
+        default="/etc/smtpraft",
+        help="directory (/etc/smtpraft); existing files are kept",
     )
-    setup.set_defaults(command=_setup)
 
-    _add_dkim(commands, shape)
-    dns = commands.add_parser(
-        "dns", parents=[remote], help="the DNS records that the configuration needs: are they there?"
+    _add_dkim(commands, output)
+    dns = _command(
+        commands, "dns", "cli.dns.command:dns", "print and check the DNS records that the configuration needs", remote
     )
-    dns.add_argument("domain", metavar="DOMAIN", nargs="?", help="only those of this one, and of the nodes")
-    dns.set_defaults(command=_dns)
-    version = commands.add_parser("version", parents=[shape], help="this version, and whether it is compiled")
-    version.set_defaults(command=_version)
+    dns.add_argument("domain", metavar="DOMAIN", nargs="?", help="only the records of this domain and of the nodes")
+    _command(commands, "version", "cli.version:version", "show the version and the compiled parts", output)
 
-    demo = commands.add_parser("demo", parents=[shape], help="a cluster on this machine, real mail, dying leaders")
-    demo.add_argument("--nodes", type=int, choices=(1, 3, 5, 7), default=3, help="how many (3)")
-    demo.add_argument("--messages", metavar="N", type=_positive, default=3000, help="at least so many (3000)")
-    demo.add_argument("--seed", metavar="N", type=int, default=1, help="of the generated messages and their order (1)")
-    demo.add_argument("--keep", action="store_true", help="leave the directory with logs and data behind")
-    demo.set_defaults(command=_demo)
+    demo = _command(commands, "demo", "cli.demo:demo", "run a local cluster, send it mail and kill its leaders", output)
+    demo.add_argument("--nodes", type=int, choices=(1, 3, 5, 7), default=3, help="number of nodes (3)")
+    demo.add_argument("--messages", metavar="N", type=_positive, default=3000, help="minimum number of messages (3000)")
+    demo.add_argument("--seed", metavar="N", type=int, default=1, help="seed for the generated messages (1)")
+    demo.add_argument("--keep", action="store_true", help="keep the directory with logs and data")
 
     _add_log(commands, remote)
     _add_sendmail(commands)
     _add_shell(commands)
-    _add_simulate(commands, shape)
-    _add_bench(commands, shape)
+    _add_simulate(commands, output)
+    _add_bench(commands, output)
     return parser
 
 
-def _asking(shape: _Parser, patience_s: float) -> _Parser:
-    """Return the options of a command that asks nodes, and waits so long for an answer."""
-    parser = _Parser(add_help=False, parents=[shape])
-    add_asking(parser, patience_s)
+def _command(commands: _Commands, name: str, function: str, text: str, *options: _Parser, **fixed: object) -> _Parser:
+    """Declare a command, and return its parser.
+
+    `function` is `module:name` below `smtpraft`, and `text` is the help. `options` are groups of shared options.
+    `fixed` are further attributes of the parsed arguments, for commands that share a function.
+    """
+    parser = commands.add_parser(name, parents=options, help=text)
+    parser.set_defaults(command=function, **fixed)
     return parser
 
 
-def _add_queue(commands: _Commands, remote: _Parser, patient: _Parser) -> None:
-    queue = commands.add_parser("queue", help="look at the mail queue and change it")
-    actions = queue.add_subparsers(metavar="ACTION", required=True)
-    listing = actions.add_parser("list", parents=[remote], help="as postqueue -p shows it")
+def _group(commands: _Commands, name: str, text: str) -> _Commands:
+    """Declare a command that only has subcommands, such as `queue`."""
+    return commands.add_parser(name, help=text).add_subparsers(metavar="ACTION", required=True)
+
+
+def _client_options(output: _Parser, timeout_s: float) -> _Parser:
+    """Return the shared options of commands that call the admin API, with `timeout_s` as the default timeout."""
+    parser = _Parser(add_help=False, parents=[output])
+    add_client_options(parser, timeout_s)
+    return parser
+
+
+def _add_queue(commands: _Commands, remote: _Parser, slow_remote: _Parser) -> None:
+    actions = _group(commands, "queue", "inspect and change the mail queue")
+    listing = _command(actions, "list", "cli.queue:list_messages", "list the queue, like postqueue -p", remote)
     listing.add_argument("-j", dest="write_out", action="store_const", const="json", help="one JSON object a line")
     listing.add_argument("--limit", metavar="N", type=_positive, help="no more than N messages")
-    listing.set_defaults(command=_remote("list_messages"))
-    show = actions.add_parser("show", parents=[remote], help="one message, as postcat -q shows it")
+    show = _command(actions, "show", "cli.queue:show", "show one message, like postcat -q", remote)
     show.add_argument("id", metavar="ID")
-    show.add_argument("--body", action="store_true", help="its content too")
-    show.set_defaults(command=_remote("show"))
+    show.add_argument("--body", action="store_true", help="include the content")
     for action, text, count in (
-        ("delete", "remove messages for good, without a bounce", "+"),
+        ("delete", "delete messages permanently, without a bounce", "+"),
         ("hold", "keep messages until they are released", "+"),
-        ("release", "let held messages go", "+"),
+        ("release", "release held messages", "+"),
         ("flush", "try deferred messages now (all of them without ID)", "*"),
     ):
-        change = actions.add_parser(action, parents=[patient], help=text)
+        change = _command(actions, action, "cli.queue:change", text, slow_remote, action=action)
         change.add_argument("ids", metavar="ID", nargs=count, help="queue ids, - for ids from stdin, or ALL")
-        change.set_defaults(command=_remote("change"), action=action)
-    where = actions.add_parser("destinations", parents=[remote], help="where mail waits, and why")
-    where.set_defaults(command=_remote("list_destinations"))
-    suspend = actions.add_parser("suspend", parents=[remote], help="stop the mail of a destination, on all nodes")
+    _command(
+        actions,
+        "destinations",
+        "cli.destinations:list_destinations",
+        "list the destinations for which mail is waiting, and why",
+        remote,
+    )
+    suspend = _command(
+        actions,
+        "suspend",
+        "cli.destinations:suspend",
+        "pause delivery to a destination on all nodes",
+        remote,
+        action="suspend",
+    )
     suspend.add_argument("destination", metavar="DESTINATION", help="a domain, or a name that `destinations` shows")
-    suspend.add_argument("--why", metavar="TEXT", default="", help="for those who find it suspended")
-    suspend.set_defaults(command=_remote("suspend"), action="suspend")
-    resume = actions.add_parser("resume", parents=[remote], help="let the mail of a suspended destination go")
+    suspend.add_argument("--why", metavar="TEXT", default="", help="a reason to show with the suspension")
+    resume = _command(
+        actions,
+        "resume",
+        "cli.destinations:suspend",
+        "resume delivery to a suspended destination",
+        remote,
+        action="resume",
+    )
     resume.add_argument("destination", metavar="DESTINATION")
-    resume.set_defaults(command=_remote("suspend"), action="resume")
+
+
+def _add_ban(commands: _Commands, remote: _Parser) -> None:
+    actions = _group(commands, "ban", "manage networks that are banned after failed logins")
+    listing = _command(actions, "list", "cli.people.commands:list_bans", "list the bans", remote)
+    listing.add_argument("text", metavar="TEXT", nargs="?", default="", help="only bans that contain TEXT")
+    delete = _command(actions, "delete", "cli.people.commands:delete_ban", "lift a ban on all nodes", remote)
+    delete.add_argument("network", metavar="NETWORK", help="as `ban list` shows it, or an address in it")
+
+
+def _add_user(commands: _Commands, remote: _Parser) -> None:
+    actions = _group(commands, "user", "manage the accounts that log in to send mail")
+    add = _command(actions, "add", "cli.people.commands:add_user", "add an account; prompts for the password", remote)
+    add.add_argument("--no-password", action="store_true", help="allow only app passwords")
+    passwd = _command(
+        actions,
+        "passwd",
+        "cli.people.commands:change_password",
+        "change a password; app passwords are unchanged",
+        remote,
+    )
+    for parser in (add, passwd):
+        parser.add_argument("name", metavar="NAME", help="the full address, as in ann@example.org")
+        parser.add_argument("--password-file", metavar="FILE", help="file with the password in one line; - reads stdin")
+    listing = _command(actions, "list", "cli.people.commands:list_users", "list the accounts and their grants", remote)
+    listing.add_argument("text", metavar="TEXT", nargs="?", default="", help="only names that contain TEXT")
+    delete = _command(actions, "delete", "cli.people.commands:delete_user", "delete an account", remote)
+    delete.add_argument("name", metavar="NAME")
+    for action, text in (("grant", "let a user send as another address, too"), ("revoke", "revoke a grant")):
+        parser = _command(actions, action, f"cli.people.commands:{action}", text, remote)
+        parser.add_argument("name", metavar="NAME", help="the login, as in ann@example.org")
+        parser.add_argument("address", metavar="ADDRESS", help="sales@example.org, or @example.org for a whole domain")
+    apps = _group(actions, "app", "manage app passwords, one per program")
+    for action, text in (("add", "create an app password and print it once"), ("delete", "delete an app password")):
+        parser = _command(apps, action, f"cli.people.commands:{action}_app_password", text, remote)
+        parser.add_argument("name", metavar="NAME", help="the account")
+        parser.add_argument("label", metavar="LABEL", help="a name for the program, such as phone or printer")
+
+
+def _add_alias(commands: _Commands, remote: _Parser) -> None:
+    actions = _group(commands, "alias", "manage aliases")
+    name = "an address, or @example.org to catch all unknown addresses of a domain"
+    for action, text, count, which in (
+        ("add", "add targets to an alias", "+", "a local or remote address"),
+        ("put", "replace the targets of an alias", "+", "a local or remote address"),
+        ("delete", "remove targets, or without TARGET the whole alias", "*", "as `alias list` shows it"),
+    ):
+        change = _command(actions, action, "cli.people.commands:change_alias", text, remote, action=action)
+        change.add_argument("name", metavar="NAME", help=name)
+        change.add_argument("targets", metavar="TARGET", nargs=count, help=which)
+    files = _command(
+        actions, "import", "cli.people.commands:import_aliases", "import /etc/aliases or a Postfix virtual map", remote
+    )
+    files.add_argument("file", metavar="FILE", help="- reads stdin")
+    files.add_argument("--domain", metavar="DOMAIN", help="domain for bare names: root becomes root@DOMAIN")
+    files.add_argument("--dry-run", action="store_true", help="only print what would be written")
+    listing = _command(
+        actions, "list", "cli.people.commands:list_aliases", "list the aliases and their targets", remote
+    )
+    listing.add_argument("text", metavar="TEXT", nargs="?", default="", help="only aliases with TEXT in name or target")
 
 
 def _add_kv(commands: _Commands, remote: _Parser) -> None:
-    actions = commands.add_parser("kv", help="the replicated key-value map").add_subparsers(
-        metavar="ACTION", required=True
-    )
+    actions = _group(commands, "kv", "use the replicated key-value map")
     reading = _Parser(add_help=False, parents=[remote])
-    reading.add_argument("--stale", action="store_true", help="what this node knows, without asking a majority")
-    get = actions.add_parser("get", parents=[reading], help="print a value")
+    reading.add_argument("--stale", action="store_true", help="read locally, without confirmation by a majority")
+    get = _command(actions, "get", "cli.kv:get", "print a value", reading)
     get.add_argument("key", metavar="KEY")
-    get.set_defaults(command=_remote("kv_get"))
-    put = actions.add_parser("put", parents=[remote], help="write a value, whatever was there")
+    put = _command(actions, "put", "cli.kv:put", "write a value unconditionally", remote, revision=None)
     put.add_argument("key", metavar="KEY")
     put.add_argument("value", metavar="VALUE", help="- reads it from stdin")
-    put.set_defaults(command=_remote("kv_put"), revision=None)
-    cas = actions.add_parser("cas", parents=[remote], help="write a value if the key is at a revision")
+    cas = _command(actions, "cas", "cli.kv:put", "write a value if the key is at a revision", remote)
     cas.add_argument("key", metavar="KEY")
-    cas.add_argument("revision", metavar="REVISION", type=_revision, help="as `get -w json` tells; 0: not there")
+    cas.add_argument("revision", metavar="REVISION", type=_revision, help="as shown by `get -w json`; 0: no such key")
     cas.add_argument("value", metavar="VALUE", help="- reads it from stdin")
-    cas.set_defaults(command=_remote("kv_put"))
-    delete = actions.add_parser("delete", parents=[remote], help="delete a key")
+    delete = _command(actions, "delete", "cli.kv:delete", "delete a key", remote)
     delete.add_argument("key", metavar="KEY")
-    delete.add_argument("--revision", metavar="N", type=_revision, help="only if it is at this one")
-    delete.set_defaults(command=_remote("kv_delete"))
-    listing = actions.add_parser("list", parents=[reading], help="keys, in order")
-    listing.add_argument("prefix", metavar="PREFIX", nargs="?", default="", help="only those that begin so")
+    delete.add_argument("--revision", metavar="N", type=_revision, help="only if the key is at this revision")
+    listing = _command(actions, "list", "cli.kv:list_keys", "list keys in order", reading)
+    listing.add_argument("prefix", metavar="PREFIX", nargs="?", default="", help="only keys with this prefix")
     listing.add_argument("--limit", metavar="N", type=_positive, help="no more than N keys")
-    listing.set_defaults(command=_remote("kv_list"))
 
 
-def _add_member(commands: _Commands, remote: _Parser, patient: _Parser) -> None:
-    member = commands.add_parser("member", help="look at the members of the cluster and change them")
-    actions = member.add_subparsers(metavar="ACTION", required=True)
-    listing = actions.add_parser("list", parents=[remote], help="who votes, who listens, how far they are")
-    listing.set_defaults(command=_remote("list_members"))
-    add = actions.add_parser("add", parents=[patient], help="admit nodes that were started with --join")
+def _add_member(commands: _Commands, remote: _Parser, slow_remote: _Parser) -> None:
+    actions = _group(commands, "member", "list and change the members of the cluster")
+    _command(actions, "list", "cli.member:list_members", "list voters and learners with their lag", remote)
+    add = _command(
+        actions, "add", "cli.member:change", "admit nodes that were started with --join", slow_remote, operation="add"
+    )
     add.add_argument("members", metavar="ID=HOST:PORT", nargs="+", help="the node's cluster.listen, as others reach it")
-    add.add_argument("--learner", action="store_true", help="never give it a vote by itself")
-    add.set_defaults(command=_remote("change_members"), operation="add")
+    add.add_argument("--learner", action="store_true", help="do not promote it to voter automatically")
     for operation, text in (
-        ("promote", "give a learner its vote now"),
-        ("remove", "let a node go for good"),
+        ("promote", "promote a learner to voter now"),
+        ("remove", "remove a node permanently"),
         ("replace", "admit the new data directory of a node that lost the old one"),
     ):
-        action = actions.add_parser(operation, parents=[patient], help=text)
+        action = _command(actions, operation, "cli.member:change", text, slow_remote, operation=operation)
         action.add_argument("node", metavar="NODE")
         if operation == "replace":
-            action.add_argument("address", metavar="HOST:PORT", nargs="?", help="if it is not what it was")
-        action.add_argument("--force", action="store_true", help="insist on what is declined as unwise")
-        action.set_defaults(command=_remote("change_members"), operation=operation)
+            action.add_argument("address", metavar="HOST:PORT", nargs="?", help="the new address, if it has changed")
+        action.add_argument("--force", action="store_true", help="make a change that was refused as unsafe")
 
 
-def _add_snapshot(commands: _Commands, shape: _Parser, remote: _Parser, configured: _Parser) -> None:
-    snapshot = commands.add_parser(
-        "snapshot", help="back the replicated state up, look at a backup, begin anew with it"
+def _add_inspection(commands: _Commands, remote: _Parser, slow_remote: _Parser) -> None:
+    events = _command(commands, "events", "cli.live_commands:events", "print events as they happen", slow_remote)
+    events.add_argument("--topics", metavar="TOPIC,…", default="cluster", help="cluster (the default), queue, or both")
+    events.add_argument("--recent", action="store_true", help="begin with the last 500 cluster events")
+    events.add_argument("--count", metavar="N", type=_positive, help="end after N events")
+
+    top = _command(commands, "top", "cli.live_commands:top", "show nodes, rates and the queue live; q quits", remote)
+    top.add_argument("--once", action="store_true", help="print one screen and exit")
+
+    for name, text in (
+        ("where", "show which nodes have stored a message, and its log index"),
+        ("trace", "show the history of a queued message, or of one of the last 10,000 that left the queue"),
+    ):
+        parser = _command(commands, name, f"cli.live_commands:{name}", text, slow_remote)
+        parser.add_argument("id", metavar="ID", help="the queue id, or the one in the Received line")
+
+    check = commands.add_parser("check", help="for monitoring: exit 0 OK, 1 warning, 2 critical, 3 unknown")
+    checks = check.add_subparsers(metavar="WHAT", required=True)
+    for name, text in (
+        ("quorum", "check that the cluster can commit and all members are up"),
+        ("disk", "check free space and sync latency on every node"),
+        ("queue", "check the length and age of the queue"),
+        ("cert", "check the certificates of the nodes, or of HTTPS endpoints"),
+    ):
+        parser = _command(checks, name, "cli.checks:check", text, remote, what=name)
+        parser.add_argument("--format", choices=("nagios", "json"), help="one line (nagios); json is also -w json")
+        if name == "disk":
+            parser.add_argument(
+                "--warning-free", metavar="PERCENT", type=_positive, default=15, help="minimum free space (15)"
+            )
+            parser.add_argument(
+                "--critical-free", metavar="PERCENT", type=_positive, default=5, help="minimum free space (5)"
+            )
+        elif name == "queue":
+            parser.add_argument("--warning", metavar="N", type=_positive, default=1000, help="messages (1000)")
+            parser.add_argument("--critical", metavar="N", type=_positive, default=10_000, help="messages (10000)")
+            parser.add_argument(
+                "--warning-age", metavar="S", type=_positive, default=3600, help="age of the oldest message (3600)"
+            )
+            parser.add_argument(
+                "--critical-age", metavar="S", type=_positive, default=14_400, help="age of the oldest message (14400)"
+            )
+        elif name == "cert":
+            parser.add_argument(
+                "--warning-days", metavar="N", type=_positive, default=21, help="days until expiry (21)"
+            )
+            parser.add_argument("--critical-days", metavar="N", type=_positive, default=7, help="days until expiry (7)")
+
+    report = _command(
+        commands, "report", "cli.report:report", "write an archive for a bug report, without secrets", remote
     )
-    actions = snapshot.add_subparsers(metavar="ACTION", required=True)
-    save = actions.add_parser("save", parents=[remote], help="from a running node to a new file")
+    report.add_argument("file", metavar="FILE", nargs="?", help="a new .tar.gz (smtpraft-report-TIME.tar.gz)")
+
+
+def _add_snapshot(commands: _Commands, output: _Parser, remote: _Parser, configured: _Parser) -> None:
+    actions = _group(commands, "snapshot", "save, verify and restore backups of the replicated state")
+    save = _command(actions, "save", "cli.snapshot:save", "save a backup from a running node to a new file", remote)
     save.add_argument("file", metavar="FILE")
-    save.set_defaults(command=_remote("save_snapshot"))
-    status = actions.add_parser("status", parents=[shape], help="check a file, and say what is in it")
+    status = _command(actions, "status", "cli.snapshot:status", "verify a backup and describe it", output)
     status.add_argument("file", metavar="FILE")
-    status.set_defaults(command=_snapshot("status"))
-    restore = actions.add_parser(
-        "restore", parents=[shape, configured], help="make the new data directory of a node of a new cluster"
+    restore = _command(
+        actions,
+        "restore",
+        "cli.snapshot:restore",
+        "create the data directory of a node of a new cluster",
+        output,
+        configured,
     )
     restore.add_argument("file", metavar="FILE")
-    restore.set_defaults(command=_snapshot("restore"))
 
 
-def _add_recover(commands: _Commands, shape: _Parser) -> None:
-    recover = commands.add_parser(
-        "recover", parents=[shape], help="a majority is lost for good: begin a new cluster with what is left"
+def _add_recover(commands: _Commands, output: _Parser) -> None:
+    recover = _command(
+        commands,
+        "recover",
+        "cli.recover:recover",
+        "start a new cluster from the survivors after losing a majority",
+        output,
     )
+    recover.add_argument("directories", metavar="DIR", nargs="+", help="a surviving data directory of a stopped node")
+    recover.add_argument("--save", metavar="FILE", required=True, help="the snapshot file to create")
     recover.add_argument(
-        "directories", metavar="DIR", nargs="+", help="a data directory that is left, of a stopped node"
+        "--accept-data-loss", action="store_true", help="recover; without this, only report what would be lost"
     )
-    recover.add_argument("--save", metavar="FILE", required=True, help="the snapshot to make of them")
-    recover.add_argument("--accept-data-loss", action="store_true", help="do it; without, only say what would be lost")
     recover.add_argument("-c", "--config", metavar="NEW.toml", help="also restore it as this node of the new cluster")
-    recover.set_defaults(command=_recover)
 
 
-def _add_config(commands: _Commands, shape: _Parser, configured: _Parser) -> None:
-    config = commands.add_parser("config", help="check and show the settings")
-    actions = config.add_subparsers(metavar="ACTION", required=True)
-    check = actions.add_parser("check", parents=[shape, configured], help="is a file usable?")
+def _add_config(commands: _Commands, output: _Parser, configured: _Parser) -> None:
+    actions = _group(commands, "config", "check and show the settings")
+    check = _command(actions, "check", "cli.configuration:check", "validate a configuration file", output, configured)
     check.add_argument("file", metavar="FILE", nargs="?")
-    check.set_defaults(command=_config("check"))
-    show = actions.add_parser("show", parents=[shape, configured], help="the settings, as TOML")
+    show = _command(actions, "show", "cli.configuration:show", "print the settings as TOML", output, configured)
     show.add_argument("file", metavar="FILE", nargs="?")
-    show.add_argument("--effective", action="store_true", help="all of them, defaults too, each with its source")
-    show.set_defaults(command=_config("show"))
+    show.add_argument("--effective", action="store_true", help="include defaults, and each value's source")
 
 
-def _add_dkim(commands: _Commands, shape: _Parser) -> None:
-    dkim = commands.add_parser("dkim", help="keys that sign mail")
-    actions = dkim.add_subparsers(metavar="ACTION", required=True)
-    new = actions.add_parser("new", parents=[shape], help="make a key; print its DNS record and its setting")
-    new.add_argument("domain", metavar="DOMAIN", help="whose mail it signs, that of its subdomains too")
-    new.add_argument("--selector", metavar="S", help="its name in DNS (s1; ed1 for Ed25519)")
-    new.add_argument("--ed25519", action="store_true", help="a second key beside the RSA key, which all receivers know")
-    new.add_argument("--out", metavar="FILE", help="where (/etc/smtpraft/dkim-DOMAIN-S.pem); never over a file")
-    new.set_defaults(command=_dkim)
+def _add_dkim(commands: _Commands, output: _Parser) -> None:
+    actions = _group(commands, "dkim", "manage the keys that sign mail")
+    new = _command(actions, "new", "cli.dkim:new", "create a key; print its DNS record and its setting", output)
+    new.add_argument("domain", metavar="DOMAIN", help="the domain to sign for, including its subdomains")
+    new.add_argument("--selector", metavar="S", help="the key's name in DNS (s1; ed1 for Ed25519)")
+    new.add_argument("--ed25519", action="store_true", help="create an Ed25519 key, to use in addition to an RSA key")
+    new.add_argument("--out", metavar="FILE", help="a new file for the key (/etc/smtpraft/dkim-DOMAIN-S.pem)")
 
 
-def _dkim(arguments: argparse.Namespace) -> int:
-    from smtpraft.cli import dkim
-
-    return dkim.new(arguments)
-
-
-def _dns(arguments: argparse.Namespace) -> int:
-    from smtpraft.cli.dns.command import dns
-
-    return with_client(dns)(arguments)
-
-
-def _add_wal(commands: _Commands, shape: _Parser) -> None:
-    wal = commands.add_parser("wal", help="look at the log of a node that is stopped")
-    actions = wal.add_subparsers(metavar="ACTION", required=True)
-    verify = actions.add_parser("verify", parents=[shape], help="read all of it: is anything missing or damaged?")
-    listing = actions.add_parser("dump", parents=[shape], help="every batch in it; -w json: one object a line")
-    listing.add_argument("--entries", action="store_true", help="and every entry")
+def _add_wal(commands: _Commands, output: _Parser) -> None:
+    actions = _group(commands, "wal", "inspect the write-ahead log of a stopped node")
+    verify = _command(
+        actions, "verify", "cli.wal:wal_verify", "check the whole log for missing or damaged data", output
+    )
+    listing = _command(actions, "dump", "cli.wal:wal_dump", "print every batch; -w json: one object a line", output)
+    listing.add_argument("--entries", action="store_true", help="print every entry too")
     for parser in (verify, listing):
         parser.add_argument("data_dir", metavar="DATA_DIR", help="node.data_dir of the node")
-    verify.set_defaults(command=_wal("wal_verify"))
-    listing.set_defaults(command=_wal("wal_dump"))
 
 
-def _wal(name: str) -> Command:
-    def run(arguments: argparse.Namespace) -> int:
-        from smtpraft.cli import wal
-
-        command: Command = getattr(wal, name)
-        return command(arguments)
-
-    return run
-
-
-def _add_simulate(commands: _Commands, shape: _Parser) -> None:
-    simulate = commands.add_parser("simulate", parents=[shape], help="clusters on bad days, in virtual time")
-    simulate.add_argument("--seeds", metavar="N", type=_positive, help="how many days (1000; 1 with --seed)")
-    simulate.add_argument("--seconds", metavar="S", type=_positive, default=10, help="how long each is (10)")
+def _add_simulate(commands: _Commands, output: _Parser) -> None:
+    simulate = _command(
+        commands, "simulate", "cli.simulate:simulate", "simulate clusters under faults, in virtual time", output
+    )
+    simulate.add_argument("--seeds", metavar="N", type=_positive, help="number of runs (1000; 1 with --seed)")
+    simulate.add_argument("--seconds", metavar="S", type=_positive, default=10, help="simulated time per run (10)")
     simulate.add_argument("--seed", metavar="N", type=int, help="the first seed (0)")
-    simulate.add_argument("--fresh", action="store_true", help="begin with a seed that nobody has tried")
-    simulate.add_argument("--nodes", metavar="N", type=int, choices=range(1, 8), help="of each cluster (1 to 7)")
-    simulate.add_argument("--only", metavar="FAULT,…", help="break nothing but these; none: nothing at all")
-    simulate.add_argument("--jobs", metavar="N", type=_positive, default=1, help="days at a time (1)")
-    simulate.add_argument("--stop-after", metavar="N", type=_positive, default=1, help="violations that end it (1)")
-    simulate.set_defaults(command=_simulate)
+    simulate.add_argument("--fresh", action="store_true", help="begin with a random seed")
+    simulate.add_argument("--nodes", metavar="N", type=int, choices=range(1, 8), help="nodes per cluster (1 to 7)")
+    simulate.add_argument("--only", metavar="FAULT,…", help="inject only these faults; `none` injects no faults")
+    simulate.add_argument("--jobs", metavar="N", type=_positive, default=1, help="parallel runs (1)")
+    simulate.add_argument("--stop-after", metavar="N", type=_positive, default=1, help="stop after N violations (1)")
 
 
 def _add_log(commands: _Commands, remote: _Parser) -> None:
-    actions = commands.add_parser("log", help="what a running node logs").add_subparsers(
-        metavar="ACTION", required=True
+    actions = _group(commands, "log", "control the logging of running nodes")
+    level = _command(
+        actions, "level", "cli.loglevel:level", "show the log level, or set it until the next reload or restart", remote
     )
-    level = actions.add_parser("level", parents=[remote], help="say it, or set it until the next reload or restart")
     level.add_argument("level", metavar="LEVEL", nargs="?", choices=("debug", "info", "warning", "error"))
-    level.set_defaults(command=_remote("log_level"))
 
 
 def _add_sendmail(commands: _Commands) -> None:
-    """Add what help, manual and completions show; `sendmail.options` reads the command line itself."""
-    send = commands.add_parser(
-        "sendmail", help="send a message from stdin, as programs ask sendmail to", add_help=False
-    )
-    send.add_argument("recipients", metavar="ADDRESS", nargs="*", help="who gets it")
+    """Declare `sendmail` for the help, the manual and completions only; `sendmail.options` parses its arguments."""
+    send = commands.add_parser("sendmail", help="send a message from stdin, like sendmail", add_help=False)
+    send.add_argument("recipients", metavar="ADDRESS", nargs="*", help="the recipients")
     for option in OPTIONS:
         names = [f"-{letter}" for letter in option.letters]
         if option.value:
@@ -316,173 +429,38 @@ def _add_sendmail(commands: _Commands) -> None:
     send.add_argument(
         "--servers",
         metavar="HOST:PORT,…",
-        help="SMTP addresses, asked in turn (SMTPRAFT_SMTP_SERVERS, /etc/smtpraft/smtp-servers; none: this machine's "
-        "own node)",
+        help="SMTP addresses, tried in order (SMTPRAFT_SMTP_SERVERS, /etc/smtpraft/smtp-servers; default: the local "
+        "node)",
     )
-    send.add_argument("--send-kept", action="store_true", help="send what waits in /var/spool/smtpraft, as root")
+    send.add_argument("--send-kept", action="store_true", help="send the mail saved in /var/spool/smtpraft, as root")
     send.add_argument("--help", action="help", help="show this help")
 
 
 def _add_shell(commands: _Commands) -> None:
-    completion = commands.add_parser("completion", help="a script that completes these commands in a shell")
+    completion = _command(commands, "completion", "cli.completion:completion", "print a shell completion script")
     completion.add_argument("shell", metavar="SHELL", choices=("bash", "zsh", "fish"), help="bash, zsh or fish")
-    completion.set_defaults(command=_completion)
-    manual = commands.add_parser("manual", help="all commands as a page for man: smtpraft manual | man -l -")
-    manual.set_defaults(command=_manual)
+    _command(commands, "manual", "cli.manual:manual", "print the manual page: smtpraft manual | man -l -")
 
 
-def _completion(arguments: argparse.Namespace) -> int:
-    from smtpraft.cli.completion import script
-
-    print(script(build_parser(), arguments.shell), end="")
-    return Exit.OK
-
-
-def _manual(arguments: argparse.Namespace) -> int:
-    from smtpraft.cli.manual import page
-
-    print(page(build_parser()), end="")
-    return Exit.OK
-
-
-def _add_bench(commands: _Commands, shape: _Parser) -> None:
-    bench = commands.add_parser("bench", parents=[shape], help="how fast, measured here, against targets")
-    bench.add_argument("--only", metavar="SUITE,…", help="of micro, mail, log, halves, failover, drain, queue")
-    bench.add_argument("--rounds", metavar="N", type=_positive, default=5, help="what is compared, so often (5)")
-    bench.add_argument("--quick", action="store_true", help="see that it works; the figures are worth little")
-    bench.add_argument("--target", metavar="127.0.0.1:PORT,…", help="SMTP of a cluster that runs here: mail only")
+def _add_bench(commands: _Commands, output: _Parser) -> None:
+    bench = _command(commands, "bench", "bench.run:bench", "run benchmarks and compare them with the targets", output)
+    bench.add_argument("--only", metavar="SUITE,…", help="any of micro, mail, log, halves, failover, drain, queue")
+    bench.add_argument("--rounds", metavar="N", type=_positive, default=5, help="rounds per comparison (5)")
+    bench.add_argument("--quick", action="store_true", help="a short trial run; its figures are not reliable")
+    bench.add_argument(
+        "--target", metavar="127.0.0.1:PORT,…", help="SMTP addresses of a local cluster; mail suite only"
+    )
     bench.add_argument("--directory", metavar="DIR", help="for the nodes' data; its disk is measured (TMPDIR, /tmp)")
-    bench.add_argument("--output", metavar="FILE", help="keep all figures as JSON")
-    bench.set_defaults(command=_bench)
-
-
-def _bench(arguments: argparse.Namespace) -> int:
-    from smtpraft.bench.run import bench
-
-    return bench(arguments)
+    bench.add_argument("--output", metavar="FILE", help="save all figures as JSON")
 
 
 def _positive(text: str) -> int:
     if not text.isascii() or not text.isdigit() or not 0 < int(text[:10]) < 1_000_000_000:
-        raise argparse.ArgumentTypeError(f"{text!r} is no whole number above 0")
+        raise argparse.ArgumentTypeError(f"{text!r} is not a whole number above 0")
     return int(text)
 
 
 def _revision(text: str) -> int:
     if not text.isascii() or not text.isdigit() or len(text) > 19 or int(text) >= 2**63:
-        raise argparse.ArgumentTypeError(f"{text!r} is no revision: 0 (not there) or what a read gave")
+        raise argparse.ArgumentTypeError(f"{text!r} is not a revision: use 0 (no such key) or the revision from a read")
     return int(text)
-
-
-def _serve(arguments: argparse.Namespace) -> int:
-    from smtpraft.node.serve import serve
-
-    return serve(arguments.config, arguments.join)
-
-
-def _remote(function: str) -> Command:
-    def run(client: ApiClient, arguments: argparse.Namespace) -> int:
-        from smtpraft.cli import destinations, kv, loglevel, member, queue, status
-
-        commands: dict[str, Callable[[ApiClient, argparse.Namespace], int]] = {
-            "status": status.status,
-            "health": status.health,
-            "transfer": member.transfer,
-            "step_down": member.step_down,
-            "forget": member.forget,
-            "list_members": member.list_members,
-            "change_members": member.change,
-            "list_messages": queue.list_messages,
-            "show": queue.show,
-            "change": queue.change,
-            "list_destinations": destinations.list_destinations,
-            "suspend": destinations.suspend,
-            "kv_get": kv.get,
-            "kv_put": kv.put,
-            "kv_delete": kv.delete,
-            "kv_list": kv.list_keys,
-            "log_level": loglevel.level,
-            "save_snapshot": _save_snapshot,
-        }
-        return commands[function](client, arguments)
-
-    return with_client(run)
-
-
-def _save_snapshot(client: ApiClient, arguments: argparse.Namespace) -> int:
-    from smtpraft.cli import snapshot
-
-    return snapshot.save(client, arguments)
-
-
-def _snapshot(action: str) -> Command:
-    def run(arguments: argparse.Namespace) -> int:
-        from smtpraft.cli import snapshot
-
-        return snapshot.status(arguments) if action == "status" else snapshot.restore(arguments)
-
-    return run
-
-
-def _recover(arguments: argparse.Namespace) -> int:
-    from smtpraft.cli.recover import recover
-
-    return recover(arguments)
-
-
-def _config(action: str) -> Command:
-    def run(arguments: argparse.Namespace) -> int:
-        from smtpraft.cli import configuration
-
-        path = arguments.file or arguments.config
-        if action == "check":
-            return configuration.check(path, arguments.write_out)
-        return configuration.show(path, arguments.write_out, effective=arguments.effective)
-
-    return run
-
-
-def _setup(arguments: argparse.Namespace) -> int:
-    from smtpraft.cli.setup import setup
-
-    return setup(arguments)
-
-
-def _version(arguments: argparse.Namespace) -> int:
-    import platform
-
-    from smtpraft.client.output import print_json, print_rows
-    from smtpraft.node import compiled_parts
-
-    parts = compiled_parts.parts()
-    facts: dict[str, object] = {
-        "version": __version__,
-        "compiled": compiled_parts.complete(parts),
-        "compiled_parts": parts,
-        "python": platform.python_version(),
-    }
-    if arguments.write_out == "json":
-        print_json(facts)
-    elif arguments.write_out == "table":
-        print_rows(("NAME", "VALUE"), list((facts | {"compiled_parts": compiled_parts.words(parts)}).items()), "table")
-    else:
-        print(f"smtpraft {__version__} (compiled: {compiled_parts.words(parts)}, python {facts['python']})")
-    return Exit.OK
-
-
-def _simulate(arguments: argparse.Namespace) -> int:
-    from smtpraft.cli.simulate import simulate
-
-    return simulate(arguments)
-
-
-def _demo(arguments: argparse.Namespace) -> int:
-    from smtpraft.demo import demo
-
-    return demo(
-        nodes=arguments.nodes,
-        messages=arguments.messages,
-        seed=arguments.seed,
-        keep=arguments.keep,
-        write_out=arguments.write_out,
-    )

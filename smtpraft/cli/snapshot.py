@@ -71,8 +71,7 @@ def options_of(config_path: str | None) -> NodeOptions:
         CommandError: the configuration cannot be used.
     """
     from smtpraft.config import ConfigError
-    from smtpraft.node.configuration import load_or_fail
-    from smtpraft.node.daemon import node_options
+    from smtpraft.node.settings import load_or_fail, node_options
 
     try:
         return node_options(load_or_fail(config_path, as_unit=True).config, None)

@@ -61,15 +61,15 @@ def write_content(content: bytes) -> None:
         sys.stdout.buffer.flush()
 
 
-def take_any_text() -> None:
+def set_output_fallback() -> None:
     """Make stdout and stderr print a substitute for a character that their encoding lacks, instead of failing."""
-    codecs.register_error("smtpraft", _nearly)
+    codecs.register_error("smtpraft", _substitute)
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper) and stream.errors in ("strict", "surrogateescape", "backslashreplace"):
             stream.reconfigure(errors="smtpraft")
 
 
-_NEAR: Final = {
+_SUBSTITUTES: Final = {
     "\u2026": "...",
     "\u2013": "-",
     "\u2192": "->",
@@ -80,10 +80,10 @@ _NEAR: Final = {
 }
 
 
-def _nearly(error: UnicodeError) -> tuple[str, int]:
+def _substitute(error: UnicodeError) -> tuple[str, int]:
     assert isinstance(error, UnicodeEncodeError)
     lacking = error.object[error.start : error.end]
-    return "".join(_NEAR.get(character) or _escaped(character) for character in lacking), error.end
+    return "".join(_SUBSTITUTES.get(character) or _escaped(character) for character in lacking), error.end
 
 
 def _escaped(character: str) -> str:

@@ -1,1 +1,1 @@
-"""The program that runs: `smtpraft serve` and its SMTP workers. No command is imported here."""
+"""The server process, `smtpraft serve`, and its SMTP workers. Nothing here imports `smtpraft.cli`."""

@@ -1,6 +1,6 @@
-"""What deserves a word in a configuration that can be used: it would do something else than its writer meant.
+"""Warnings about a configuration that is valid but probably does not do what its author intended.
 
-Nothing here stops a node. `smtpraft config check` prints it, and a node logs it when it starts.
+`smtpraft config check` prints them, and a node logs them when it starts.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ VARIABLES: Final = frozenset(
     f"SMTPRAFT_{name}"
     for name in ("CONFIG", "ENDPOINTS", "TOKEN_FILE", "CACERT", "CERT", "KEY", "SMTP_SERVERS", "PURE", "LANE", "NAME")
 )
-"""Ours that are no settings; the last is Docker's, for a container of this name."""
+"""Known `SMTPRAFT_` variables that are not settings. Docker sets `SMTPRAFT_NAME` for a linked container."""
 PATHS: Final = (
     *("node.data_dir", "cluster.secret_file", "admin.token_file", "admin.read_token_file", "admin.socket"),
     *("admin.tls_cert_file", "admin.tls_key_file", "admin.tls_client_ca_file", "dkim.keys"),
@@ -38,17 +38,17 @@ _BLANKS: Final = "\ufeff\u200b\u200c\u200d\u2060\u00a0"
 
 
 def advise(config: Config) -> Iterator[str]:
-    """Yield what a whole, usable configuration loses its purpose by."""
+    """Yield the warnings for a valid configuration."""
     yield from _open_admin(config)
     yield from _unreachable(config)
     yield from _clear_text(config)
     yield from _senders(config)
     yield from _routes(config)
-    yield from _marks(config)
+    yield from _invisible_in_secret(config)
 
 
 def stray_variables(environ: Iterable[str], settings: Iterable[str]) -> Iterator[str]:
-    """Yield what is said of variables that look like a setting and are none; `settings` are `section.key`."""
+    """Yield a warning for each variable that looks like a misspelled setting. `settings` are `section.key` names."""
     meant: dict[str, list[str]] = {name.removeprefix(_PREFIX): [name] for name in VARIABLES}
     for setting in settings:
         section, _, key = setting.upper().partition(".")
@@ -59,16 +59,16 @@ def stray_variables(environ: Iterable[str], settings: Iterable[str]) -> Iterator
         if not name.upper().startswith(_PREFIX) or name in VARIABLES or _SERVICE_LINK.search(name):
             continue
         if "__" in name and name.startswith(_PREFIX):
-            continue  # a setting, or an error of its own
+            continue  # a setting, or reported as an unknown one
         word = re.sub("__+", "_", name.upper()).removeprefix(_PREFIX)
         for near in difflib.get_close_matches(word, meant, n=1, cutoff=_NEAR):
-            yield f"{name} has no effect: it is no setting; did you mean {' or '.join(meant[near])}?"
+            yield f"{name} has no effect: it is not a setting; did you mean {' or '.join(meant[near])}?"
 
 
 def odd_text(name: str, value: str) -> tuple[str, bool]:
-    """Return what is said of a text that would be taken as it stands, and whether that is an error; "" if it is fine.
+    """Check a string for stray quotes, invisible spaces, and unexpanded `~` or `$VAR`; return (message, is_error).
 
-    A path that is there under just that name is in use, whatever it looks like.
+    The message is "" if the value is fine. A path that exists under exactly this name is never an error.
     """
     if not value:
         return "", False
@@ -76,13 +76,13 @@ def odd_text(name: str, value: str) -> tuple[str, bool]:
     in_use = is_path and os.path.lexists(value)
     if is_path and (found := _UNEXPANDED.search(value)):
         if in_use:
-            return f"is taken as it stands: {found[0]!r} is part of the name", False
+            return f"is used literally: {found[0]!r} is part of the name", False
         example = f", for example {os.path.expanduser(value)}" if value.startswith("~") else ""
         return f"{found[0]!r} is not replaced by anything here; write the whole path{example}", True
     if len(value) > 1 and value[0] == value[-1] and value[0] in "\"'":
         return "its quotes are part of the value; leave them out", is_path and not in_use
     if value != value.strip() or any(blank in value for blank in _BLANKS):
-        return "white space that is hardly seen is part of the value; type it anew", is_path and not in_use
+        return "the value contains invisible or surrounding white space; remove it", is_path and not in_use
     return "", False
 
 
@@ -90,20 +90,20 @@ def _open_admin(config: Config) -> Iterator[str]:
     admin = config.admin
     if not (admin.token_file or admin.read_token_file or admin.tls_client_ca_file):
         yield (
-            f"admin.listen {admin.listen} asks nobody who they are: every user of this machine may read and delete all "
+            f"admin.listen {admin.listen} has no authentication: every user of this machine may read and delete all "
             "mail; set admin.token_file (`smtpraft setup` makes a token)"
         )
 
 
 def _unreachable(config: Config) -> Iterator[str]:
-    """A cluster over several machines, and a port that only this one reaches."""
+    """Warn if peers are on other machines while `cluster.listen` is a loopback address."""
     cluster = config.cluster
     host, port = parse_listen(cluster.listen)
     others = [peer.host for peer in parse_peers(cluster.peers, NodeId(config.node.id))]
     others += [parse_listen(text, "cluster.join")[0] for text in cluster.join]
     if is_loopback(host) and not cluster.advertise and (far := [other for other in others if not is_loopback(other)]):
         yield (
-            f"cluster.listen {host}:{port} is reached from this machine alone, and {far[0]} is another: set the "
+            f"cluster.listen {host}:{port} is reachable only from this machine, but {far[0]} is remote: set the "
             "address that the other nodes reach"
         )
 
@@ -120,11 +120,11 @@ def _clear_text(config: Config) -> Iterator[str]:
 def _senders(config: Config) -> Iterator[str]:
     smtp = config.smtp
     if not smtp.relay_networks and not smtp.local_domains:
-        yield "smtp.relay_networks and smtp.local_domains are empty: nobody may send mail but to this host's own name"
+        yield "smtp.relay_networks and smtp.local_domains are empty: only mail to this host's own name is accepted"
 
 
 def _routes(config: Config) -> Iterator[str]:
-    """Mail that is taken and has nowhere to go, or goes somewhere else on each node, or comes back."""
+    """Warn of routes that leave mail undeliverable, scatter it over the nodes' disks, or loop back to the cluster."""
     delivery, smtp = config.delivery, config.smtp
     in_cluster = bool(config.cluster.peers or config.cluster.join)
     if not delivery.routes:
@@ -138,11 +138,11 @@ def _routes(config: Config) -> Iterator[str]:
     for destination in routes.destinations:
         if destination.transport is RouteKind.MAILDIR and in_cluster:
             yield (
-                f"delivery.routes: {destination} is a directory of each node by itself, which scatters every mailbox "
+                f"delivery.routes: {destination} is a separate directory on each node, which scatters every mailbox "
                 "over the nodes, unless all of them share it"
             )
         elif back := _leads_back(config, destination):
-            yield f"delivery.routes: {destination} is {back}: mail would go round in a circle"
+            yield f"delivery.routes: {destination} is {back}: mail would loop"
         if destination.login is not None:
             try:
                 read_password(destination.login.password_file)
@@ -155,13 +155,13 @@ def _routes(config: Config) -> Iterator[str]:
     for domain in smtp.local_domains:
         if routes.find(f"postmaster@{domain}") is None:
             yield (
-                f"smtp.local_domains: {domain} has no route{never}: its mail is taken, {kept}; add one to "
+                f"smtp.local_domains: {domain} has no route{never}: its mail is accepted, {kept}; add one to "
                 "delivery.routes"
             )
     if to_internet:
-        yield from _stranger(config, routes)
+        yield from _mx_identity(config, routes)
     if smtp.relay_networks and routes.find("postmaster@nowhere.invalid") is None:
-        yield (f"delivery.routes has none for `*`: what clients of smtp.relay_networks send to other domains is {kept}")
+        yield (f"delivery.routes has no route for `*`: mail from smtp.relay_networks to other domains is {kept}")
     if any(not is_loopback(parse_listener(text).address.host) for text in smtp.listen):
         local = {canonical_domain(domain) for domain in smtp.local_domains}
         for route in delivery.routes:
@@ -175,15 +175,15 @@ def _routes(config: Config) -> Iterator[str]:
                     "smtp.relay_networks may send to it"
                 )
     if delivery.retry_s and delivery.expire_s < delivery.retry_s[0]:
-        yield f"delivery.expire_s {delivery.expire_s:g} is over before the first retry: no message is tried twice"
+        yield f"delivery.expire_s {delivery.expire_s:g} ends before the first retry: no message is tried twice"
 
 
-def _stranger(config: Config, routes: Routes) -> Iterator[str]:
-    """Yield why the mail servers of others would not listen to this node, or not reach its postmaster."""
+def _mx_identity(config: Config, routes: Routes) -> Iterator[str]:
+    """Warn if other mail servers would reject this node's host name, or could not reach its postmaster."""
     smtp = config.smtp
-    if not is_name_for_others(smtp.hostname):
+    if not is_public_hostname(smtp.hostname):
         yield (
-            f"smtp.hostname is {smtp.hostname}: mail servers on the internet refuse a server that calls itself so, and "
+            f"smtp.hostname is {smtp.hostname}: mail servers on the internet refuse a server with such a name, and "
             "delivery.routes sends mail to them (`mx:`); set the name that this node has in DNS, such as "
             "mx1.example.org"
         )
@@ -195,21 +195,21 @@ def _stranger(config: Config, routes: Routes) -> Iterator[str]:
 
 
 def _has_postmaster(config: Config, routes: Routes) -> bool:
-    """Return True if mail for this server's postmaster has a route: see `recipients.lookup` for whose it is."""
+    """True if mail for this server's postmaster has a route. `recipients.lookup` chooses the postmaster's domain."""
     smtp = config.smtp
     are_known = smtp.recipients == "known" or (smtp.recipients == "auto" and config.tls.cert_file)
     homes = [smtp.hostname, *(smtp.local_domains if are_known else ())]
     return any(routes.find(f"postmaster@{home}") is not None for home in homes)
 
 
-def is_name_for_others(hostname: str) -> bool:
-    """Return whether a server on the internet may call itself so; whether DNS knows the name is not asked."""
+def is_public_hostname(hostname: str) -> bool:
+    """True if `hostname` has the form of a public DNS name. DNS is not queried."""
     name = canonical_domain(hostname)
     return "." in name and not name.endswith((".localdomain", ".localhost", ".local"))
 
 
 def _leads_back(config: Config, destination: Destination) -> str:
-    """Return which node of this cluster `destination` is; "" if it is none that the settings know of."""
+    """Describe the node of this cluster that `destination` points to, or return "" if there is no such node."""
     if not destination.host:
         return ""
     listeners = [parse_listener(text).address for text in config.smtp.listen]
@@ -243,13 +243,13 @@ def _is_wildcard(host: str) -> bool:
         return False
 
 
-def _marks(config: Config) -> Iterator[str]:
-    """A secret counts byte by byte: what an editor adds unseen makes it another."""
+def _invisible_in_secret(config: Config) -> Iterator[str]:
+    """Warn if an editor added a byte order mark or white space to the secret, which makes it a different secret."""
     path = config.cluster.secret_file
     try:
         secret = Path(path).read_bytes() if path else b""
     except OSError:
-        return  # told by who needs it
+        return  # `read_secret` reports this
     if secret.startswith((b"\xef\xbb\xbf", b"\xff\xfe", b"\xfe\xff")):
         what = "begins with a byte order mark"
     elif secret.removesuffix(b"\n").removesuffix(b"\r") != secret.strip():
@@ -258,5 +258,5 @@ def _marks(config: Config) -> Iterator[str]:
         return
     yield (
         f"cluster.secret_file {path} {what}, which is part of the secret: nodes whose file lacks it are refused; "
-        "give every node the same file, best a new one of `openssl rand -hex 32`"
+        "give every node the same file, preferably a new one from `openssl rand -hex 32`"
     )

@@ -1,7 +1,8 @@
-"""The certificates of `[tls]` while a node runs: read again by SIGHUP, and once a minute, for renewal tools forget it.
+"""The `[tls]` certificates of a running node.
 
-What cannot be used changes nothing: clients are shown what they were shown before, and the problem appears in the
-log, the metrics and `smtpraft check cert`.
+They are reloaded on SIGHUP, and also once a minute, because renewal tools often send no signal. If the files are
+invalid, the node keeps its previous certificates and reports the problem in the log, the metrics and `smtpraft check
+cert`.
 """
 
 from __future__ import annotations
@@ -19,32 +20,34 @@ from smtpraft.tls.certificates import Certificates, doubts, read_certificates
 
 log = logging.getLogger(__name__)
 
-LOOK_S: Final = 60.0
-FACTS_BYTES_MAX: Final = 8 * 1024  # nodes exchange small answers only
-NAMES_MAX: Final = 10  # of one certificate, in an answer
+CHECK_INTERVAL_S: Final = 60.0
+FACTS_BYTES_MAX: Final = 8 * 1024  # responses between nodes must be small
+NAMES_MAX: Final = 10  # names reported per certificate
 PROBLEM_MAX: Final = 1000
-AGAIN_S: Final = 5.0  # the certificate and its key are replaced one after the other
+RETRY_S: Final = 5.0  # the certificate and its key are replaced one after the other
 
 
-class ShownCertificates:
-    """What clients of this node are shown."""
+class ServerCertificates:
+    """The certificates that this node presents to SMTP clients."""
 
-    def __init__(self, settings: TlsSettings, now: Certificates | None) -> None:
+    def __init__(self, settings: TlsSettings, current: Certificates | None) -> None:
         self._settings = settings
-        self._reading = asyncio.Lock()  # or an older reading could replace a newer one
-        self.now = now
+        self._reading = asyncio.Lock()  # prevents a slow read from overwriting a newer result
+        self.current = current
         self.problem = ""
-        """Why the files cannot be used as they are."""
+        """The error from the last attempt to read the files, or "" if it succeeded."""
 
     def name_for_people(self, hostname: str) -> str:
-        """Return the server name for mail programs; `hostname` is that of this node."""
-        return name_for_people([name for each in self.now.shown for name in each.names] if self.now else [], hostname)
+        """Return the server name that users should enter in their mail clients. `hostname` is this node's own name."""
+        return name_for_people(
+            [name for each in self.current.shown for name in each.names] if self.current else [], hostname
+        )
 
     def facts(self) -> dict[str, object]:
-        """Return what other nodes and operators are told."""
+        """Return a size-limited summary of the certificates, for other nodes and the admin API."""
         room = FACTS_BYTES_MAX - len(self.problem[:PROBLEM_MAX].encode())
-        told = []
-        for each in self.now.shown if self.now is not None else ():
+        summaries = []
+        for each in self.current.shown if self.current is not None else ():
             names = sorted({name.lower() for name in each.names})
             fact = {
                 "names": names[:NAMES_MAX],
@@ -58,42 +61,42 @@ class ShownCertificates:
             room -= len(repr(fact).encode())
             if room < 0:
                 break
-            told.append(fact)
-        return {"certificates": told, "problem": self.problem[:PROBLEM_MAX]}
+            summaries.append(fact)
+        return {"certificates": summaries, "problem": self.problem[:PROBLEM_MAX]}
 
     async def reread(self, settings: TlsSettings) -> None:
-        """Take the files that `settings` name. They are read on a thread.
+        """Load the files that `settings` names, on a thread, and make them current.
 
         Raises:
-            ConfigError: they cannot be used; nothing has changed.
+            ConfigError: the files are invalid; the previous certificates stay in use.
         """
         async with self._reading:
-            self._take(settings, await asyncio.to_thread(self._read, settings))
+            self._install(settings, await asyncio.to_thread(self._read, settings))
 
-    async def keep(self, changed: Callable[[], None]) -> None:
-        """Look at the files now and then, for ever; `changed` is called when clients are to be shown others."""
+    async def watch(self, changed: Callable[[], None]) -> None:
+        """Re-read the files periodically until cancelled. Calls `changed` when the certificates have changed."""
         while True:
-            await asyncio.sleep(AGAIN_S if self.problem else LOOK_S)
+            await asyncio.sleep(RETRY_S if self.problem else CHECK_INTERVAL_S)
             async with self._reading:
-                before, problem = self.now, self.problem
+                before, problem = self.current, self.problem
                 try:
-                    self._take(self._settings, await asyncio.to_thread(self._read, self._settings))
+                    self._install(self._settings, await asyncio.to_thread(self._read, self._settings))
                 except ConfigError:
                     if self.problem != problem:
-                        log.error("clients are shown the certificates of before: %s", self.problem)
-            if self.now != before:
+                        log.error("still using the previous certificates: %s", self.problem)
+            if self.current != before:
                 changed()
 
     def _read(self, settings: TlsSettings) -> Certificates | None:
         try:
-            return read_certificates(settings, known=self.now)
+            return read_certificates(settings, known=self.current)
         except ConfigError as error:
             self.problem = "; ".join(error.problems)
             raise
 
-    def _take(self, settings: TlsSettings, found: Certificates | None) -> None:
-        if found != self.now and found is not None:
+    def _install(self, settings: TlsSettings, found: Certificates | None) -> None:
+        if found != self.current and found is not None:
             log.info("certificates changed fingerprints=%s", ",".join(each.fingerprint[:16] for each in found.shown))
             for doubt in doubts(found, time.time()):
                 log.warning("%s", doubt)
-        self._settings, self.now, self.problem = settings, found, ""
+        self._settings, self.current, self.problem = settings, found, ""

@@ -1,8 +1,7 @@
-"""Full garbage collections: only while this node leads nobody.
+"""Runs full garbage collections only while the node is not leading other nodes.
 
-Python frees what is dropped at once, but for objects that refer to each other. To find those it goes through every
-object of the process, with the interpreter held: a fifth of a second with a long queue in memory, which is longer than
-an election timeout. Young objects are still looked at all the time; nearly nothing is found later than that.
+A full collection visits every object while it holds the GIL. With a long queue in memory that takes 0.2 s, longer than
+an election timeout. Reference counting and the young generations keep working as normal, and free nearly everything.
 """
 
 from __future__ import annotations
@@ -17,25 +16,25 @@ from typing import Final
 log = logging.getLogger(__name__)
 
 NEVER: Final = (1 << 31) - 1
-LOOK_S: Final = 60.0
+CHECK_INTERVAL_S: Final = 60.0
 EVERY_S: Final = 3600.0
 WHILE_LEADING_S: Final = 24 * 3600.0
-"""A node that has led for so long hands over before it collects."""
+"""A leader that has not collected for this long transfers its leadership and then collects."""
 
 
-def begin() -> None:
-    """Leave what is here now out of later collections, and let full ones happen only when they are asked for."""
+def disable_full_collections() -> None:
+    """Turn off automatic full collections, and exclude all existing objects from later ones."""
     gc.collect()
     gc.freeze()
     young, middle, _ = gc.get_threshold()
     gc.set_threshold(young, middle, NEVER)
 
 
-async def collect_now_and_then(leads_others: Callable[[], bool], hand_over: Callable[[], Awaitable[object]]) -> None:
-    """Collect about once an hour, for ever. `hand_over` makes another node lead, or raises nothing if none can."""
+async def collect_periodically(leads_others: Callable[[], bool], hand_over: Callable[[], Awaitable[object]]) -> None:
+    """Collect about once an hour until cancelled. `hand_over` tries to transfer leadership and must not raise."""
     last = time.monotonic()
     while True:
-        await asyncio.sleep(LOOK_S)
+        await asyncio.sleep(CHECK_INTERVAL_S)
         since_s = time.monotonic() - last
         if since_s < EVERY_S:
             continue

@@ -1,4 +1,4 @@
-"""Which event loop `node.loop` names."""
+"""Selects the event loop implementation for the node and its workers, according to `node.loop`."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from smtpraft.config import ConfigError
 
 
 def loop_factory(name: str) -> Callable[[], asyncio.AbstractEventLoop]:
-    """Return what makes a loop of this name.
+    """Return the factory of the event loop `name`: "uvloop" or "asyncio".
 
     Raises:
-        ConfigError: it is not installed.
+        ConfigError: uvloop is not installed.
     """
     if name == "asyncio":
         return asyncio.new_event_loop

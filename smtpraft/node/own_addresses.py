@@ -1,4 +1,4 @@
-"""Which names and addresses in DNS lead to a node of this cluster: mail that would come back is not sent there."""
+"""Recognises the host names and IP addresses of this cluster, so that MX delivery does not create a mail loop."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from smtpraft.config import SmtpSettings, parse_listener
 SMTP_PORT: Final = 25
 
 
-class Ourselves:
-    """`Ourselves(...)(name or address)` is true for one of ours."""
+class OwnAddresses:
+    """A predicate that is true for the host names and IP addresses of this cluster's nodes."""
 
     def __init__(
         self,
@@ -23,7 +23,7 @@ class Ourselves:
         names: Callable[[], Iterable[str]] = tuple,
         addresses: Callable[[], Collection[str]] = tuple,
     ) -> None:
-        """`names` returns those that the nodes greet with, `addresses` those at which they are reached."""
+        """`names` returns the nodes' SMTP host names, and `addresses` returns their cluster addresses."""
         self._name = settings.hostname.lower()
         self._names = names
         self._addresses = addresses
@@ -31,20 +31,20 @@ class Ourselves:
         self._listening = {address.host for address in listening if address.port == SMTP_PORT}
         self._everywhere = bool(self._listening & {"0.0.0.0", "::"})  # noqa: S104 - only compared
 
-    def __call__(self, place: str) -> bool:
-        """Return whether mail that is sent to `place` comes to this cluster."""
+    def __call__(self, host: str) -> bool:
+        """True if mail that is sent to `host`, a name or an IP address, would arrive at this cluster."""
         try:
-            address = ipaddress.ip_address(place)
+            address = ipaddress.ip_address(host)
         except ValueError:
-            # Many servers call themselves `localhost`, and are not us.
-            return "." in place and place.lower() in {self._name, *map(str.lower, self._names())}
-        if place in self._listening or (self._everywhere and _is_of_this_machine(address)):
+            # A name without a dot does not count: many unrelated servers call themselves `localhost`.
+            return "." in host and host.lower() in {self._name, *map(str.lower, self._names())}
+        if host in self._listening or (self._everywhere and _is_of_this_machine(address)):
             return True
-        return not address.is_loopback and place in self._addresses()
+        return not address.is_loopback and host in self._addresses()
 
 
 def _is_of_this_machine(address: ipaddress.IPv4Address | ipaddress.IPv6Address) -> bool:
-    """Return whether one of our interfaces has it: nothing else can be bound. No packet leaves."""
+    """True if a local interface has `address`. This is tested by binding to it, which sends no packet."""
     family = socket.AF_INET if address.version == 4 else socket.AF_INET6
     with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
         probe.bind((str(address), 0))

@@ -1,7 +1,7 @@
-"""Looked at before a node starts: its clock, its disk, and the certificate authorities that it trusts.
+"""Checks before a node starts: its clock, the speed of its disk, and its trusted certificate authorities.
 
-The clock dates what people read: trace lines, notifications, the log. The disk decides whether a leader can be kept: if
-a sync takes longer than the election timeout, the others elect a new one before the old one has written a line.
+The clock dates `Received:` lines, notifications and log lines. If a disk sync takes longer than the election timeout,
+no leader can last: the followers start a new election before it has written an entry.
 """
 
 from __future__ import annotations
@@ -20,15 +20,15 @@ from smtpraft.delivery.tls.client import has_trusted_roots
 from smtpraft.delivery.tls.demand import Check
 
 CLOCK_MIN: Final = dt.datetime(2026, 1, 1, tzinfo=dt.UTC).timestamp()
-"""No release is older."""
-CLOCK_BACK_S: Final = 86_400.0  # summer time, a leap second, a drifting clock that is set: none goes back by a day
+"""A clock that is earlier than this is certainly wrong: no release is that old."""
+CLOCK_BACK_S: Final = 86_400.0  # no normal clock correction goes back by a whole day
 SYNCS: Final = 5
 SYNC_BYTES: Final = 4096
-SLOW_FRACTION: Final = 0.1  # of the election timeout: heartbeats and votes wait behind syncs now and then
+SLOW_FRACTION: Final = 0.1  # of the election timeout; heartbeats and votes sometimes wait for a sync
 
 
 def clock_problem(now: float) -> str | None:
-    """Return why this clock cannot be right, or None. `now`: seconds since 1970."""
+    """Return an error message if `now` (Unix time) is impossibly early, otherwise None."""
     if now >= CLOCK_MIN:
         return None
     return (
@@ -37,10 +37,10 @@ def clock_problem(now: float) -> str | None:
     )
 
 
-def clock_doubt(data_dir: Path, now: float) -> str | None:
-    """Return what deserves a look, or None: files of the log that were written later than `now`.
+def clock_warning(data_dir: Path, now: float) -> str | None:
+    """Return a warning if log files were modified more than a day after `now`, otherwise None.
 
-    One of the two times is wrong, and nobody can say which. No mail is retried or returned by either.
+    This is not an error: either time may be the wrong one, and retries and expiry do not depend on the wall clock.
     """
     newest = max(_written_at(data_dir), default=0.0)
     if newest - now <= CLOCK_BACK_S:
@@ -62,7 +62,7 @@ def _date(seconds: float) -> str:
     return dt.datetime.fromtimestamp(seconds, dt.UTC).strftime("%Y-%m-%d %H:%M")
 
 
-def trust_doubt(settings: DeliverySettings) -> str | None:
+def trust_warning(settings: DeliverySettings) -> str | None:
     """Return a warning if a route needs certificate authorities and this machine trusts none; else None."""
     try:
         destinations = Routes(settings.routes).destinations
@@ -82,7 +82,7 @@ def trust_doubt(settings: DeliverySettings) -> str | None:
 
 
 def measure_syncs_s(data_dir: Path, sync: Callable[[int], None] = os.fdatasync) -> list[float]:
-    """Return how long some small synced writes take where the log is, shortest first. Blocks for as long.
+    """Time a few small synced writes in `data_dir`, and return the durations in ascending order. This call blocks.
 
     Raises:
         OSError: the directory cannot be written to.
@@ -91,7 +91,7 @@ def measure_syncs_s(data_dir: Path, sync: Callable[[int], None] = os.fdatasync) 
     fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     try:
         os.write(fd, bytes(SYNCS * SYNC_BYTES))
-        sync(fd)  # the file's length is written once: the log's files have theirs beforehand too
+        sync(fd)  # sync the size first, as log segments are preallocated too
         took = []
         for number in range(SYNCS):
             began = time.monotonic()
@@ -104,19 +104,19 @@ def measure_syncs_s(data_dir: Path, sync: Callable[[int], None] = os.fdatasync) 
     return sorted(took)
 
 
-def judge_disk(took_s: list[float], election_timeout_ms: int) -> tuple[str | None, str | None]:
-    """Return (why the node must not start, what deserves a look); each None if there is nothing to say."""
-    best_ms, usual_ms = took_s[0] * 1000, took_s[len(took_s) // 2] * 1000
+def check_disk(took_s: list[float], election_timeout_ms: int) -> tuple[str | None, str | None]:
+    """Return (error, warning) for the sorted sync times `took_s`; either may be None. An error prevents the start."""
+    best_ms, median_ms = took_s[0] * 1000, took_s[len(took_s) // 2] * 1000
     if best_ms > election_timeout_ms:
         wanted = _round_up(best_ms * 10)
         return (
             f"cluster.election_timeout_ms = {election_timeout_ms}: a synced write takes {best_ms:.0f} ms or more here, "
             f"so no leader could last; use a faster disk, or set {wanted} on all nodes (and lease_ms above twice that)"
         ), None
-    if usual_ms > election_timeout_ms * SLOW_FRACTION:
+    if median_ms > election_timeout_ms * SLOW_FRACTION:
         return None, (
-            f"a synced write takes {usual_ms:.0f} ms here, and cluster.election_timeout_ms is {election_timeout_ms}: "
-            f"expect elections without need; {_round_up(usual_ms * 10)} on all nodes is safer"
+            f"a synced write takes {median_ms:.0f} ms here, and cluster.election_timeout_ms is {election_timeout_ms}: "
+            f"expect needless elections; {_round_up(median_ms * 10)} on all nodes is safer"
         )
     return None, None
 

@@ -1,7 +1,7 @@
-"""SIGHUP: the settings are read again, what can change in a running node does, and the rest is said.
+"""Reloading the configuration on SIGHUP: compares the old with the new settings, and runs one reload at a time.
 
-A file that cannot be used changes nothing. What has begun ends as it began: a session keeps the settings that it was
-greeted under. Files are read and checked on a thread, one reload at a time.
+Settings marked `RELOADABLE` take effect, and changes to the others are logged as needing a restart. An invalid file
+changes nothing. An open SMTP session keeps the settings that it started with.
 """
 
 from __future__ import annotations
@@ -20,7 +20,11 @@ log = logging.getLogger("smtpraft.cli.reload")
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """What is different in a configuration, by name, and the one that is in force once the live part is taken over."""
+    """The difference between two configurations.
+
+    `live` names the changed settings that are reloadable, and `waiting` those that need a restart. `merged` is the
+    running configuration with the `live` changes applied.
+    """
 
     live: tuple[str, ...]
     waiting: tuple[str, ...]
@@ -56,11 +60,11 @@ class Reloads:
         return self._wanted.is_set()
 
     def request(self) -> None:
-        """Have a reload begin after this call."""
+        """Request a reload that starts after this call."""
         self._wanted.set()
 
     async def serve(self, reload: Callable[[], Awaitable[None]]) -> None:
-        """Run for ever."""
+        """Call `reload` whenever one is requested, until cancelled."""
         while True:
             await self._wanted.wait()
             self._wanted.clear()

@@ -1,4 +1,4 @@
-"""`smtpraft serve`: everything before the event loop runs and after it has ended."""
+"""`smtpraft serve`: loads the configuration, sets up the process, and runs the `Daemon` on an event loop."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ import os
 import resource
 import sys
 import time
+from argparse import Namespace
 from typing import Final
 
 from msgspec import structs
@@ -20,30 +21,30 @@ from smtpraft.cluster.base.threads import started_pool
 from smtpraft.config import Config, ConfigError
 from smtpraft.dkim.keys import read_keys
 from smtpraft.node import compiled_parts, logs, preflight
-from smtpraft.node.configuration import load_or_fail, read_secrets
 from smtpraft.node.daemon import Daemon
 from smtpraft.node.loops import loop_factory
-from smtpraft.node.settings import JOIN_VARIABLE, load
+from smtpraft.node.settings import JOIN_VARIABLE, load, load_or_fail, read_secrets
 from smtpraft.node.systemd import ServiceManager, inherited_sockets
 from smtpraft.sandbox import ForkServer
 from smtpraft.tls.certificates import doubts, read_certificates
 
 log = logging.getLogger("smtpraft.cli.serve")
 
-THREADS: Final = min(32, (os.cpu_count() or 1) + 4)  # for what blocks now and then: names to look up, certificates
+THREADS: Final = min(32, (os.cpu_count() or 1) + 4)  # for occasional blocking work: name lookups, certificates
 SWITCH_INTERVAL_S: Final = 0.0002
 OPEN_FILES_WANTED: Final = 65_536
-OPEN_FILES_KEPT: Final = 64  # for the log, the queue, the other nodes
+OPEN_FILES_KEPT: Final = 64  # reserved for the log, the queue and peer connections
 
 
-def serve(path: str | None, join: str | None = None) -> int:
-    """Run a node until it is told to stop; return the exit status. `join` takes the place of `cluster.join`.
+def serve(arguments: Namespace) -> int:
+    """Run a node until it receives a stop signal; return the exit status. `--join` overrides `cluster.join`.
 
     Raises:
-        CommandError: it cannot start: CONFIG for what an operator must change, UNAVAILABLE for what others hold.
+        CommandError: the node cannot start. The status is CONFIG for a bad setting, UNAVAILABLE for a busy resource.
     """
     if not __debug__:
         raise CommandError(Exit.CONFIG, "python -O removes the assertions that guard the queue: start without -O")
+    path, join = arguments.config, arguments.join
     forks = ForkServer()
     forks.fork_early()
     override = {} if join is None else {JOIN_VARIABLE: json.dumps(join.split(","))}
@@ -77,9 +78,9 @@ def serve(path: str | None, join: str | None = None) -> int:
         )
     for warning in (*loaded.warnings, *warnings, *doubts(certificates, time.time())):
         log.warning("%s", warning)
-    if (doubt := preflight.trust_doubt(loaded.config.delivery)) is not None:
-        log.warning("%s", doubt)
-    config = _with_files_for_all(loaded.config)
+    if (untrusted := preflight.trust_warning(loaded.config.delivery)) is not None:
+        log.warning("%s", untrusted)
+    config = _limit_connections(loaded.config)
     if config is not loaded.config:
         log.warning(
             "smtp.max_connections is %d, and this process may open %d files: it takes %d connections at a time. Raise "
@@ -101,7 +102,7 @@ def serve(path: str | None, join: str | None = None) -> int:
                     keys=keys,
                     certificates=certificates,
                     forks=forks,
-                    reread=lambda: _with_files_for_all(load(path, os.environ | override).config),
+                    reread=lambda: _limit_connections(load(path, os.environ | override).config),
                 ).run()
             )
     except CommandError as error:
@@ -113,8 +114,8 @@ def serve(path: str | None, join: str | None = None) -> int:
         return Exit.SOFTWARE
 
 
-def _with_files_for_all(config: Config) -> Config:
-    """Return `config`, with fewer connections of clients if they could leave no file descriptors for anything else."""
+def _limit_connections(config: Config) -> Config:
+    """Return `config` with `smtp.max_connections` lowered, if necessary, to fit the limit on open files."""
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft == resource.RLIM_INFINITY:
         return config
@@ -125,7 +126,7 @@ def _with_files_for_all(config: Config) -> Config:
 
 
 def _raise_open_files() -> None:
-    """A connection is a file: use as many as the system allows without asking an administrator."""
+    """Raise the soft limit on open files towards the hard limit, because each connection needs a descriptor."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = OPEN_FILES_WANTED if hard == resource.RLIM_INFINITY else min(OPEN_FILES_WANTED, hard)
     if soft != resource.RLIM_INFINITY and soft < wanted:

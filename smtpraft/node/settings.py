@@ -1,26 +1,31 @@
-"""Read the settings: environment over file over default, and say where each value came from.
+"""Loads and validates the configuration, and records the source of each value.
 
-Order of precedence: environment (`SMTPRAFT_CLUSTER__ELECTION_TIMEOUT_MS=…`), file, default. Strict: an unknown key is
-an error that names it, its file and its line. Everything that is wrong is told at once: the default stands in for what
-cannot be read, so that the rules see all the rest.
+The environment (`SMTPRAFT_CLUSTER__ELECTION_TIMEOUT_MS=…`) overrides the file, which overrides the defaults. An unknown
+key is an error, reported with its file and line. All errors are reported at once: an unreadable value is replaced by
+its default, so that the other settings can still be checked.
 """
 
 from __future__ import annotations
 
+import dataclasses
 import difflib
 import json
 import os
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Final
 
 import msgspec
 
+from smtpraft.admin.token import read_token
 from smtpraft.client.document import read_document
+from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.local_node import unit_variables
 from smtpraft.cluster.base.addresses import Peer, parse_advertise, parse_listen, parse_peer, parse_peers
-from smtpraft.cluster.network.secret import check_secret_policy
+from smtpraft.cluster.base.settings import NodeOptions, derive_cluster_id
+from smtpraft.cluster.network.secret import check_secret_policy, read_secret
 from smtpraft.config import (
     SECTIONS,
     SETTINGS,
@@ -38,7 +43,7 @@ from smtpraft.mail.mailbox import canonical_domain
 from smtpraft.node import advice
 from smtpraft.node.values import Mistakes, shown, value_of
 from smtpraft.smtp.command import AddressError, parse_path
-from smtpraft.types import NodeId
+from smtpraft.types import NodeId, parse_node_id
 
 ENVIRONMENT_PREFIX: Final = "SMTPRAFT_"
 ENVIRONMENT_FILE: Final = "SMTPRAFT_CONFIG"
@@ -48,7 +53,7 @@ JOIN_VARIABLE: Final = "SMTPRAFT_CLUSTER__JOIN"
 
 @dataclass(frozen=True, slots=True)
 class Loaded:
-    """A configuration. `sources["smtp.listen"]` is `default`, `FILE:LINE` or a variable's name."""
+    """A loaded configuration. `sources` maps each setting's name to "default", `FILE:LINE` or a variable's name."""
 
     config: Config
     path: str | None
@@ -57,12 +62,13 @@ class Loaded:
 
 
 def load(path: str | None = None, environ: Mapping[str, str] | None = None, *, as_unit: bool = False) -> Loaded:
-    """Read the file at `path` (or the one `SMTPRAFT_CONFIG` names, or none), lay the environment over it and check all.
+    """Load and validate the file at `path` (default: `SMTPRAFT_CONFIG`, or no file) and the environment.
 
-    `as_unit`: for a command that somebody types, with what `smtpraft@.service` sets beside its file.
+    With `as_unit`, also apply the variables that `smtpraft@.service` would set, so that a command in a shell sees the
+    same settings as the running node.
 
     Raises:
-        ConfigError: with everything that is wrong, one line each.
+        ConfigError: the configuration is invalid; it lists every problem.
     """
     loaded, problems = examine(path, environ, as_unit=as_unit)
     if problems:
@@ -73,9 +79,9 @@ def load(path: str | None = None, environ: Mapping[str, str] | None = None, *, a
 def examine(
     path: str | None = None, environ: Mapping[str, str] | None = None, *, as_unit: bool = False
 ) -> tuple[Loaded, list[str]]:
-    """As `load`, but return what is wrong; the settings then have the default where a value cannot be read."""
+    """Like `load`, but return the problems instead of raising. Unreadable values are replaced by their defaults."""
     environ = os.environ if environ is None else environ
-    given = _Given()
+    given = _RawSettings()
     if path == "":
         given.warnings.append("--config names no file (a variable that is not set?); the defaults and variables hold")
     path = path or environ.get(ENVIRONMENT_FILE) or None
@@ -89,13 +95,61 @@ def examine(
     config = msgspec.convert(given.tree, Config)
     rules = [*find_problems(config), *_part_problems(config)]
     problems = given.problems + [_with_source(rule, given.sources) for rule in rules if not given.blames(rule)]
-    if not problems:  # with defaults in the place of what is wrong, some of it would be false
+    if not problems:  # warnings about substituted defaults would be misleading
         given.warnings += [*find_warnings(config), *advice.advise(config)]
     return Loaded(config, path, given.sources, tuple(given.warnings)), problems
 
 
-class _Given:
-    """What a file and the environment say, as far as it can be read."""
+def load_or_fail(path: str | None, override: Mapping[str, str] | None = None, *, as_unit: bool = False) -> Loaded:
+    """Like `load`, for a command. The variables in `override` take precedence over the environment.
+
+    Raises:
+        CommandError: CONFIG, with one line for each problem.
+    """
+    try:
+        return load(path, os.environ | dict(override or {}), as_unit=as_unit)
+    except ConfigError as error:
+        raise CommandError(Exit.CONFIG, *error.problems) from None
+
+
+def read_secrets(config: Config) -> tuple[bytes | None, bytes]:
+    """Return the cluster secret (None if not configured) and the admin token (empty if not configured).
+
+    Raises:
+        ConfigError: a configured file cannot be used.
+    """
+    secret = read_secret(config.cluster.secret_file) if config.cluster.secret_file else None
+    token = read_token(config.admin.token_file) if config.admin.token_file else b""
+    return secret, token
+
+
+def node_options(config: Config, secret: bytes | None) -> NodeOptions:
+    """Return the `NodeOptions` for `config`. Settings of `[cluster]` are copied to the options of the same name.
+
+    Raises:
+        ConfigError: an address or id cannot be used.
+    """
+    cluster = config.cluster
+    node_id = parse_node_id(config.node.id)
+    others = parse_peers(cluster.peers, node_id)
+    shared = {field.name for field in dataclasses.fields(NodeOptions)} & set(cluster.__struct_fields__)
+    given = {name: getattr(cluster, name) for name in shared - {"listen", "advertise", "peers", "join"}}
+    return NodeOptions(
+        node_id=node_id,
+        data_dir=str(Path(config.node.data_dir).resolve()),
+        cluster_id=derive_cluster_id(cluster.name, [node_id, *(peer.id for peer in others)]),
+        cluster_name=cluster.name,
+        listen=parse_listen(cluster.listen),
+        advertise=parse_advertise(cluster.advertise) if cluster.advertise else None,
+        peers=others,
+        join=tuple(parse_listen(text, "cluster.join") for text in cluster.join),
+        secret=secret,
+        **given,
+    )
+
+
+class _RawSettings:
+    """Collects the values from the file and the environment, with their sources, errors and warnings."""
 
     def __init__(self) -> None:
         self.tree: dict[str, dict[str, object]] = {section: {} for section in SECTIONS}
@@ -105,7 +159,7 @@ class _Given:
         self._wrong: set[str] = set()
 
     def read_file(self, path: str) -> None:
-        """Take in what the file at `path` sets."""
+        """Add the settings from the file at `path`."""
         text, document, problems = read_document(path)
         self.problems += problems
         if not problems and not any(document.values()):
@@ -124,10 +178,12 @@ class _Given:
                     if f"{section}.{key}" in SETTINGS:
                         self._set(f"{section}.{key}", value, where)
                     else:
-                        self.problems.append(f"{where}: unknown setting `{key}` in [{section}]{_home(key, section)}")
+                        self.problems.append(
+                            f"{where}: unknown setting `{key}` in [{section}]{_section_hint(key, section)}"
+                        )
 
     def differences(self, unit: Mapping[str, str]) -> Iterator[str]:
-        """Yield what the file sets otherwise than the unit, which counts more."""
+        """Yield a warning for each `[node]` setting in the file that the systemd unit overrides."""
         for variable, value in unit.items():
             section, _, key = variable.removeprefix(ENVIRONMENT_PREFIX).lower().partition("__")
             if (written := self.tree[section].get(key, value)) != value and section == "node":
@@ -137,95 +193,95 @@ class _Given:
                 )
 
     def read_environment(self, environ: Mapping[str, str], source: str = "") -> None:
-        """Take in the variables that are settings; `source` is where they come from, if not by their names."""
+        """Add the settings from environment variables. `source`, if given, is recorded in place of their names."""
         for name in sorted(environ):
-            # One underscore is not ours: Kubernetes sets SMTPRAFT_SERVICE_HOST and the like in every pod.
+            # Settings have a double underscore. Kubernetes sets SMTPRAFT_SERVICE_HOST and the like in every pod.
             if not name.startswith(ENVIRONMENT_PREFIX) or "__" not in name:
                 continue
             section, _, key = name.removeprefix(ENVIRONMENT_PREFIX).lower().partition("__")
             if section not in SECTIONS:
                 self.problems.append(f"{name}: unknown section [{section}]{_nearest(section, SECTIONS)}")
             elif f"{section}.{key}" not in SETTINGS:
-                self.problems.append(f"{name}: unknown setting `{key}` in [{section}]{_home(key, section)}")
+                self.problems.append(f"{name}: unknown setting `{key}` in [{section}]{_section_hint(key, section)}")
             else:
                 self._set(f"{section}.{key}", environ[name], source or name)
 
     def _set(self, name: str, given: object, where: str) -> None:
-        """Set `name` to what `given` means; `where` it stands."""
-        self._wrong.discard(name)  # a variable takes the place of what the file says
+        """Parse `given` as the value of the setting `name`; `where` is its source."""
+        self._wrong.discard(name)  # a variable replaces a bad value in the file
         section, _, key = name.partition(".")
         try:
             value = value_of(name, given, SETTINGS[name].kind)
         except Mistakes as error:
             for text in error.texts:
-                self._complain(name, text, where)
+                self._reject(name, text, where)
             if not error.rest:
                 return
             self._wrong.discard(name)
-            value = error.rest  # the rules see the others
+            value = error.rest  # validate the remaining elements
         except ValueError as error:
-            self._complain(name, str(error), where)
+            self._reject(name, str(error), where)
             return
         if isinstance(value, str):
-            said, wrong = advice.odd_text(name, value)
+            message, wrong = advice.odd_text(name, value)
             if wrong:
-                self._complain(name, f"{shown(value)}: {said}", where)
+                self._reject(name, f"{shown(value)}: {message}", where)
                 return
-            if said:
-                self.warnings.append(f"{where}: {name} = {shown(value)}: {said}")
+            if message:
+                self.warnings.append(f"{where}: {name} = {shown(value)}: {message}")
         self.tree[section][key] = value
         self.sources[name] = where
 
-    def _complain(self, name: str, text: str, where: str) -> None:
+    def _reject(self, name: str, text: str, where: str) -> None:
         section, _, key = name.partition(".")
         self.tree[section].pop(key, None)
         self._wrong.add(name)
-        said = f"{name}{'' if text.startswith('[') else ': '}{text}"
-        self.problems.append(f"{where}: {text if where.startswith(ENVIRONMENT_PREFIX) else said}")
+        message = f"{name}{'' if text.startswith('[') else ': '}{text}"
+        self.problems.append(f"{where}: {text if where.startswith(ENVIRONMENT_PREFIX) else message}")
 
     def blames(self, text: str) -> bool:
-        """True if `text` is about a setting that could not be read, for which its default stands in."""
+        """True if the error `text` mentions a setting whose value was unreadable and was replaced by the default."""
         return any(re.search(rf"\b{re.escape(name.partition('.')[2])}\b", text) for name in self._wrong)
 
 
 def _unknown_section(section: str, content: object) -> str:
-    if not isinstance(content, dict) and (homes := _homes(section)):
-        return f"unknown section [{section}]: the setting `{section}` belongs below {' or '.join(homes)}"
+    if not isinstance(content, dict) and (sections := _sections_with(section)):
+        return f"unknown section [{section}]: the setting `{section}` belongs below {' or '.join(sections)}"
     return f"unknown section [{section}]{_nearest(section, SECTIONS)}"
 
 
-def _home(key: str, section: str) -> str:
-    """Say where a setting belongs that `section` has not."""
-    if homes := _homes(key.lower().replace("-", "_")):
-        return f" (it belongs below {' or '.join(homes)})"
+def _section_hint(key: str, section: str) -> str:
+    """Return a hint for a key that `section` does not have: the right section, or a similar key."""
+    if sections := _sections_with(key.lower().replace("-", "_")):
+        return f" (it belongs below {' or '.join(sections)})"
     return _nearest(key, SECTIONS[section].__struct_fields__)
 
 
-def _homes(key: str) -> list[str]:
+def _sections_with(key: str) -> list[str]:
     return [f"[{section}]" for section, kind in SECTIONS.items() if key in kind.__struct_fields__]
 
 
 def _part_problems(config: Config) -> Iterator[str]:
-    """Yield what the parts themselves find wrong with their addresses and routes."""
+    """Yield the errors that other packages' parsers find in addresses, routes and keys."""
     yield from _member_problems(config)
     routes = config.delivery.routes
-    wrong = [problem for route in routes for problem in _told(Routes, [route])]
-    yield from (f"delivery.routes: {problem}" for problem in wrong or _told(Routes, routes))
+    wrong = [problem for route in routes for problem in _errors_of(Routes, [route])]
+    yield from (f"delivery.routes: {problem}" for problem in wrong or _errors_of(Routes, routes))
     if not wrong:
         yield from _bare_ports(config)
     yield from _listen_problems(config)
     yield from _address_problems(config)
-    yield from _told(parse_users, config.auth.users)
+    yield from _errors_of(parse_users, config.auth.users)
     yield from _dkim_problems(config)
     for pair in config.tls.more:
         for path in (pair.cert_file, pair.key_file):
-            said, is_error = advice.odd_text("tls.more", path)
+            message, is_error = advice.odd_text("tls.more", path)
             if is_error:
-                yield f"tls.more: {shown(path)}: {said}"
+                yield f"tls.more: {shown(path)}: {message}"
 
 
 def _bare_ports(config: Config) -> Iterator[str]:
-    """Yield ports in the place of a host: the C library takes 2600 for the address 0.0.10.40."""
+    """Yield an error for each host that is only a number: the C library would read 2600 as the address 0.0.10.40."""
     for destination in Routes(config.delivery.routes).destinations:
         if destination.host.isdigit():
             url = f"{destination.transport.value}://"
@@ -234,16 +290,16 @@ def _bare_ports(config: Config) -> Iterator[str]:
         for text in texts:
             host, colon, port = text.rpartition("=")[2].partition(":")
             if colon and host.isdigit():
-                yield f"{setting}: {text!r}: {host} is no host; write an address, as in 127.0.0.1:{port}"
+                yield f"{setting}: {text!r}: {host} is not a host; write an address, as in 127.0.0.1:{port}"
 
 
 def _member_problems(config: Config) -> Iterator[str]:
-    """Yield what is wrong with this node's address and those of the others, each by itself first."""
+    """Yield the errors in the cluster addresses. Conflicts between them are checked only if each one is valid."""
     cluster = config.cluster
-    wrong = [problem for entry in cluster.peers for problem in _told(parse_peer, entry)]
-    wrong += _told(parse_listen, cluster.listen)
-    wrong += [problem for entry in cluster.join for problem in _told(parse_listen, entry, "cluster.join")]
-    wrong += _told(parse_advertise, cluster.advertise) if cluster.advertise else []
+    wrong = [problem for entry in cluster.peers for problem in _errors_of(parse_peer, entry)]
+    wrong += _errors_of(parse_listen, cluster.listen)
+    wrong += [problem for entry in cluster.join for problem in _errors_of(parse_listen, entry, "cluster.join")]
+    wrong += _errors_of(parse_advertise, cluster.advertise) if cluster.advertise else []
     yield from wrong
     if wrong:
         return
@@ -260,8 +316,8 @@ def _member_problems(config: Config) -> Iterator[str]:
         yield str(error)
 
 
-def _told(check: Callable[..., object], *arguments: object) -> list[str]:
-    """Return what `check` finds wrong."""
+def _errors_of(check: Callable[..., object], *arguments: object) -> list[str]:
+    """Call `check`, and return its `ConfigError` message as a list, which is empty if it raises none."""
     try:
         check(*arguments)
     except ConfigError as error:
@@ -270,7 +326,7 @@ def _told(check: Callable[..., object], *arguments: object) -> list[str]:
 
 
 def _listen_problems(config: Config) -> Iterator[str]:
-    """Yield the listeners that cannot all be opened."""
+    """Yield an error for each listening address that is used twice."""
     wanted = [("smtp.listen", text) for text in config.smtp.listen] + [("admin.listen", config.admin.listen)]
     if config.cluster.peers or config.cluster.join or config.cluster.secret_file:
         wanted.insert(0, ("cluster.listen", config.cluster.listen))
@@ -279,14 +335,14 @@ def _listen_problems(config: Config) -> Iterator[str]:
         try:
             address = parse_listener(text).address
         except ValueError:
-            continue  # told by itself
+            continue  # reported by `find_problems`
         if address.port and address in taken:
             yield f"{setting}: {text!r} is also in {taken[address]}; each listener needs an address of its own"
         taken.setdefault(address, setting)
 
 
 def _address_problems(config: Config) -> Iterator[str]:
-    """Yield what is no mail address or domain."""
+    """Yield the errors in `smtp.postmaster` and `smtp.local_domains`."""
     postmaster = config.smtp.postmaster
     if postmaster:
         try:
@@ -298,7 +354,7 @@ def _address_problems(config: Config) -> Iterator[str]:
                 yield f"smtp.postmaster = {json.dumps(postmaster)}: write a whole address, postmaster@example.org"
     for domain in config.smtp.local_domains:
         if not _is_domain(domain):
-            yield f"smtp.local_domains: {domain!r} is no domain"
+            yield f"smtp.local_domains: {domain!r} is not a domain"
 
 
 def _is_domain(text: str) -> bool:
@@ -317,25 +373,25 @@ def _dkim_problems(config: Config) -> Iterator[str]:
         place = (canonical_domain(key.domain), key.selector.lower())
         if place in places:
             yield (
-                f"dkim.keys: {key.selector}._domainkey.{key.domain} is there twice; a second key needs a selector of "
+                f"dkim.keys: {key.selector}._domainkey.{key.domain} is listed twice; a second key needs a selector of "
                 "its own"
             )
         places.add(place)
 
 
 def key_name_problems(key: DkimKeySettings) -> Iterator[str]:
-    """Yield what is wrong with the names of a signing key; its file is read by who uses it."""
+    """Yield the errors in a DKIM key's domain, selector and file name. The file itself is not read."""
     if not _is_domain(key.domain) or key.domain.startswith("["):
-        yield f"dkim.keys: {key.domain!r} is no domain"
+        yield f"dkim.keys: {key.domain!r} is not a domain"
     if not re.fullmatch(r"[A-Za-z0-9_-]+(\.[A-Za-z0-9_-]+)*", key.selector):
-        yield f"dkim.keys: {key.selector!r} is no selector: write letters, digits and hyphens, as in s1"
-    said, wrong = advice.odd_text("dkim.keys", key.key_file)
+        yield f"dkim.keys: {key.selector!r} is not a selector: write letters, digits and hyphens, as in s1"
+    message, wrong = advice.odd_text("dkim.keys", key.key_file)
     if wrong or not key.key_file:
-        yield f"dkim.keys: key_file = {shown(key.key_file)}: {said or 'must name the file of a private key'}"
+        yield f"dkim.keys: key_file = {shown(key.key_file)}: {message or 'must name the file of a private key'}"
 
 
 def _line_of(text: str, section: str, key: str | None) -> str:
-    """Return `:line` of a section or of a key in it, or nothing when it is written in a way that this search misses."""
+    """Return `:LINE` for a section or one of its keys, or "" if this simple search does not find it."""
     current = None
     for number, line in enumerate(text.splitlines(), start=1):
         if header := re.match(r"\s*\[\s*([\w-]+)\s*]", line):

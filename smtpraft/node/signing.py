@@ -1,4 +1,4 @@
-"""What a node and its SMTP workers sign mail with: a signer that knows how delivery writes a message."""
+"""Builds the DKIM signer of a node or a worker. It signs a message in the form in which delivery will send it."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from smtpraft.dkim.signer import Signer
 
 
 def signer_of(keys: Sequence[DkimKey]) -> Signer:
-    """Return a signer with these keys."""
+    """Return a DKIM signer that uses `keys`."""
     return Signer(keys, as_it_leaves)
 
 
 def public_records(keys: Sequence[DkimKey]) -> dict[str, str]:
-    """Return the DNS records that make `keys` known, by their names."""
+    """Return the DNS TXT record of each key, by DNS name."""
     return {key.name: _record(key.pem) for key in keys}
 
 
@@ -26,5 +26,5 @@ def _record(pem: bytes) -> str:
 
 
 def as_it_leaves(blocks: Sequence[bytes]) -> Sequence[bytes]:
-    """Return a message as delivery writes it to a server that takes 8 bits: without `Bcc:`, no line too long."""
+    """Return a message as delivery sends it to an 8BITMIME server: without `Bcc:` and without overlong lines."""
     return MailText(blocks).make_form(eight_bit=True, smtputf8=True).blocks

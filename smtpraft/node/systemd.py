@@ -1,19 +1,19 @@
-"""What the service manager and this process tell each other: systemd's notifications, watchdog and sockets.
+"""systemd integration: status notifications, the watchdog, and socket activation.
 
-    READY=1                       the log is replayed and the listeners are open; a leader is not waited for, or the
-                                  nodes of a cluster that is started together would wait for each other
-    WATCHDOG=1                    from the event loop, at half of WATCHDOG_USEC: a loop that is stuck falls silent
-    RELOADING=1, MONOTONIC_USEC   SIGHUP came; READY=1 follows
-    EXTEND_TIMEOUT_USEC           a long log is being read: the loop runs, so give it time
-    STOPPING=1                    SIGTERM came
-    LISTEN_PID, LISTEN_FDS        sockets that are open already, from descriptor 3 on; LISTEN_FDNAMES names them
+    READY=1                       the log is replayed and the listeners are open; it does not wait for a leader, or
+                                  nodes that are started together would wait for each other
+    WATCHDOG=1                    sent by the event loop at half of WATCHDOG_USEC, so a stuck loop is detected
+    RELOADING=1, MONOTONIC_USEC   SIGHUP was received; READY=1 follows
+    EXTEND_TIMEOUT_USEC           the node is still starting, for example replaying a long log
+    STOPPING=1                    SIGTERM was received
+    LISTEN_PID, LISTEN_FDS        inherited sockets, from descriptor 3 on; LISTEN_FDNAMES names them
 
-Without a manager (no NOTIFY_SOCKET) all of it is silence. See sd_notify(3), sd_listen_fds(3) and
-sd_watchdog_enabled(3).
+Without NOTIFY_SOCKET, nothing is sent. See sd_notify(3), sd_listen_fds(3) and sd_watchdog_enabled(3).
 """
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import os
 import socket
@@ -32,55 +32,67 @@ START_EXTENSION_S: Final = 30.0
 
 
 class ServiceManager:
-    """The one that started us, if it listens. Nothing here blocks or raises once it is made: we can run without it."""
+    """Sends notifications to systemd, if it started this process. Sending never blocks or raises."""
 
     def __init__(self, environ: MutableMapping[str, str] | None = None) -> None:
         environ = os.environ if environ is None else environ
         self._address = _notify_address(environ.get("NOTIFY_SOCKET", ""))
         self._socket: socket.socket | None = None
-        self._told = ""
+        self._last_status = ""
         self.watchdog_interval_s = _watchdog_interval_s(environ) if self._address else 0.0
-        """How often `alive` is to be called; 0: nobody waits for it."""
+        """The interval at which `alive` must be called, or 0 if the watchdog is off."""
         if self._address:
             self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC)
             self._socket.setblocking(False)
         for name in ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID"):
-            environ.pop(name, None)  # a child must not speak for us
+            environ.pop(name, None)  # child processes must not send notifications
 
     @property
     def listens(self) -> bool:
-        """True if a service manager listens."""
+        """True if notifications are being sent."""
         return self._socket is not None
 
     def starting(self) -> None:
-        """The start goes on: do not lose patience."""
+        """Report that the start is still in progress, and extend the start timeout."""
         self._send(f"EXTEND_TIMEOUT_USEC={int(START_EXTENSION_S * 1e6)}", "STATUS=reading the log")
 
+    async def extend_start_timeout(self) -> None:
+        """Call `starting` periodically until cancelled."""
+        while True:
+            self.starting()
+            await asyncio.sleep(START_STEP_S)
+
     def ready(self) -> None:
-        """Started, or done with a reload."""
+        """Report that the start or a reload is complete."""
         self._send("READY=1", f"MAINPID={os.getpid()}")
 
     def reloading(self) -> None:
-        """The settings are being read again; call `ready` afterwards. `Type=notify-reload` wants the time too."""
+        """Report that a reload has begun; call `ready` when it ends. `Type=notify-reload` requires the timestamp."""
         self._send("RELOADING=1", f"MONOTONIC_USEC={time.monotonic_ns() // 1000}")
 
     def stopping(self) -> None:
-        """The end has begun."""
-        self._told = ""
+        """Report that the shutdown has begun."""
+        self._last_status = ""
         self._send("STOPPING=1", "STATUS=stopping: messages under way are answered")
 
     def alive(self) -> None:
-        """The loop runs."""
+        """Reset the watchdog timer."""
         self._send("WATCHDOG=1")
 
+    async def feed_watchdog(self) -> None:
+        """Call `alive` until cancelled. Running on the event loop proves that the loop is not stuck."""
+        while True:
+            self.alive()
+            await asyncio.sleep(self.watchdog_interval_s)
+
     def status(self, text: str) -> None:
-        """One line for `systemctl status`; sent only when it is another than the last."""
-        if text != self._told:
-            self._told = text
+        """Set the status line of `systemctl status`. An unchanged text is not sent again."""
+        if text != self._last_status:
+            self._last_status = text
             self._send(f"STATUS={text}")
 
     def close(self) -> None:
-        """Say no more."""
+        """Stop sending notifications."""
         if self._socket is not None:
             self._socket.close()
             self._socket = None
@@ -91,7 +103,7 @@ class ServiceManager:
         try:
             self._socket.sendto("\n".join(lines).encode(), self._address)
         except BlockingIOError:
-            pass  # it is slower than we are; what is said is said again soon
+            pass  # the socket buffer is full: drop this notification
         except OSError as error:
             log.warning("the service manager does not listen address=%r error=%s", self._address, error.strerror)
             self.close()
@@ -104,7 +116,7 @@ def _notify_address(text: str) -> str:
 
 
 def _watchdog_interval_s(environ: MutableMapping[str, str]) -> float:
-    """Return half of what the manager allows between two signs of life, or 0 if it does not wait for ours."""
+    """Return half of the watchdog timeout, or 0 if the watchdog is not enabled for this process."""
     text = environ.get("WATCHDOG_USEC", "")
     if not text.isdecimal() or int(text) == 0 or environ.get("WATCHDOG_PID", str(os.getpid())) != str(os.getpid()):
         return 0.0
@@ -112,20 +124,20 @@ def _watchdog_interval_s(environ: MutableMapping[str, str]) -> float:
 
 
 def inherited_sockets(environ: MutableMapping[str, str] | None = None) -> list[socket.socket]:
-    """Return the listening sockets that the service manager opened for us, for SMTP, in its order; usually none.
+    """Return the SMTP listening sockets that systemd passed to this process, in its order. The list may be empty.
 
-    With them `smtp.listen` is not opened: a port below 1024 needs no capability, and while the node restarts, clients
-    wait in the kernel instead of being refused.
+    They replace `smtp.listen`. A port below 1024 then needs no capability, and during a restart clients wait in the
+    listen backlog instead of being refused.
 
     Raises:
-        ConfigError: something else than listening stream sockets was passed, or a name that we have no use for.
+        ConfigError: a descriptor is not a listening TCP socket, or has an unknown name.
     """
     environ = os.environ if environ is None else environ
     pid, count, names = (environ.pop(name, "") for name in ("LISTEN_PID", "LISTEN_FDS", "LISTEN_FDNAMES"))
     if not count or pid != str(os.getpid()):
         return []
     if not count.isdecimal() or int(count) > SOCKETS_MAX:
-        raise ConfigError(f"LISTEN_FDS={count!r}: no number of sockets, or more than {SOCKETS_MAX}")
+        raise ConfigError(f"LISTEN_FDS={count!r}: must be a number of sockets, at most {SOCKETS_MAX}")
     given = names.split(":") if names else []
     sockets: list[socket.socket] = []
     for position in range(int(count)):
@@ -145,9 +157,11 @@ def _listening(fd: int, name: str) -> socket.socket:
     try:
         found = socket.socket(fileno=fd)
     except OSError as error:
-        raise ConfigError(f"descriptor {fd} of the service manager ({name!r}) is no socket: {error.strerror}") from None
+        raise ConfigError(
+            f"descriptor {fd} of the service manager ({name!r}) is not a socket: {error.strerror}"
+        ) from None
     if found.family not in (socket.AF_INET, socket.AF_INET6) or found.type != socket.SOCK_STREAM:
-        raise ConfigError(f"socket {name!r} of the service manager is no TCP socket: {advice}")
+        raise ConfigError(f"socket {name!r} of the service manager is not a TCP socket: {advice}")
     if not found.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
         raise ConfigError(f"socket {name!r} of the service manager does not listen: {advice}")
     found.set_inheritable(False)

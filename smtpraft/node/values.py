@@ -1,7 +1,7 @@
-"""What people write for a setting, as the value that it has: `"50M"`, `"5 min"`, `"INFO"`, one address for a list.
+"""Parses the values of settings as people write them: `"50M"`, `"5 min"`, `"INFO"`, or one address for a list.
 
-A file and the environment are read alike: text stands for any value, by the type and the unit of its setting. What
-cannot be taken is said in the words of the file: `"many"` is no number, never "expected int".
+The file and the environment are parsed alike: any value may be a string, which is read according to the setting's type
+and unit. Error messages use the terms of the file, not Python's type names.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import Final
 
 from smtpraft.config import SETTINGS, CertificateSettings, DkimKeySettings, LimitSettings, RouteSettings
 
-# Binary throughout, as Exim, Dovecot and nginx read them.
+# Powers of 1024, as in Exim, Dovecot and nginx.
 SIZES: Final = {"": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30, "t": 1 << 40}
 SECONDS: Final = {"ms": 0.001, "s": 1.0, "m": 60.0, "min": 60.0, "h": 3600.0, "d": 86_400.0, "w": 604_800.0}
 _NUMBER: Final = re.compile(r"([+-]?(?:[0-9][0-9_]*\.?[0-9]*|\.[0-9]+)(?:e[+-]?[0-9]+)?)\s*([a-z%]*)", re.IGNORECASE)
@@ -23,7 +23,7 @@ _SIZE_UNIT: Final = re.compile(r"([kmgt]?)(?:i?b)?")
 
 
 class Mistakes(ValueError):
-    """Elements of a list that mean nothing: `texts` say why, `rest` are the others."""
+    """Some elements of a list are invalid. `texts` are the error messages, and `rest` are the valid elements."""
 
     def __init__(self, texts: list[str], rest: list[object]) -> None:
         super().__init__("; ".join(texts))
@@ -32,14 +32,14 @@ class Mistakes(ValueError):
 
 
 def value_of(name: str, given: object, kind: object) -> object:
-    """Return what `given` means for the setting `name` (`section.key`), which is a `kind`.
+    """Convert `given` to the type `kind` of the setting `name` (`section.key`).
 
     Raises:
-        Mistakes: elements of it mean nothing.
-        ValueError: it means nothing; the text says what to write instead.
+        Mistakes: some elements of a list are invalid.
+        ValueError: the value is invalid; the message says what to write instead.
     """
     if kind is bool:
-        return _truth(given)
+        return _boolean(given)
     if kind in (int, float):
         return _number(name, given, whole=kind is int)
     if kind is str:
@@ -69,14 +69,14 @@ def value_of(name: str, given: object, kind: object) -> object:
 
 
 def shown(given: object) -> str:
-    """Return a value as a file has it."""
+    """Format a value for an error message, as it would appear in a TOML file."""
     try:
         return json.dumps(given, ensure_ascii=False)
     except TypeError:  # TOML has dates and times too
         return str(given)
 
 
-def _truth(given: object) -> bool:
+def _boolean(given: object) -> bool:
     if isinstance(given, bool):
         return given
     if isinstance(given, str) and given.strip().lower() in ("true", "false"):
@@ -94,11 +94,11 @@ def _text(name: str, given: object) -> str:
 
 
 def _number(name: str, given: object, *, whole: bool) -> float:
-    """Return a number in the unit of the setting's name."""
+    """Return `given` as a number in the unit that ends the setting's name."""
     if isinstance(given, str):
-        number = _measured(name, given.strip())
+        number = _parse_quantity(name, given.strip())
         if number is None:
-            raise ValueError(f"{given!r} is no {'whole ' if whole else ''}number{_example(name)}")
+            raise ValueError(f"{given!r} is not a {'whole ' if whole else ''}number{_example(name)}")
     elif isinstance(given, bool) or not isinstance(given, int | float):
         raise ValueError(f"must be a {'whole ' if whole else ''}number{_example(name)}")
     else:
@@ -106,12 +106,12 @@ def _number(name: str, given: object, *, whole: bool) -> float:
     if not whole:
         return float(number)
     if number != number or number in (float("inf"), float("-inf")) or number != int(number):
-        raise ValueError(f"{given!r} is no whole number{_example(name)}")
+        raise ValueError(f"{given!r} is not a whole number{_example(name)}")
     return int(number)
 
 
-def _measured(name: str, text: str) -> float | None:
-    """Return the number that `text` is, with or without a unit; None: it is none."""
+def _parse_quantity(name: str, text: str) -> float | None:
+    """Parse a number with an optional unit. Return None if `text` is not one, or its unit does not fit the setting."""
     found = _NUMBER.fullmatch(text)
     if found is None:
         return None
@@ -140,7 +140,7 @@ def _example(name: str) -> str:
 
 
 def _items(given: object) -> list[object]:
-    """Return the elements of a list, of `a, b` or of one thing."""
+    """Return the elements of a list, a TOML array in a string, a comma-separated string, or a single value."""
     if isinstance(given, list):
         return list(given)
     if not isinstance(given, str):
@@ -149,7 +149,7 @@ def _items(given: object) -> list[object]:
         try:
             value = tomllib.loads(f"value = {given.strip()}")["value"]
         except tomllib.TOMLDecodeError as error:
-            raise ValueError(f"{given!r} is no TOML array: {error}") from None
+            raise ValueError(f"{given!r} is not a TOML array: {error}") from None
         return list(value) if isinstance(value, list) else [value]
     return [item.strip() for item in given.split(",") if item.strip()]
 
@@ -158,10 +158,10 @@ def _route(given: object) -> dict[str, str]:
     if isinstance(given, str):
         domain, equals, to = given.partition("=")
         if not equals or not to:
-            raise ValueError(f"{given!r} is no route: write domain=URL")
+            raise ValueError(f"{given!r} is not a route: write domain=URL")
         return {"domain": domain.strip(), "to": to.strip()}
     if not isinstance(given, Mapping):
-        raise ValueError(f"{shown(given)} is no route: {_ROUTE}")
+        raise ValueError(f"{shown(given)} is not a route: {_ROUTE}")
     if problems := list(_route_problems(given)):
         raise ValueError(f"{'; '.join(problems)}: {_ROUTE}")
     return {str(key): str(value) for key, value in given.items()}
@@ -173,7 +173,7 @@ _ROUTE: Final = 'write { domain = "example.org", to = "smtp://10.0.0.9:25" }'
 def _route_problems(given: Mapping[object, object]) -> Iterator[str]:
     known = RouteSettings.__struct_fields__
     yield from (f"`{key}` is missing" for key in ("domain", "to") if key not in given)
-    yield from (f"`{key}` is not known there" for key in given if key not in known)
+    yield from (f"`{key}` is not a known key" for key in given if key not in known)
     yield from (f"`{key}` must be text" for key in known if key in given and not isinstance(given[key], str))
 
 
@@ -182,11 +182,11 @@ def _dkim_key(given: object) -> dict[str, str]:
         domain, _, rest = given.partition("=")
         selector, _, key_file = rest.partition(":")
         if not key_file:
-            raise ValueError(f"{given!r} is no key: write domain=selector:FILE")
+            raise ValueError(f"{given!r} is not a key: write domain=selector:FILE")
         return {"domain": domain.strip(), "selector": selector.strip(), "key_file": key_file.strip()}
     known = DkimKeySettings.__struct_fields__
     if not isinstance(given, Mapping) or given.keys() != set(known) or not all(map(_is_text, given.values())):
-        raise ValueError(f"{shown(given)} is no key: {_DKIM_KEY}")
+        raise ValueError(f"{shown(given)} is not a key: {_DKIM_KEY}")
     return {key: given[key] for key in known}
 
 
@@ -204,7 +204,7 @@ def _certificate(given: object) -> dict[str, str]:
         or not given.keys() <= set(known)
         or not all(map(_is_text, given.values()))
     ):
-        raise ValueError(f"{shown(given)} is no certificate: {_CERTIFICATE}")
+        raise ValueError(f"{shown(given)} is not a certificate: {_CERTIFICATE}")
     return {str(key): str(value) for key, value in given.items()}
 
 
@@ -219,9 +219,9 @@ def _limit(given: object) -> dict[str, object]:
         connections, _, per_minute = rest.partition(":")
         given = {"domain": domain.strip(), "connections": connections or "0", "messages_per_minute": per_minute or "0"}
     if not isinstance(given, Mapping) or not isinstance(given.get("domain"), str) or not given["domain"]:
-        raise ValueError(f"{shown(given)} is no limit: {_LIMIT}")
+        raise ValueError(f"{shown(given)} is not a limit: {_LIMIT}")
     if unknown := [str(key) for key in given if key not in LimitSettings.__struct_fields__]:
-        raise ValueError(f"`{unknown[0]}` is not known there: {_LIMIT}")
+        raise ValueError(f"`{unknown[0]}` is not a known key: {_LIMIT}")
     counts = {
         key: _number(f"delivery.limits.{key}", given[key], whole=True)
         for key in ("connections", "messages_per_minute")

@@ -18,9 +18,7 @@ from smtpraft.client.exits import Exit
 from smtpraft.cluster import Node, NodeId
 from smtpraft.cluster.base import envelope
 from smtpraft.fastlog import crc32c
-from smtpraft.node.configuration import read_secrets
-from smtpraft.node.daemon import node_options
-from smtpraft.node.settings import load
+from smtpraft.node.settings import load, node_options, read_secrets
 from smtpraft.spool.database.store import FORMAT
 from smtpraft.spool.database.sums import row_sum
 from smtpraft.spool.machine import SpoolMachine

@@ -28,15 +28,15 @@ async def test_a_node_serves_during_a_reload_and_outlives_one_that_fails(tmp_pat
 
         node._reread = reread
         serving = asyncio.create_task(node._reloads.serve(node._reload))
-        node._ask_for_reload()
+        node._request_reload()
         await until(lambda: len(names) == 2)
-        node._ask_for_reload()
+        node._request_reload()
         async with session.get("/livez") as answer:
             assert answer.status == 200
         assert len(names) == 2, "the second reload waits for the first"
         may_return.set()
         await until(lambda: len(names) == 1)
         assert node.smtp.settings.hostname == "first.example"
-        node._ask_for_reload()
+        node._request_reload()
         await until(lambda: node.smtp.settings.hostname == "last.example")
         serving.cancel()

@@ -14,10 +14,10 @@ from pathlib import Path
 
 import pytest
 
-from smtpraft.cli.configuration import check
+from smtpraft.cli import main
 from smtpraft.config import CertificateSettings, ConfigError, TlsSettings
 from smtpraft.node import certificates
-from smtpraft.node.certificates import ShownCertificates
+from smtpraft.node.certificates import ServerCertificates
 from smtpraft.tls.certificates import doubts, read_certificates
 from tests.waiting import until, until_blocking
 
@@ -126,23 +126,23 @@ async def test_a_renewed_file_is_found_without_a_signal(
     shop: Shop, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """While only one of the two files is new they do not fit: nobody is shown anything else."""
-    monkeypatch.setattr(certificates, "LOOK_S", 0.01)
-    monkeypatch.setattr(certificates, "AGAIN_S", 0.01)
+    monkeypatch.setattr(certificates, "CHECK_INTERVAL_S", 0.01)
+    monkeypatch.setattr(certificates, "RETRY_S", 0.01)
     files, new = shop.files("a.example"), shop.files("a.example")
     settings = TlsSettings(files.cert_file, files.key_file)
-    shown = ShownCertificates(settings, read_certificates(settings))
-    before = shown.now
+    shown = ServerCertificates(settings, read_certificates(settings))
+    before = shown.current
     changed = asyncio.Event()
-    keeping = asyncio.create_task(shown.keep(changed.set))
+    keeping = asyncio.create_task(shown.watch(changed.set))
     async with asyncio.timeout(20):
         os.replace(new.cert_file, files.cert_file)
         await until(lambda: shown.problem)
-        assert shown.now == before
+        assert shown.current == before
         assert not changed.is_set()
         os.replace(new.key_file, files.key_file)
         await changed.wait()
     keeping.cancel()
-    assert shown.now == read_certificates(settings) != before
+    assert shown.current == read_certificates(settings) != before
     assert shown.problem == ""
     assert [record.levelname for record in caplog.records].count("ERROR") == 1
 
@@ -181,10 +181,10 @@ def test_config_check_tries_the_files(tmp_path: Path, shop: Shop, capsys: pytest
     good, old = shop.files("a.example"), shop.files("b.example", expired=True)
     file = tmp_path / "node.toml"
     file.write_text(f'[tls]\ncert_file = "{old.cert_file}"\nkey_file = "{old.key_file}"\n')
-    assert check(str(file), "simple") == 0
+    assert main(["config", "check", str(file)]) == 0
     assert "warning: tls: the certificate for b.example expired" in capsys.readouterr().err
     file.write_text(f'[tls]\ncert_file = "{good.cert_file}"\nkey_file = "{old.key_file}"\n')
-    assert check(str(file), "simple") == 78
+    assert main(["config", "check", str(file)]) == 78
     assert "the key belongs to another certificate" in capsys.readouterr().err
 
 

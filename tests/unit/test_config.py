@@ -10,8 +10,7 @@ import pytest
 
 from smtpraft.cluster.base.settings import NodeOptions
 from smtpraft.config import Address, ClusterSettings, Config, ConfigError, find_problems, find_warnings, parse_address
-from smtpraft.node.daemon import node_options
-from smtpraft.node.settings import load
+from smtpraft.node.settings import load, node_options
 
 
 def write(directory: Path, text: str) -> str:
@@ -107,7 +106,7 @@ def test_a_byte_order_mark_is_no_error(tmp_path: Path) -> None:
 
 def test_a_wrong_type_names_the_setting(tmp_path: Path) -> None:
     (problem,) = problems_of(tmp_path, "[cluster]\nelection_timeout_ms = 'soon'\n")
-    assert "smtpraft.toml:2: cluster.election_timeout_ms: 'soon' is no whole number; write milliseconds" in problem
+    assert "smtpraft.toml:2: cluster.election_timeout_ms: 'soon' is not a whole number; write milliseconds" in problem
 
 
 def test_a_route_without_target_names_the_route(tmp_path: Path) -> None:
@@ -160,7 +159,7 @@ def test_a_missing_file_is_told() -> None:
         ('[smtp]\nlisten = ["127.0.0.1:25", "127.0.0.1:25"]\n', "is also in smtp.listen"),
         ('[smtp]\npostmaster = "a@b.test\\r\\nX: y"\n', "write a whole address"),
         ('[smtp]\npostmaster = "postmaster"\n', "write a whole address"),
-        ('[smtp]\nlocal_domains = ["*"]\n', "'*' is no domain"),
+        ('[smtp]\nlocal_domains = ["*"]\n', "'*' is not a domain"),
     ],
 )
 def test_a_rule_says_what_to_do(tmp_path: Path, text: str, problem: str) -> None:
@@ -223,7 +222,7 @@ def test_a_variable_that_is_no_setting_is_an_error_but_others_variables_are_not(
 
 
 def test_a_variable_of_the_wrong_type_is_named() -> None:
-    with pytest.raises(ConfigError, match="SMTPRAFT_SMTP__MAX_RECIPIENTS: 'many' is no whole number"):
+    with pytest.raises(ConfigError, match="SMTPRAFT_SMTP__MAX_RECIPIENTS: 'many' is not a whole number"):
         load(None, {"SMTPRAFT_SMTP__MAX_RECIPIENTS": "many"})
 
 

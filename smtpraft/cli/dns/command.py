@@ -25,8 +25,8 @@ from smtpraft.delivery.internet.resolver import Resolver
 from smtpraft.delivery.routes import MX, Routes
 from smtpraft.dkim.keys import read_keys
 from smtpraft.mail.mailbox import canonical_domain
-from smtpraft.node.advice import is_name_for_others
-from smtpraft.node.configuration import load_or_fail
+from smtpraft.node.advice import is_public_hostname
+from smtpraft.node.settings import load_or_fail
 from smtpraft.node.signing import public_records
 
 _WIDTH: Final = 118
@@ -104,10 +104,10 @@ def _wanted(config: Config, keys: Mapping[str, str], only: str | None) -> Iterat
     local = [canonical_domain(domain) for domain in config.smtp.local_domains]
     signed = [name.partition("._domainkey.")[2] for name in keys]
     named = canonical_domain(only.removesuffix(".")) if only else ""
-    if named and not is_name_for_others(named):
+    if named and not is_public_hostname(named):
         raise CommandError(Exit.USAGE, f"{only} is no domain that others could know, as example.org is")
     for domain in [named] if named else dict.fromkeys([*local, *signed]):
-        if is_name_for_others(domain):
+        if is_public_hostname(domain):
             yield WantedRecord(
                 domain,
                 takes_mail=_is_open(config) and domain in local,

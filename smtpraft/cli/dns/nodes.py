@@ -12,7 +12,7 @@ from smtpraft.cluster.base.addresses import parse_advertise, parse_listen, parse
 from smtpraft.config import Config
 from smtpraft.delivery.internet.reserved import is_reserved
 from smtpraft.mail.mailbox import canonical_domain
-from smtpraft.node.advice import is_name_for_others
+from smtpraft.node.advice import is_public_hostname
 from smtpraft.types import NodeId
 
 
@@ -67,7 +67,7 @@ def nodes_of(config: Config, told: Mapping[str, Any], why: str, keys: Mapping[st
     found.nameless = [node for node, name in names.items() if not name]
     by_name: dict[str, list[str]] = {}
     for node, name in names.items():
-        if is_name_for_others(name):
+        if is_public_hostname(name):
             by_name.setdefault(canonical_domain(name), []).append(node)
         elif name:
             found.nameless.append(node)

@@ -11,7 +11,7 @@ from typing import Final, NoReturn
 
 from smtpraft.cli.people.aliasfile import read_aliases
 from smtpraft.cli.people.passwords import new_password
-from smtpraft.cli.textfile import read_text
+from smtpraft.cli.people.textfile import read_text
 from smtpraft.client.api import ApiClient, HttpAnswer, Json, JsonValue, warn_stale
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.output import print_json, print_rows, printable

@@ -6,7 +6,7 @@ import getpass
 import sys
 from typing import Final
 
-from smtpraft.cli.textfile import read_text
+from smtpraft.cli.people.textfile import read_text
 from smtpraft.client.exits import CommandError, Exit
 
 FILE_BYTES_MAX: Final = 64 * 1024

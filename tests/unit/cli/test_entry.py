@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import argparse
+import inspect
 import json
 import subprocess
 import sys
+from collections.abc import Iterator
 from pathlib import Path
+from pkgutil import resolve_name
 
 import pytest
 
@@ -30,7 +34,24 @@ def test_the_demo_takes_every_size_that_a_cluster_may_have(count: int) -> None:
     assert build_parser().parse_args(["demo", "--nodes", str(count)]).nodes == count
 
 
-def test_version_says_which_half_runs(capsys: pytest.CaptureFixture[str]) -> None:
+def leaves(parser: argparse.ArgumentParser) -> Iterator[argparse.ArgumentParser]:
+    groups = [action for action in parser._actions if isinstance(action, argparse._SubParsersAction)]
+    if not groups:
+        yield parser
+    for group in groups:
+        for child in group.choices.values():
+            yield from leaves(child)
+
+
+def test_every_command_names_a_function_with_the_right_parameters() -> None:
+    for parser in leaves(build_parser()):
+        if parser.prog != "smtpraft sendmail":  # it has its own parser
+            function = resolve_name(f"smtpraft.{parser.get_default('command')}")
+            expected = ["client", "arguments"] if "--endpoints" in parser._option_string_actions else ["arguments"]
+            assert list(inspect.signature(function).parameters) == expected, parser.prog
+
+
+def test_version_says_which_implementation_runs(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["version", "-w", "json"]) == 0
     facts = json.loads(capsys.readouterr().out)
     assert facts["version"] == __version__
@@ -103,7 +124,7 @@ def test_a_timeout_that_is_none_is_64(text: str, capsys: pytest.CaptureFixture[s
     with pytest.raises(SystemExit) as caught:
         main(["status", "--command-timeout", text])
     assert caught.value.code == 64
-    assert "is no number of seconds" in capsys.readouterr().err
+    assert "is not a number of seconds" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("content", [b"", b"two words of it", b"two\nlines", b"\xff" * 20])

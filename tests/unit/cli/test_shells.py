@@ -17,7 +17,7 @@ PARSER = build_parser()
 
 def test_the_manual_has_every_command_and_every_option() -> None:
     page = manual.page(PARSER)
-    commands = [command for command in walk(read(PARSER)) if command.path and not command.actions]
+    commands = [command for command in walk(read(PARSER)) if command.path and not command.subcommands]
     assert len(commands) > 20
     for command in commands:
         part = page.partition(f".SS {' '.join(command.path)}\n")[2].partition("\n.SS")[0]

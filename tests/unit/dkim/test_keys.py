@@ -118,10 +118,10 @@ def test_programs_read_the_same_as_people(tmp_path: Path, capsys: pytest.Capture
 def test_a_configuration_with_wrong_names_is_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     settings = tmp_path / "x.toml"
     for keys, said in (
-        ('[{ domain = "a b", selector = "s1", key_file = "/k" }]', "'a b' is no domain"),
-        ('[{ domain = "a.example", selector = "s 1", key_file = "/k" }]', "'s 1' is no selector"),
+        ('[{ domain = "a b", selector = "s1", key_file = "/k" }]', "'a b' is not a domain"),
+        ('[{ domain = "a.example", selector = "s 1", key_file = "/k" }]', "'s 1' is not a selector"),
         ('[{ domain = "a.example", selector = "s1", key_file = "~/k" }]', "write the whole path"),
-        ('[{ domain = "a.example", selector = "s1" }]', "is no key: write { domain"),
+        ('[{ domain = "a.example", selector = "s1" }]', "is not a key: write { domain"),
         ('"a.example=s1:/k, A.example=s1:/l"', "is there twice"),
     ):
         settings.write_text(f"[dkim]\nkeys = {keys}\n")

@@ -74,7 +74,7 @@ retry_s = [60, "soon"]
         (1, "`id` belongs below [node]"),
         (3, 'write text in quotes, as in id = "node-1"'),
         (5, 'write text in quotes, as in max_message_bytes = "50M"'),
-        (6, "'many' is no whole number"),
+        (6, "'many' is not a whole number"),
         (7, "did you mean `listen`?"),
         (8, "it belongs below [node]"),
         (10, "'a': no port"),
@@ -82,7 +82,7 @@ retry_s = [60, "soon"]
         (11, "must be 10 to"),
         (13, "`to` is missing"),
         (13, "route to 'smpt://x'"),
-        (14, "'soon' is no number"),
+        (14, "'soon' is not a number"),
     ):
         assert any(f"x.toml:{line}: " in each and said in each for each in problems.splitlines()), (line, said)
     assert "`int`" not in problems, "the words of the file, not of Python"
@@ -190,13 +190,13 @@ PEERS = 'peers = ["b=127.0.0.1:5002", "c=127.0.0.1:5003"]\n'
             '[smtp]\nhostname = "mx.b.example"\n[delivery]\nroutes = "*=mx:"\n',
             "nobody reads what others write to this server's postmaster",
         ),
-        ('[delivery]\nroutes = "a.example=smtp://10.0.0.9"\n', "has none for `*`"),
+        ('[delivery]\nroutes = "a.example=smtp://10.0.0.9"\n', "has no route for `*`"),
         (
             '[smtp]\nlisten = "0.0.0.0:25"\nhostname = "a.example"\n[delivery]\nroutes = "a.example=lmtp://h, *=smtp://h"\n',
             "smtp.local_domains lacks it",
         ),
-        ("[smtp]\nrelay_networks = []\n", "nobody may send"),
-        ('[cluster]\nsecret_file = "s"\npeers = "b=10.0.0.2:5001"\n', "is reached from this machine alone"),
+        ("[smtp]\nrelay_networks = []\n", "own name is accepted"),
+        ('[cluster]\nsecret_file = "s"\npeers = "b=10.0.0.2:5001"\n', "is reachable only from this machine"),
         ('[cluster]\nsecret_file = "s"\nlisten = "10.0.0.1:5001"\ntls = "off"\n', "travel in clear text"),
         ('[delivery]\nexpire_s = 30\nroutes = "*=smtp://h"\n', "no message is tried twice"),
     ],
@@ -210,7 +210,7 @@ def test_a_configuration_that_passes_and_loses_its_purpose_is_told(tmp_path: Pat
 def test_a_port_in_the_place_of_a_host_is_no_address_of_the_last_century(tmp_path: Path) -> None:
     _, problems, _ = given(tmp_path, '[smtp]\nlisten = "25:25"\n[delivery]\nroutes = "*=smtp://2600"\n')
     assert "write smtp://127.0.0.1:2600" in problems
-    assert "25 is no host" in problems
+    assert "25 is not a host" in problems
 
 
 def test_a_sound_configuration_has_nothing_to_say(tmp_path: Path) -> None:

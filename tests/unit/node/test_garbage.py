@@ -17,7 +17,7 @@ def test_no_full_collection_happens_by_itself() -> None:
     program = """
 import gc
 from smtpraft.node import garbage
-garbage.begin()
+garbage.disable_full_collections()
 before = gc.get_stats()
 kept = [[] for _ in range(1_000_000)]
 after = gc.get_stats()
@@ -38,7 +38,7 @@ async def test_a_leader_hands_over_before_it_collects(
 ) -> None:
     done: list[str] = []
     monkeypatch.setattr(garbage, "time", SimpleNamespace(monotonic=asyncio.get_running_loop().time))
-    monkeypatch.setattr(garbage, "LOOK_S", 1.0)
+    monkeypatch.setattr(garbage, "CHECK_INTERVAL_S", 1.0)
     monkeypatch.setattr(garbage, "EVERY_S", 0.0)
     monkeypatch.setattr(garbage, "WHILE_LEADING_S", patience_s)
     monkeypatch.setattr(gc, "collect", lambda: done.append("collected") or 0)
@@ -52,7 +52,7 @@ async def test_a_leader_hands_over_before_it_collects(
     async def hand_over() -> None:
         done.append("handed over")
 
-    task = asyncio.create_task(garbage.collect_now_and_then(leads_others, hand_over))
+    task = asyncio.create_task(garbage.collect_periodically(leads_others, hand_over))
     await asyncio.sleep(3.5)
     assert looked == 3
     task.cancel()

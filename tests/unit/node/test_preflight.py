@@ -11,7 +11,7 @@ import pytest
 import trustme
 
 from smtpraft.config import DeliverySettings, RouteSettings
-from smtpraft.node.preflight import CLOCK_MIN, clock_doubt, clock_problem, judge_disk, measure_syncs_s, trust_doubt
+from smtpraft.node.preflight import CLOCK_MIN, check_disk, clock_problem, clock_warning, measure_syncs_s, trust_warning
 
 
 def test_a_clock_before_the_release_is_refused() -> None:
@@ -30,11 +30,11 @@ def test_a_clock_behind_the_log_is_spoken_of_and_no_reason_to_stay_down(tmp_path
     segment.touch()
     now = dt.datetime(2026, 12, 1, tzinfo=dt.UTC).timestamp()
     os.utime(segment, (now + 100_000, now + 100_000))
-    said = clock_doubt(tmp_path, now)
+    said = clock_warning(tmp_path, now)
     assert said is not None
     assert "was written at 2026-12-02" in said
     os.utime(segment, (now + 3600, now + 3600))
-    assert clock_doubt(tmp_path, now) is None, "an hour is summer time, or a clock that was set"
+    assert clock_warning(tmp_path, now) is None, "an hour is summer time, or a clock that was set"
 
 
 def test_syncs_are_measured_and_nothing_is_left_behind(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -52,18 +52,18 @@ def test_syncs_are_measured_and_nothing_is_left_behind(tmp_path: Path, monkeypat
 
 
 def test_a_disk_that_is_too_slow_for_the_timeout_is_refused_with_one_that_would_do() -> None:
-    refusal, _ = judge_disk([0.2] * 5, 150)
+    refusal, _ = check_disk([0.2] * 5, 150)
     assert refusal is not None
     assert "set 2000 on all nodes" in refusal
-    assert judge_disk([0.2] * 5, 2000) == (None, None)
+    assert check_disk([0.2] * 5, 2000) == (None, None)
 
 
 def test_a_disk_that_is_slow_at_times_is_only_spoken_of() -> None:
-    refusal, warning = judge_disk([0.001, 0.001, 0.02, 0.3, 0.9], 150)
+    refusal, warning = check_disk([0.001, 0.001, 0.02, 0.3, 0.9], 150)
     assert refusal is None
     assert warning is not None
     assert "20 ms" in warning
-    assert judge_disk([0.001] * 4 + [0.9], 150) == (None, None)
+    assert check_disk([0.001] * 4 + [0.9], 150) == (None, None)
 
 
 @pytest.mark.parametrize(("to", "effect"), [("mx:", "no MTA-STS policy"), ("smtps://relay.example", "smtps://")])
@@ -73,11 +73,11 @@ def test_a_node_that_needs_trusted_roots_and_has_none_says_so(
     monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "roots.pem"))
     monkeypatch.setenv("SSL_CERT_DIR", str(tmp_path))
     settings = DeliverySettings(routes=[RouteSettings("*", to)])
-    warning = trust_doubt(settings) or ""
+    warning = trust_warning(settings) or ""
     assert effect in warning
     assert "ca-certificates" in warning
-    assert trust_doubt(DeliverySettings(routes=[RouteSettings("*", "smtp://relay.example")])) is None
+    assert trust_warning(DeliverySettings(routes=[RouteSettings("*", "smtp://relay.example")])) is None
     trustme.CA().cert_pem.write_to_path(tmp_path / "roots.pem")
-    assert trust_doubt(settings) is None
+    assert trust_warning(settings) is None
     (tmp_path / "roots.pem").rename(tmp_path / "0123abcd.0")
-    assert trust_doubt(settings) is None
+    assert trust_warning(settings) is None

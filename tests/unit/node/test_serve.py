@@ -9,6 +9,7 @@ import pytest
 
 REPORT_INTERVAL = """
 import sys
+from smtpraft.cli import main
 from smtpraft.node import serve
 
 async def run(self):
@@ -16,7 +17,7 @@ async def run(self):
     return 0
 
 serve.Daemon.run = run
-sys.exit(serve.serve(None))
+sys.exit(main(["serve"]))
 """
 
 

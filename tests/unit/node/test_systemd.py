@@ -104,7 +104,7 @@ def test_what_is_no_listener_for_smtp_is_refused_with_advice(monkeypatch: pytest
     with socket.socket() as silent:
         assert "does not listen" in refusal(os.dup(silent.fileno()))
     with listening(str(tmp_path / "n")) as datagrams:
-        assert "no TCP socket" in refusal(os.dup(datagrams.fileno()))
+        assert "not a TCP socket" in refusal(os.dup(datagrams.fileno()))
     with (tmp_path / "file").open("w") as file:
         assert "is no socket" in refusal(os.dup(file.fileno()))
     with pytest.raises(ConfigError, match="LISTEN_FDS"):

@@ -1,0 +1,18 @@
+"""`smtpraft demo`: runs the demonstration cluster of `smtpraft.demo` with the options from the command line."""
+
+from __future__ import annotations
+
+from argparse import Namespace
+
+import smtpraft.demo
+
+
+def demo(arguments: Namespace) -> int:
+    """Run the demo; return 0 if all its checks pass."""
+    return smtpraft.demo.demo(
+        nodes=arguments.nodes,
+        messages=arguments.messages,
+        seed=arguments.seed,
+        keep=arguments.keep,
+        write_out=arguments.write_out,
+    )

@@ -1,0 +1,82 @@
+"""The state of the cluster as the mail side of a node sees it: readiness, the current term, the number of live nodes.
+
+SMTP, delivery and the logger need these values for every message. Two background tasks sample them, so that reading one
+costs an attribute access and not a call of `Node.status`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+from operator import attrgetter
+from typing import Final
+
+from smtpraft.cluster import NodeStatus
+from smtpraft.cluster.node import Node
+from smtpraft.node.logs import NodeAndTerm
+from smtpraft.spool.queue import NOTICES
+
+QUORUM_SAMPLE_S: Final = 0.1
+STATUS_SAMPLE_S: Final = 1.0
+QUORUM_GRACE_S: Final = 3.0  # several election timeouts: clients wait for a failover, but not for a lost majority
+
+
+class ClusterView:
+    """Recent samples of a node's state. `watch_quorum` and `watch_status` keep them current."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._quorum_seen_at = -QUORUM_GRACE_S
+        self._had_quorum = False
+        self.nodes_up = 1
+        self.supports_dsn = False
+        """True once the cluster's level allows success and delay notifications (RFC 3461)."""
+        self.log_prefix = NodeAndTerm(node.id)
+        self.get_log_prefix = partial(attrgetter("log_prefix"), self)  # called per log line; creates no Python frame
+
+    def begin_grace_period(self) -> None:
+        """Let clients wait for the first election as they would for any later one."""
+        self._quorum_seen_at = asyncio.get_running_loop().time()
+
+    def is_ready(self) -> bool:
+        """True if a client may begin a message: the node has a quorum, or had one within `QUORUM_GRACE_S`."""
+        if self._node.has_quorum():
+            return True
+        return asyncio.get_running_loop().time() - self._quorum_seen_at < QUORUM_GRACE_S
+
+    def is_ready_for_balancer(self) -> bool:
+        """True if a load balancer may send clients here: like `is_ready`, but not before the first quorum.
+
+        Without the grace period, every election would take all nodes out of the balancer at once.
+        """
+        return self._node.has_quorum() or (self._had_quorum and self.is_ready())
+
+    def is_disk_full(self) -> bool:
+        """True if the disk has too little free space for new mail."""
+        return self._node.short_of_room
+
+    def member_hosts(self) -> list[str]:
+        """Return the host part of each member's cluster address."""
+        return [str(member["address"]).rpartition(":")[0].strip("[]") for member in self._node.members()]
+
+    async def watch_quorum(self) -> None:
+        """Sample the quorum and the term until cancelled."""
+        loop = asyncio.get_running_loop()
+        node = self._node
+        while True:
+            if node.has_quorum():
+                self._quorum_seen_at = loop.time()
+                self._had_quorum = True
+            if node.term != self.log_prefix.term:
+                self.log_prefix = NodeAndTerm(node.id, node.term)
+            await asyncio.sleep(QUORUM_SAMPLE_S)
+
+    async def watch_status(self, on_status: Callable[[NodeStatus], None]) -> None:
+        """Sample the node's status until cancelled, and call `on_status` with each sample."""
+        while True:
+            status = self._node.status()
+            self.nodes_up = max(1, len(status.nodes_up))
+            self.supports_dsn = status.level >= NOTICES
+            on_status(status)
+            await asyncio.sleep(STATUS_SAMPLE_S)
