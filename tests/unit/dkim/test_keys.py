@@ -122,7 +122,7 @@ def test_a_configuration_with_wrong_names_is_refused(tmp_path: Path, capsys: pyt
         ('[{ domain = "a.example", selector = "s 1", key_file = "/k" }]', "'s 1' is not a selector"),
         ('[{ domain = "a.example", selector = "s1", key_file = "~/k" }]', "write the whole path"),
         ('[{ domain = "a.example", selector = "s1" }]', "is not a key: write { domain"),
-        ('"a.example=s1:/k, A.example=s1:/l"', "is there twice"),
+        ('"a.example=s1:/k, A.example=s1:/l"', "is listed twice"),
     ):
         settings.write_text(f"[dkim]\nkeys = {keys}\n")
         assert main(["config", "check", str(settings)]) == 78

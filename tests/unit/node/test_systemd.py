@@ -106,6 +106,6 @@ def test_what_is_no_listener_for_smtp_is_refused_with_advice(monkeypatch: pytest
     with listening(str(tmp_path / "n")) as datagrams:
         assert "not a TCP socket" in refusal(os.dup(datagrams.fileno()))
     with (tmp_path / "file").open("w") as file:
-        assert "is no socket" in refusal(os.dup(file.fileno()))
+        assert "is not a socket" in refusal(os.dup(file.fileno()))
     with pytest.raises(ConfigError, match="LISTEN_FDS"):
         inherited_sockets(passed(1) | {"LISTEN_FDS": "many"})
