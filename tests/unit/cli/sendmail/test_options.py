@@ -90,7 +90,7 @@ def test_dots_end_a_message_unless_it_is_said_otherwise():
     assert not asked("-oi0 -OIgnoreDots=False x").ignore_dots
 
 
-@pytest.mark.parametrize("option", [option for option in OPTIONS if "without effect" in option.help], ids=str)
+@pytest.mark.parametrize("option", [option for option in OPTIONS if "ignored" in option.help], ids=str)
 def test_what_means_nothing_here_costs_no_recipient(option):
     for letter in option.letters:
         line = f"-i -{letter} x a@x.example" if option.value and not option.attached else f"-i -{letter} a@x.example"
