@@ -21,10 +21,11 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from smtpraft.config import SmtpSettings
-from smtpraft.delivery.content import asciiheader, header, mime
+from smtpraft.delivery.content import asciiheader, mime
 from smtpraft.delivery.smtp.session import REPLY_LINES_MAX
 from smtpraft.demo.nodes import DemoNode
 from smtpraft.demo.sink import SinkSession
+from smtpraft.mail import header
 from smtpraft.smtp.proxy import V2_SIGNATURE
 from tests.fuzz.growth import LETTER, NUMBER, TEXT, Shape
 from tests.integration.certificates import Shop
