@@ -18,7 +18,7 @@ from typing import Final, Protocol
 from smtpraft.config import DeliverySettings
 from smtpraft.delivery.addresses import BadAddress, split
 from smtpraft.delivery.attempt import NOBODY, Answer, OutgoingMail, RemoteHost, Verdict, deferred, failed
-from smtpraft.delivery.content.text import MailText
+from smtpraft.delivery.content.text import examined
 from smtpraft.delivery.destination import DestinationQueue, FailureEffect
 from smtpraft.delivery.discard import DISCARDED
 from smtpraft.delivery.maildir import Deposit, MaildirWriter, mailbox_path
@@ -155,7 +155,7 @@ class MaildirWorker:
         for job, content in contents:
             info = job.item.info
             may_send, in_contact = self._desk.may_send(job), self._desk.in_contact
-            text = MailText(content)
+            text = await examined(content)
             row: list[int | Answer] = []
             for recipient in job.recipients:
                 try:

@@ -8,8 +8,8 @@ A frame is a list of blocks, big endian: `count u32 | (length u32 | bytes)…`. 
 pickled step and its argument. The first block of a reply is empty, or a traceback if the step raised an exception. Only
 the node writes pickles; it never loads one.
 
-The kernel enforces the limits on a step, so they also stop a loop in C. The fork server ends when the control socket
-closes, and kills its children first: a node that is killed leaves no process behind.
+The kernel enforces the limit on processor time, so it also stops a loop in C. The fork server ends when the control
+socket closes, and kills its children first: a node that is killed leaves no process behind.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ import signal
 import socket
 import struct
 import sys
+import time
 import traceback
 from collections.abc import Iterable, Iterator, Sequence
 from io import BufferedIOBase
@@ -41,8 +42,10 @@ BLOCK_BYTES_MAX: Final = MIB  # of a reply: the node's loop copies one block at 
 CPU_S: Final = 5.0
 CPU_S_PER_MIB: Final = 0.5
 """A step may use `CPU_S` of processor time, and this much more for each MiB of its input."""
-WALL_FACTOR: Final = 6
-"""A step that waits for something is ended after this many times its processor time."""
+STALL_S: Final = 15.0
+"""A step that uses no processor time for this long waits for something that will not come."""
+STALL_CPU_S: Final = 0.001  # what the check itself may use
+NICENESS: Final = 5  # on a busy machine the node's heartbeats come first
 MEMORY_BYTES: Final = 256 * MIB
 MEMORY_FACTOR: Final = 12
 """A step may allocate `MEMORY_BYTES`, and this many times the size of its input."""
@@ -111,15 +114,31 @@ def _fork_child(data: int, control: socket.socket) -> int:
         return pid
     try:
         signal.set_wakeup_fd(-1)
-        for number in (signal.SIGCHLD, signal.SIGPROF, signal.SIGALRM):
+        for number in (signal.SIGCHLD, signal.SIGPROF):
             signal.signal(number, signal.SIG_DFL)
         control.close()  # the node notices the end of the fork server by this socket
+        signal.signal(signal.SIGALRM, _StallCheck())
         _detach(data)
+        with contextlib.suppress(OSError):  # a system call filter may forbid it
+            os.nice(NICENESS)
         with contextlib.suppress(OSError):
             Path("/proc/self/oom_score_adj").write_text("1000")  # out of memory, the kernel kills us before the node
         _run_steps(socket.socket(fileno=data).makefile("rwb"))
     finally:
         os._exit(1)
+
+
+class _StallCheck:
+    """The handler of SIGALRM. It ends a child that has stalled, and spares one that is only short of processor time."""
+
+    def __init__(self) -> None:
+        self._used_s = 0.0
+
+    def __call__(self, *_: object) -> None:
+        before_s, self._used_s = self._used_s, time.process_time()
+        if self._used_s - before_s < STALL_CPU_S:
+            signal.signal(signal.SIGALRM, signal.SIG_DFL)
+            signal.raise_signal(signal.SIGALRM)
 
 
 def _run_steps(stream: BufferedIOBase) -> None:
@@ -152,7 +171,7 @@ def _limited(input_bytes: int, base_bytes: int) -> Iterator[None]:
     is_stricter = bool(base_bytes) and not 0 <= before[0] <= allowed_bytes
     cpu_s = CPU_S + CPU_S_PER_MIB * input_bytes / MIB
     signal.setitimer(signal.ITIMER_PROF, cpu_s)
-    signal.setitimer(signal.ITIMER_REAL, cpu_s * WALL_FACTOR)
+    signal.setitimer(signal.ITIMER_REAL, STALL_S, STALL_S)
     if is_stricter:
         _set_memory_limit((allowed_bytes, before[1]))
     try:

@@ -84,11 +84,6 @@ class MailText:
         limits = self._limits(eight_bit, smtputf8)
         return as_it_is if limits is None else self._forms.get(limits)
 
-    async def examine(self) -> None:
-        """Compute `as_it_is` of a large message in a thread, so that `form` returns at once."""
-        if sum(map(len, self.blocks)) > EXAMINED_ON_LOOP_BYTES_MAX:
-            await asyncio.to_thread(lambda: self.as_it_is)
-
     async def converted(self, eight_bit: bool, smtputf8: bool) -> Form:
         """Return the form for such a server, converting the message in the sandbox. Raises StepFailed."""
         limits = self._limits(eight_bit, smtputf8)
@@ -124,6 +119,22 @@ class MailText:
         form = _form(blocks, self._smtputf8 and not limits.utf8_header)
         self._forms[limits] = form
         return form
+
+
+async def examined(content: Sequence[bytes], smtputf8: bool = False, sandbox: Sandbox = _IN_PROCESS) -> MailText:
+    """Return a `MailText`. A large message, or one with a long header, is examined in a thread: that takes a while."""
+
+    def examine() -> MailText:
+        text = MailText(content, smtputf8, sandbox)
+        _ = text.as_it_is
+        return text
+
+    size_bytes = sum(map(len, content))
+    if size_bytes <= header.QUICK_SEARCH_BYTES or (
+        size_bytes <= EXAMINED_ON_LOOP_BYTES_MAX and b"\r\n\r\n" in content[0][: header.QUICK_SEARCH_BYTES]
+    ):
+        return MailText(content, smtputf8, sandbox)
+    return await asyncio.to_thread(examine)
 
 
 def conversion(limits: mime.ContentLimits, blocks: Sequence[bytes]) -> Sequence[bytes]:

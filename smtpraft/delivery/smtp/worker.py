@@ -22,7 +22,7 @@ from smtpraft.delivery.attempt import (
     Undeliverable,
     Verdict,
 )
-from smtpraft.delivery.content.text import MailText
+from smtpraft.delivery.content.text import examined
 from smtpraft.delivery.destination import DestinationQueue, FailureEffect
 from smtpraft.delivery.internet.sites import SiteFull
 from smtpraft.delivery.schedule import Job
@@ -168,8 +168,7 @@ class SmtpWorker:
         had: a new one if this one was used before, then one with each other server of the destination.
         """
         may_send, in_contact = self._desk.may_send(job), self._desk.in_contact
-        text = MailText(content, info.smtputf8, self._desk.sandbox)
-        await text.examine()
+        text = await examined(content, info.smtputf8, self._desk.sandbox)
         asked: set[Server] = set()
         while pending:
             batch = _first_batch(info, pending)

@@ -49,7 +49,7 @@ def allocates(_, __):
 def _hurry(timer):
     """Let a timer that the sandbox has started run out soon."""
     assert signal.getitimer(timer)[0] > 0
-    signal.setitimer(timer, 0.02)
+    signal.setitimer(timer, 0.02, 0.02)
 
 
 def spins(_, __):
@@ -59,7 +59,16 @@ def spins(_, __):
 
 def sleeps(_, __):
     _hurry(signal.ITIMER_REAL)
-    signal.pause()
+    time.sleep(3600)
+
+
+def works_through_stall_checks(_, __):
+    for _ in range(3):
+        until = time.process_time() + 0.005
+        while time.process_time() < until:
+            pass
+        signal.raise_signal(signal.SIGALRM)
+    return [b"done"]
 
 
 def waits_for(path, _):

@@ -83,6 +83,10 @@ async def test_the_time_limit_grows_with_the_input(sandbox) -> None:
     assert 0 < small <= child.CPU_S + 0.1 < large <= child.CPU_S + 8 * child.CPU_S_PER_MIB + 0.1
 
 
+async def test_a_step_that_makes_progress_is_not_taken_for_stalled(sandbox) -> None:
+    assert await sandbox.run(steps.works_through_stall_checks, None, ()) == [b"done"]
+
+
 async def test_a_child_that_is_killed_once_fails_no_step(sandbox, tmp_path) -> None:
     assert await sandbox.run(steps.is_killed_once, tmp_path / "killed", ()) == [b"done"]
 

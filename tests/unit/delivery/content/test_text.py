@@ -9,6 +9,7 @@ import email
 import email.policy
 import importlib.util
 import itertools
+import threading
 from email.header import decode_header
 from email.message import Message
 from pathlib import Path
@@ -19,7 +20,7 @@ from hypothesis import strategies as st
 
 from smtpraft.delivery.content import asciiheader, header, lines
 from smtpraft.delivery.content.mime import ContentLimits, fitted
-from smtpraft.delivery.content.text import MailText, suits_all
+from smtpraft.delivery.content.text import MailText, examined, suits_all
 from smtpraft.mail.header import end_of
 
 TRACE = b"Received: from client ([192.0.2.1])\r\n\tby mx; Thu, 26 Nov 2026 12:00:00 +0000\r\n"
@@ -466,3 +467,19 @@ async def test_a_message_is_converted_once_and_only_on_request() -> None:
     assert mail.form(eight_bit=False, smtputf8=False) is form
     large = MailText([TRACE + text("", GRUESSE), text("x") * 32_768])
     assert large.form(eight_bit=True, smtputf8=False) is not None  # nothing to convert
+
+
+@pytest.mark.parametrize(
+    ("content", "in_thread"),
+    [
+        ([TRACE + text("Subject: x", "", GRUESSE) * 2000], False),
+        ([TRACE + text("A: b") * 9000 + text("", GRUESSE)], True),
+        ([TRACE + text("", GRUESSE), *[text("x" * 98) * 10_000] * 3], True),
+    ],
+    ids=["ordinary", "long header", "large"],
+)
+async def test_only_a_long_header_or_a_large_message_is_examined_in_a_thread(content, in_thread, monkeypatch) -> None:
+    threads = []
+    monkeypatch.setattr(header, "mended", lambda blocks: threads.append(threading.current_thread()) or blocks)
+    assert (await examined(content)).as_it_is.eight_bit
+    assert (threads != [threading.current_thread()]) == in_thread
