@@ -16,7 +16,7 @@ from argparse import Namespace
 from collections.abc import Sequence
 from typing import Any, Final
 
-from smtpraft.client.api import ApiClient
+from smtpraft.client.api import PORT_MAX, ApiClient
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.output import print_json, printable
 
@@ -183,7 +183,7 @@ def _of_endpoints(client: ApiClient, arguments: Namespace) -> Finding:
     texts: list[str] = []
     for endpoint in client.endpoints:
         host, _, port = endpoint.removeprefix("https://").rstrip("/").rpartition(":")
-        if not endpoint.startswith("https://") or not port.isdigit():
+        if not endpoint.startswith("https://") or not (port.isdecimal() and len(port) <= 5 and int(port) <= PORT_MAX):
             return CheckLevel.UNKNOWN, f"{endpoint} is no https://HOST:PORT", perf
         try:
             context = client.tls_context()

@@ -9,6 +9,7 @@ from typing import Final
 
 from smtpraft.cli.configuration import as_toml
 from smtpraft.cli.dns.record import in_zone
+from smtpraft.cli.setup import write_private
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.output import print_json
 from smtpraft.config import DkimKeySettings
@@ -31,7 +32,7 @@ def new(arguments: Namespace) -> int:
     try:
         if not arguments.out:
             FOLDER.mkdir(mode=0o755, exist_ok=True)
-        _write(path, pem)
+        write_private(path, pem)
     except FileExistsError:
         raise CommandError(
             Exit.CONFIG, f"{path} is there, and stays as it is; for another key choose another --selector"
@@ -63,16 +64,3 @@ def _make(*, ed25519: bool) -> tuple[bytes, str]:
         raise CommandError(Exit.UNAVAILABLE, f"{error}: pip install cryptography") from None
     key = Ed25519PrivateKey.generate() if ed25519 else generate_private_key(65_537, RSA_BITS)
     return key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()), record_of(key)
-
-
-def _write(path: Path, pem: bytes) -> None:
-    """Create a new file that only this user can read; remove it if the write fails."""
-    file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
-    try:
-        with open(file, "wb") as out:
-            out.write(pem)
-            out.flush()
-            os.fsync(out.fileno())
-    except OSError:
-        path.unlink()
-        raise

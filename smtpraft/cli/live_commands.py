@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import curses
+import os
 import sys
 import time
 from argparse import Namespace
 from collections.abc import Callable
 from typing import Any, Final
+from urllib.parse import urlencode
 
 from smtpraft.client.api import ApiClient, EndpointError, HttpAnswer
 from smtpraft.client.exits import CommandError, Exit
@@ -20,8 +22,8 @@ BARS: Final = " ▁▂▃▄▅▆▇█"
 
 def events(client: ApiClient, arguments: Namespace) -> int:
     """Print the event stream of the first endpoint that answers, until the stream ends or the user presses Ctrl-C."""
-    after = "&after=0" if arguments.recent else ""
-    for seen, (name, event) in enumerate(client.stream(f"/v1/events?topics={arguments.topics}{after}"), start=1):
+    query = {"topics": os.fsencode(arguments.topics)} | ({"after": b"0"} if arguments.recent else {})
+    for seen, (name, event) in enumerate(client.stream(f"/v1/events?{urlencode(query)}"), start=1):
         if name == "dropped":
             raise CommandError(Exit.TEMPFAIL, f"read too slowly: {event.get('missed')} events were lost")
         if name == "closing":

@@ -60,7 +60,8 @@ def change(client: ApiClient, arguments: Namespace) -> int:
 def transfer(client: ApiClient, arguments: Namespace) -> int:
     """Hand leadership to another node."""
     body: Json = {"to": arguments.node} if arguments.node else {}
-    answer = client.request("POST", "/v1/leader/transfer", body, next_on=(409, 503))
+    # Without a target, a repeated request would move leadership a second time.
+    answer = client.request("POST", "/v1/leader/transfer", body, next_on=(409, 503), idempotent=bool(arguments.node))
     if answer.status != 200:
         status = Exit.USAGE if answer.status == 400 else Exit.TEMPFAIL
         raise CommandError(status, f"{answer.endpoint}: {answer.error()}")
@@ -74,7 +75,8 @@ def transfer(client: ApiClient, arguments: Namespace) -> int:
 
 def step_down(client: ApiClient, arguments: Namespace) -> int:
     """Have the leader hand over, and stay out of elections for a while."""
-    answer = client.request("POST", "/v1/leader/step-down", {"seconds": arguments.seconds}, next_on=(409, 503))
+    body: Json = {"seconds": arguments.seconds}
+    answer = client.request("POST", "/v1/leader/step-down", body, next_on=(409, 503), idempotent=False)
     facts = _facts(answer)
     if arguments.write_out == "json":
         print_json(facts)

@@ -25,7 +25,7 @@ def setup(arguments: Namespace) -> int:
             made[name] = _make(directory / name)
     except OSError as error:
         advice = "; name a directory of yours: smtpraft setup DIR" if isinstance(error, PermissionError) else ""
-        raise CommandError(Exit.CONFIG, f"{error.filename}: {error.strerror}{advice}") from None
+        raise CommandError(Exit.CONFIG, f"{error.filename or directory}: {error.strerror}{advice}") from None
     if arguments.write_out == "json":
         print_json({FILES[name]: {"file": str(directory / name), "made": new} for name, new in made.items()})
         return Exit.OK
@@ -38,12 +38,24 @@ def setup(arguments: Namespace) -> int:
 def _make(path: Path) -> bool:
     """Create a file with 32 random bytes in hexadecimal; return False if it already exists."""
     try:
-        file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+        write_private(path, secrets.token_hex(32).encode() + b"\n")
     except FileExistsError:
         return False
-    try:
-        os.write(file, secrets.token_hex(32).encode() + b"\n")
-        os.fsync(file)
-    finally:
-        os.close(file)
     return True
+
+
+def write_private(path: Path, content: bytes) -> None:
+    """Create a file that only this user can read, and sync it. A failed write leaves no file behind.
+
+    Raises:
+        OSError: the file exists already, or cannot be written.
+    """
+    file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+    try:
+        with open(file, "wb") as out:
+            out.write(content)
+            out.flush()
+            os.fsync(out.fileno())
+    except BaseException:
+        path.unlink()
+        raise

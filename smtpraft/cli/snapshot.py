@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import os
 import shutil
+import tempfile
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
@@ -15,6 +16,7 @@ from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.output import print_json, print_rows
 from smtpraft.cluster.snapshot.backup import BadSnapshotFile, check_file
 from smtpraft.cluster.snapshot.format import SnapshotInfo
+from smtpraft.spool.database.files import sync_directory
 
 if TYPE_CHECKING:
     from smtpraft.cluster.base.settings import NodeOptions
@@ -25,29 +27,42 @@ MAKE_S: Final = 600.0  # the node copies its state before it sends the first byt
 def save(client: ApiClient, arguments: argparse.Namespace) -> int:
     """Save a snapshot from the first node that answers. The file appears only once complete, verified and synced."""
     target = Path(arguments.file)
-    if target.exists():
-        raise CommandError(Exit.FAILED, f"{target} is there already; a backup is never overwritten")
-    part = target.with_name(target.name + ".part")
-    patient = replace(client, timeout_s=max(client.timeout_s, MAKE_S))
+    slow_client = replace(client, timeout_s=max(client.timeout_s, MAKE_S))
     try:
-        with open(os.open(part, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
-            endpoint = patient.fetch("/v1/snapshot", file)
-            file.flush()
-            os.fsync(file.fileno())
-        info, _ = check_file(str(part))
-        os.rename(part, target)
-        _sync_directory(target.parent)
+        _require_absent(target)
+        descriptor, part = tempfile.mkstemp(prefix=f"{target.name}.", suffix=".part", dir=target.parent)
+        try:
+            with open(descriptor, "wb") as file:
+                endpoint = slow_client.fetch("/v1/snapshot", file)
+                file.flush()
+                os.fsync(file.fileno())
+            info, _ = check_file(part)
+            _link_new(part, target)
+        finally:
+            Path(part).unlink(missing_ok=True)
+        sync_directory(str(target.parent))
     except BadSnapshotFile as error:
-        part.unlink(missing_ok=True)
-        raise CommandError(Exit.UNAVAILABLE, f"what came is not what the node has sent: {error}") from None
+        raise CommandError(Exit.UNAVAILABLE, f"the downloaded snapshot is corrupt: {error}") from None
+    except FileExistsError:
+        raise CommandError(Exit.FAILED, f"{target} exists already; a backup is never overwritten") from None
     except OSError as error:
-        part.unlink(missing_ok=True)
-        raise CommandError(Exit.FAILED, f"{error.filename or target}: {error.strerror or error}") from None
-    except CommandError:
-        part.unlink(missing_ok=True)
-        raise
+        raise CommandError(Exit.FAILED, f"{target}: {error.strerror or error}") from None
     _print(facts(str(target), info) | {"endpoint": endpoint}, arguments.write_out)
     return Exit.OK
+
+
+def _link_new(part: str, target: Path) -> None:
+    """Give the file `part` the name `target`, without replacing a file that appeared there during the download."""
+    try:
+        os.link(part, target)
+    except OSError:  # the target exists, or the file system has no hard links
+        _require_absent(target)
+        os.rename(part, target)
+
+
+def _require_absent(path: Path) -> None:
+    if os.path.lexists(path):
+        raise FileExistsError(path)
 
 
 def status(arguments: argparse.Namespace) -> int:
@@ -96,7 +111,7 @@ def restore_into(file: str, config_path: str | None) -> dict[str, object]:
 
     def make_machine() -> SpoolMachine:
         spool.mkdir(mode=0o700)
-        _sync_directory(spool.parent)
+        sync_directory(str(spool.parent))
         return machine
 
     checked(file)
@@ -176,11 +191,3 @@ def _print(values: dict[str, object], style: str) -> None:
         print_json(values)
     else:
         print_rows(("NAME", "VALUE"), list(values.items()), style)
-
-
-def _sync_directory(path: Path) -> None:
-    directory = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(directory)
-    finally:
-        os.close(directory)

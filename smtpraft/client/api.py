@@ -21,7 +21,9 @@ from smtpraft.client.local_node import dialled, own_places
 
 PAGE_MESSAGES: Final = 500
 _HAS_MAJORITY: Final = "/readyz?exclude=room&exclude=not-draining"
+_OUTCOME_UNKNOWN: Final = "the request may or may not have been executed: check before retrying"
 _STALE: Final = {"linearizable": "0"}
+PORT_MAX: Final = 65_535
 FETCH_BYTES: Final = 1024 * 1024
 
 Json = dict[str, "JsonValue"]
@@ -150,20 +152,26 @@ class ApiClient:
         """Return an unopened connection to `unix:PATH`, `https://HOST:PORT` or `[http://]HOST:PORT`.
 
         Raises:
-            InvalidURL: the port is not a number.
+            InvalidURL: the port is not a number from 1 to 65535.
         """
         if endpoint.startswith("unix:"):
             return _UnixConnection(endpoint.removeprefix("unix:"), self.timeout_s)
+        connection: http.client.HTTPConnection
         if endpoint.startswith("https://"):
             host = endpoint.removeprefix("https://").rstrip("/")
-            return http.client.HTTPSConnection(host, timeout=self.timeout_s, context=self.tls_context())
-        return http.client.HTTPConnection(endpoint.removeprefix("http://").rstrip("/"), timeout=self.timeout_s)
+            connection = http.client.HTTPSConnection(host, timeout=self.timeout_s, context=self.tls_context())
+        else:
+            host = endpoint.removeprefix("http://").rstrip("/")
+            connection = http.client.HTTPConnection(host, timeout=self.timeout_s)
+        if not 0 < connection.port <= PORT_MAX:  # the resolver would take it modulo 65536
+            raise http.client.InvalidURL(f"{connection.port} is not a valid port")
+        return connection
 
     def stream(self, path: str) -> Iterator[tuple[str, dict[str, Any]]]:
         """Yield (name, data) for each server-sent event from the first endpoint that answers, until the stream ends.
 
         Raises:
-            CommandError: no endpoint returns a stream, or the stream breaks or is silent for `timeout_s`.
+            CommandError: no endpoint returns a stream, or the stream is invalid, breaks or is silent for `timeout_s`.
         """
         failures = []
         for endpoint in self.endpoints:
@@ -171,14 +179,14 @@ class ApiClient:
                 connection = self._connection(endpoint)
                 connection.request("GET", path, headers=self._credentials(endpoint))
                 response = connection.getresponse()
+                error_body = response.read() if response.status != 200 else b""
             except (http.client.HTTPException, OSError, UnicodeError) as error:
                 failures.append(f"{endpoint}: {_reason(error)}")
                 continue
             with contextlib.closing(connection):
                 if response.status != 200:
-                    failures.append(
-                        f"{endpoint}: {HttpAnswer(endpoint, response.status, response.read(), self.note).error()}"
-                    )
+                    answer = HttpAnswer(endpoint, response.status, error_body, self.note)
+                    failures.append(f"{endpoint}: {answer.error()}")
                     continue
                 name = ""
                 try:
@@ -187,7 +195,7 @@ class ApiClient:
                         if key == "event":
                             name = value
                         elif key == "data":
-                            yield name, json.loads(value)
+                            yield name, HttpAnswer(endpoint, response.status, value.encode()).json()
                 except (http.client.HTTPException, OSError) as error:
                     raise CommandError(Exit.UNAVAILABLE, f"{endpoint}: broke off: {_reason(error)}") from None
                 return
@@ -199,14 +207,6 @@ class ApiClient:
         Raises:
             EndpointError: the endpoint gave no response.
         """
-        host = (
-            ""
-            if endpoint.startswith("unix:")
-            else endpoint.removeprefix("https://").removeprefix("http://").rstrip("/")
-        )
-        port = host.rpartition(":")[2] if ":" in host else ""
-        if port.isascii() and port.isdigit() and not 0 < int(port[:6]) <= 65535:
-            raise EndpointError(f"{endpoint}: {port} is no port")  # the resolver would take it modulo 65536
         headers = self._credentials(endpoint)
         data = None
         if body is not None:
@@ -232,12 +232,18 @@ class ApiClient:
             raise EndpointError(f"{endpoint}: {_reason(error)}", sent=sent) from None
 
     def request(
-        self, method: str, path: str, body: Json | None = None, *, next_on: Sequence[int] = (503,)
+        self,
+        method: str,
+        path: str,
+        body: Json | None = None,
+        *,
+        next_on: Sequence[int] = (503,),
+        idempotent: bool = True,
     ) -> HttpAnswer:
         """Try the endpoints in order; return the first response whose status is not in `next_on`.
 
-        The request must be idempotent, because it goes to the next endpoint whenever one gives no response or a status
-        in `next_on`. Use `request_once` for other requests.
+        An endpoint that gives no response may still have executed the request. The next endpoint is then tried only if
+        the request is `idempotent`.
 
         Raises:
             CommandError: every endpoint failed. The status is TEMPFAIL if one answered with a status in `next_on`
@@ -249,6 +255,8 @@ class ApiClient:
             try:
                 answer = self.ask(endpoint, method, path, body)
             except EndpointError as error:
+                if error.sent and not idempotent:
+                    raise CommandError(status, *failures, f"{error}; {_OUTCOME_UNKNOWN}") from None
                 failures.append(str(error))
                 continue
             if answer.status in next_on:
@@ -308,8 +316,7 @@ class ApiClient:
                 answer = self.ask(endpoint, method, path, body)
             except EndpointError as error:
                 if error.sent:
-                    unknown = f"{error}; it may be done or not: look before you repeat it"
-                    raise CommandError(Exit.TEMPFAIL, unknown) from None
+                    raise CommandError(Exit.TEMPFAIL, f"{error}; {_OUTCOME_UNKNOWN}") from None
                 failures.append(str(error))
                 continue
             if self._allowed(answer).status != 503:

@@ -142,7 +142,7 @@ def test_what_is_no_token_is_refused_and_never_shown(
 
 def test_a_port_that_is_none_is_not_tried(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["status", "--endpoints", "127.0.0.1:99999"]) == 69
-    assert "99999 is no port" in capsys.readouterr().err
+    assert "99999 is not a valid port" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("redirection", ["<&-", ">&-", ">/dev/full"])

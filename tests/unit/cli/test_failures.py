@@ -1,0 +1,131 @@
+"""Commands stay safe when a node, the network or the disk fails at a bad moment."""
+
+from __future__ import annotations
+
+import errno
+import os
+import threading
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from pathlib import Path
+from urllib.parse import parse_qs, urlsplit
+
+import pytest
+
+from smtpraft.cli import main, snapshot
+
+
+@dataclass
+class Server:
+    """A local HTTP server that records request paths. If `reply` returns None, it hangs up without a response."""
+
+    port: int = 0
+    paths: list[str] = field(default_factory=list)
+    reply: Callable[[], bytes | None] = lambda: None
+
+    @property
+    def endpoint(self) -> str:
+        return f"127.0.0.1:{self.port}"
+
+
+@pytest.fixture
+def server() -> Iterator[Server]:
+    state = Server()
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            self.rfile.read(int(self.headers.get("Content-Length", 0)))
+            state.paths.append(self.path)
+            if (body := state.reply()) is not None:
+                self.wfile.write(b"HTTP/1.0 200 OK\r\n\r\n" + body)
+
+        def do_POST(self) -> None:
+            self.do_GET()
+
+    with HTTPServer(("127.0.0.1", 0), Handler) as http:
+        state.port = http.server_port
+        thread = threading.Thread(target=http.serve_forever, args=(0.01,))
+        thread.start()
+        yield state
+        http.shutdown()
+        thread.join()
+
+
+@pytest.mark.parametrize("command", [["status"], ["events"], ["snapshot", "save", "backup"]])
+def test_a_port_above_65535_does_not_wrap_around(
+    command: list[str],
+    server: Server,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    assert main([*command, "--endpoints", f"127.0.0.1:{server.port + 65_536}"]) == 69
+    assert "is not a valid port" in capsys.readouterr().err
+    assert server.paths == []
+
+
+def test_the_certificate_check_refuses_a_port_above_65535(server: Server, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["check", "cert", "--endpoints", f"https://127.0.0.1:{server.port + 65_536}"]) == 3
+    assert "https://HOST:PORT" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("data", [b"hello", b"[1]"])
+def test_an_event_that_is_not_a_json_object_is_an_error(
+    data: bytes, server: Server, capsys: pytest.CaptureFixture[str]
+) -> None:
+    server.reply = lambda: b"event: cluster\ndata: " + data + b"\n\n"
+    assert main(["events", "--endpoints", server.endpoint]) == 69
+    assert "not smtpraft's" in capsys.readouterr().err
+
+
+def test_topics_are_escaped_in_the_url(server: Server) -> None:
+    main(["events", "--recent", "--topics", "cluster, queue&after=7#ü", "--endpoints", server.endpoint])
+    (path,) = server.paths
+    assert parse_qs(urlsplit(path).query) == {"topics": ["cluster, queue&after=7#ü"], "after": ["0"]}
+
+
+@pytest.mark.parametrize(("action", "requests"), [(["step-down"], 1), (["transfer"], 1), (["transfer", "n2"], 2)])
+def test_a_leader_change_without_a_response_is_repeated_only_if_that_is_harmless(
+    action: list[str], requests: int, server: Server
+) -> None:
+    assert main(["leader", *action, "--endpoints", f"{server.endpoint},{server.endpoint}"]) == 69
+    assert len(server.paths) == requests
+
+
+@pytest.mark.parametrize("has_hard_links", [True, False])
+def test_a_backup_replaces_no_file_that_appears_during_the_download(
+    has_hard_links: bool, server: Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    target, part = tmp_path / "backup", tmp_path / "backup.part"
+    part.write_text("another download")
+
+    def reply() -> bytes:
+        target.write_text("another backup")
+        return b"snapshot"
+
+    def refuse(*_: object) -> None:
+        raise OSError(errno.EPERM, os.strerror(errno.EPERM))
+
+    server.reply = reply
+    monkeypatch.setattr(snapshot, "check_file", lambda _: (None, 0))
+    if not has_hard_links:
+        monkeypatch.setattr(os, "link", refuse)
+    assert main(["snapshot", "save", str(target), "--endpoints", server.endpoint]) == 1
+    assert {path: path.read_text() for path in tmp_path.iterdir()} == {
+        target: "another backup",
+        part: "another download",
+    }
+
+
+def test_setup_leaves_no_incomplete_secret_on_a_full_disk(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def full(_: int) -> None:
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    monkeypatch.setattr(os, "fsync", full)
+    assert main(["setup", str(tmp_path)]) == 78
+    assert capsys.readouterr().err == f"smtpraft: {tmp_path}: No space left on device\n"
+    assert list(tmp_path.iterdir()) == []
