@@ -1,9 +1,9 @@
-"""`smtpraft check`: a question each, for monitoring that runs commands. Exit: 0 well, 1 warning, 2 critical, 3 unknown.
+"""`smtpraft check`: monitoring plugins in the style of Nagios. Exit status: 0 OK, 1 warning, 2 critical, 3 unknown.
 
-quorum   can the cluster commit, is everybody there?
-disk     room and speed of every node's disk
-queue    how much waits, and for how long
-cert     do the certificates of all nodes last, and do all show mail clients the newest? Likewise HTTPS endpoints
+quorum   the cluster can commit, and all members are up
+disk     free space and sync latency on every node
+queue    the number of waiting messages, and the age of the oldest
+cert     no SMTP or HTTPS certificate expires soon, and all nodes present the newest one
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ CERT_TIMEOUT_S: Final = 5.0
 
 
 class CheckLevel(enum.IntEnum):
-    """What Nagios and its heirs take for an exit status."""
+    """The exit status of a check, as Nagios and compatible systems interpret it."""
 
     OK = 0
     WARNING = 1
@@ -36,7 +36,7 @@ class CheckLevel(enum.IntEnum):
 
 
 def check(client: ApiClient, arguments: Namespace) -> int:
-    """Answer one question; return its level as exit status."""
+    """Run one check, print its result, and return its level as the exit status."""
     try:
         if arguments.what == "cert":
             level, text, perf = _cert(client, arguments)
@@ -102,7 +102,7 @@ def _disk(view: dict[str, Any], arguments: Namespace) -> Finding:
             worst, texts = CheckLevel.CRITICAL, [*texts, f"{node['id']} is {node['disk']}, {free:.0f}% free"]
         elif node["disk"] != "ok" or free < arguments.warning_free:
             worst, texts = max(worst, CheckLevel.WARNING), [*texts, f"{node['id']} is {node['disk']}, {free:.0f}% free"]
-    return worst, "; ".join(texts) or "room and speed enough on all nodes", perf
+    return worst, "; ".join(texts) or "free space and sync latency are fine on all nodes", perf
 
 
 def _queue(view: dict[str, Any], arguments: Namespace) -> Finding:
@@ -116,7 +116,7 @@ def _queue(view: dict[str, Any], arguments: Namespace) -> Finding:
     if poison := queue.get("poison", 0):
         text += f", {poison} held as poison"
     if not view["cluster"]["has_quorum"]:
-        text += f" (no majority: that is what {view['node_id']} knows)"
+        text += f" (no majority: local state of {view['node_id']})"
     if age_s is None:
         return CheckLevel.UNKNOWN, text + ": the queue does not answer", perf
     if waiting >= arguments.critical or age_s >= arguments.critical_age:
@@ -127,26 +127,29 @@ def _queue(view: dict[str, Any], arguments: Namespace) -> Finding:
 
 
 def _cert(client: ApiClient, arguments: Namespace) -> Finding:
-    """Judge the HTTPS endpoints; without `--endpoints`, what mail clients are shown, and those that there are."""
+    """Check the certificates of the given HTTPS endpoints.
+
+    Without `--endpoints`, check the SMTP certificates of all nodes, and the local endpoints if they use HTTPS.
+    """
     if arguments.endpoints:
         return _of_endpoints(client, arguments)
     answer = client.request("GET", "/v1/certificates")
     if answer.status != 200:
         raise CommandError(Exit.UNAVAILABLE, f"{answer.endpoint}: {answer.error()}")
     view: dict[str, Any] = answer.json()
-    level, text, perf = judge_shown(view["nodes"], time.time(), arguments)
+    level, text, perf = check_smtp_certificates(view["nodes"], time.time(), arguments)
     if all(endpoint.startswith("https://") for endpoint in client.endpoints):
         of_admin = _of_endpoints(client, arguments)
         return max(level, of_admin[0]), f"{text}; {of_admin[1]}", perf | of_admin[2]
     return level, text, perf
 
 
-def judge_shown(nodes: Sequence[dict[str, Any]], now: float, arguments: Namespace) -> Finding:
-    """Compare what the nodes show to mail clients: for the same names and kind of key all should show the newest."""
+def check_smtp_certificates(nodes: Sequence[dict[str, Any]], now: float, arguments: Namespace) -> Finding:
+    """Check the nodes' SMTP certificates for expiry, and that all use the newest for each set of names and key type."""
     worst, perf = CheckLevel.OK, Perf()
     texts: list[str] = []
 
-    def say(level: CheckLevel, text: str) -> None:
+    def report(level: CheckLevel, text: str) -> None:
         nonlocal worst
         worst = max(worst, level)
         texts.append(text)
@@ -157,25 +160,25 @@ def judge_shown(nodes: Sequence[dict[str, Any]], now: float, arguments: Namespac
         newest[place] = max(newest.get(place, shown), shown, key=lambda each: int(each["since"]))
     for node in nodes:
         if not node["answers"]:
-            say(CheckLevel.WARNING, f"{node['id']} does not answer")
+            report(CheckLevel.WARNING, f"{node['id']} does not answer")
             continue
         if node["problem"]:
-            say(CheckLevel.CRITICAL, f"{node['id']} cannot load its files: {node['problem']}")
+            report(CheckLevel.CRITICAL, f"{node['id']} cannot load its files: {node['problem']}")
         if newest and not node["certificates"]:
-            say(CheckLevel.CRITICAL, f"{node['id']} shows none")
+            report(CheckLevel.CRITICAL, f"{node['id']} has no certificate")
         for shown in node["certificates"]:
             name = shown["names"][0] if shown["names"] else shown["fingerprint"][:16]
             days = (shown["until"] - now) / 86_400
             perf[f"{node['id']}_{name}_days"] = (round(days, 1), "")
             if shown["since"] < newest[shown["names_digest"], shown["key"]]["since"]:
-                say(CheckLevel.CRITICAL, f"{node['id']} shows an older certificate for {name} than others")
+                report(CheckLevel.CRITICAL, f"{node['id']} shows an older certificate for {name} than others")
             if days < arguments.warning_days:
                 level = CheckLevel.CRITICAL if days < arguments.critical_days else CheckLevel.WARNING
                 left = f"for {days:.0f} more days" if days > 0 else "that has expired"
-                say(level, f"{node['id']} shows a certificate for {name} {left}")
+                report(level, f"{node['id']} shows a certificate for {name} {left}")
     if not newest and not texts:
         return CheckLevel.UNKNOWN, "no node has a certificate for mail clients: tls.cert_file is not set", perf
-    return worst, "; ".join(texts) or f"{len(nodes)} nodes show certificates that last", perf
+    return worst, "; ".join(texts) or f"{len(nodes)} nodes have valid certificates", perf
 
 
 def _of_endpoints(client: ApiClient, arguments: Namespace) -> Finding:
@@ -184,7 +187,7 @@ def _of_endpoints(client: ApiClient, arguments: Namespace) -> Finding:
     for endpoint in client.endpoints:
         host, _, port = endpoint.removeprefix("https://").rstrip("/").rpartition(":")
         if not endpoint.startswith("https://") or not (port.isdecimal() and len(port) <= 5 and int(port) <= PORT_MAX):
-            return CheckLevel.UNKNOWN, f"{endpoint} is no https://HOST:PORT", perf
+            return CheckLevel.UNKNOWN, f"{endpoint} is not https://HOST:PORT", perf
         try:
             context = client.tls_context()
             with (

@@ -29,7 +29,7 @@ def list_destinations(client: ApiClient, arguments: Namespace) -> int:
         why = str(one.get("suspended") or one.get("down") or "")
         rows.append((printable(str(one["name"])), one["waiting"], one["connections"], state, at, printable(why)))
     if not rows:
-        print("Nothing waits.")
+        print("No mail is waiting.")
         return Exit.OK
     print_rows(("DESTINATION", "WAITING", "OPEN", "STATE", "NEXT TRY", "WHY"), rows, "table")
     return Exit.OK
@@ -49,6 +49,6 @@ def suspend(client: ApiClient, arguments: Namespace) -> int:
     if arguments.write_out == "json":
         print_json(facts)
     else:
-        done = "waits until you resume it" if arguments.action == "suspend" else "goes again"
+        done = "waits until you resume it" if arguments.action == "suspend" else "is delivered again"
         print(f"Mail to {printable(str(facts['destination']))} {done}, on all nodes")
     return Exit.OK

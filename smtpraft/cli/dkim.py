@@ -35,7 +35,7 @@ def new(arguments: Namespace) -> int:
         write_private(path, pem)
     except FileExistsError:
         raise CommandError(
-            Exit.CONFIG, f"{path} is there, and stays as it is; for another key choose another --selector"
+            Exit.CONFIG, f"{path} already exists and was not changed; for another key choose another --selector"
         ) from None
     except OSError as error:
         advice = "; name a file in a directory of yours: --out FILE" if isinstance(error, PermissionError) else ""

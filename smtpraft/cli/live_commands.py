@@ -27,7 +27,7 @@ def events(client: ApiClient, arguments: Namespace) -> int:
         if name == "dropped":
             raise CommandError(Exit.TEMPFAIL, f"read too slowly: {event.get('missed')} events were lost")
         if name == "closing":
-            raise CommandError(Exit.UNAVAILABLE, "the node stops; ask another endpoint")
+            raise CommandError(Exit.UNAVAILABLE, "the node is stopping; use another endpoint")
         if arguments.write_out == "json":
             print(as_json(event), flush=True)
         else:
@@ -35,7 +35,7 @@ def events(client: ApiClient, arguments: Namespace) -> int:
             print(f"{stamp}  {event['kind']:<12}  {printable(str(event['text']))}", flush=True)
         if arguments.count and seen >= arguments.count:
             return Exit.OK
-    raise CommandError(Exit.UNAVAILABLE, "the stream broke off: the node is gone, or the network")
+    raise CommandError(Exit.UNAVAILABLE, "the event stream ended: the node has stopped, or the network failed")
 
 
 def where(client: ApiClient, arguments: Namespace) -> int:

@@ -1,4 +1,4 @@
-"""`smtpraft member` and `smtpraft leader`: who the members are, who leads."""
+"""`smtpraft member` and `smtpraft leader`: list and change the members, and move leadership."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def list_members(client: ApiClient, arguments: Namespace) -> int:
 
 
 def change(client: ApiClient, arguments: Namespace) -> int:
-    """Have the leader add, promote, remove or replace members."""
+    """Ask the leader to add, promote, remove or replace members."""
     operation: str = arguments.operation
     if operation == "add":
         body: Json = {"members": arguments.members, "learner": arguments.learner}
@@ -74,7 +74,7 @@ def transfer(client: ApiClient, arguments: Namespace) -> int:
 
 
 def step_down(client: ApiClient, arguments: Namespace) -> int:
-    """Have the leader hand over, and stay out of elections for a while."""
+    """Ask the leader to transfer leadership and to stay out of elections for a while."""
     body: Json = {"seconds": arguments.seconds}
     answer = client.request("POST", "/v1/leader/step-down", body, next_on=(409, 503), idempotent=False)
     facts = _facts(answer)
@@ -86,12 +86,12 @@ def step_down(client: ApiClient, arguments: Namespace) -> int:
 
 
 def forget(client: ApiClient, arguments: Namespace) -> int:
-    """Have the node of the first endpoint forget its leader."""
+    """Make the first reachable endpoint forget its leader, so that it can vote for another node at once."""
     facts = _facts(client.request_once("POST", "/v1/leader/forget", {}))
     if arguments.write_out == "json":
         print_json(facts)
     else:
-        print(f"{facts.get('node')} forgot its leader {facts.get('forgot') or '(it knew none)'}")
+        print(f"{facts.get('node')} forgot its leader {facts.get('forgot') or '(it had no leader)'}")
     return Exit.OK
 
 

@@ -1,4 +1,4 @@
-"""`smtpraft queue …`: the shapes of postqueue, postsuper and postcat."""
+"""`smtpraft queue …`: list, show and change queued messages, in the formats of postqueue, postsuper and postcat."""
 
 from __future__ import annotations
 
@@ -144,7 +144,7 @@ def _body(client: ApiClient, message_id: str) -> bytes:
 
 
 def change(client: ApiClient, arguments: Namespace) -> int:
-    """Hold, release, delete or flush: ids, `-` for ids from stdin, or `ALL` (in upper case: not by chance)."""
+    """Hold, release, delete or flush messages, given as ids, as `-` for ids on stdin, or as `ALL` in upper case."""
     action: str = arguments.action
     ids: list[str] = arguments.ids
     if ids == ["-"]:
@@ -156,7 +156,7 @@ def change(client: ApiClient, arguments: Namespace) -> int:
     if not ids and action == "flush":
         ids = ["ALL"]
     if "ALL" in ids and len(ids) > 1:
-        raise CommandError(Exit.USAGE, "ALL stands alone")
+        raise CommandError(Exit.USAGE, "ALL cannot be combined with queue ids")
     facts = _change_all(client, action) if ids == ["ALL"] else _change_these(client, action, ids)
     if arguments.write_out == "json":
         print_json(facts)
@@ -174,18 +174,18 @@ def _change_these(client: ApiClient, action: str, ids: Sequence[str]) -> Json:
     changed = 0
     unknown: list[JsonValue] = []
     for at in range(0, len(checked), IDS_PER_REQUEST):
-        facts = _ask_change(client, action, {"ids": checked[at : at + IDS_PER_REQUEST]}, changed)
+        facts = _request_change(client, action, {"ids": checked[at : at + IDS_PER_REQUEST]}, changed)
         changed += _count(facts)
         unknown += _list(facts, "unknown")
     return {"action": action, "changed": changed, "unknown": unknown}
 
 
 def _change_all(client: ApiClient, action: str) -> Json:
-    """Go through the queue piece by piece: it may be long. Who sits at a terminal is told how far it is."""
+    """Apply `action` to the whole queue, one batch per request. Progress is printed if stderr is a terminal."""
     changed = 0
     asked: Json = {"all": True, "piece": True}
     while True:
-        facts = _ask_change(client, action, asked, changed)
+        facts = _request_change(client, action, asked, changed)
         changed += _count(facts)
         if not facts.get("next"):
             return {"action": action, "changed": changed, "unknown": []}
@@ -194,7 +194,7 @@ def _change_all(client: ApiClient, action: str) -> Json:
             print(f"{_DONE[action]} so far: {changed}", file=sys.stderr)
 
 
-def _ask_change(client: ApiClient, action: str, body: Json, before: int) -> Json:
+def _request_change(client: ApiClient, action: str, body: Json, before: int) -> Json:
     try:
         answer = client.request("POST", f"/v1/queue/{action}", body)
     except CommandError as error:
@@ -213,7 +213,7 @@ def _count(facts: Json) -> int:
 
 def _checked_id(text: str) -> str:
     if not text.isascii() or not text.isalnum() or len(text) > 32:
-        raise CommandError(Exit.USAGE, f"{text!r} is no queue id (ALL, in upper case, means every message)")
+        raise CommandError(Exit.USAGE, f"{text!r} is not a queue id (ALL, in upper case, means every message)")
     return text
 
 

@@ -32,7 +32,7 @@ def recover(arguments: argparse.Namespace) -> int:
     """
     target = Path(arguments.save)
     if target.exists():
-        raise CommandError(Exit.FAILED, f"{target} is there already; it is not overwritten")
+        raise CommandError(Exit.FAILED, f"{target} already exists; it is not overwritten")
     if arguments.config:
         options_of(arguments.config)  # fail on a bad configuration before anything is created
     try:
@@ -49,7 +49,7 @@ def recover(arguments: argparse.Namespace) -> int:
         if not arguments.accept_data_loss:
             raise CommandError(
                 Exit.FAILED,
-                "nothing was changed. To begin a new cluster with what is left, and to give up what is not, repeat the "
+                "nothing was changed. To begin a new cluster from the surviving data and give up the rest, repeat the "
                 "command with --accept-data-loss",
             )
         info = salvage.save(str(target))
@@ -136,16 +136,18 @@ def _show(report: dict[str, object], style: str) -> None:
     sys.stdout.flush()
     if "base" not in report:
         return
-    lines = ["", f"The new cluster begins with the log of {report['base']}: of all that are left it reaches furthest."]
+    lines = ["", f"The new cluster begins with the log of {report['base']}: it is the most complete surviving log."]
     if lost := report["lost"]:
         assert isinstance(lost, list)
-        lines.append(f"LOST: acknowledged messages with ids from {lost[0]} to {lost[1]}: damaged wherever left.")
+        lines.append(
+            f"LOST: acknowledged messages with ids from {lost[0]} to {lost[1]}: every surviving copy is damaged."
+        )
     lines.append(
-        f"LOST, which ones nobody here knows: acknowledged messages with ids from {report['unknown_from']} on. Only "
+        f"POSSIBLY LOST: acknowledged messages with ids from {report['unknown_from']} on. Only "
         "nodes that are gone had them; the logs of clients and of these nodes may name some."
     )
     lines += _listed("kept, though perhaps never acknowledged (a client may send them again)", report["unconfirmed"])
-    lines += _listed("not kept: no majority can have had them, so no client was told 250", report["dropped"])
+    lines += _listed("not kept: no majority can have had them, so no client received a 250", report["dropped"])
     print("\n".join(lines))
 
 

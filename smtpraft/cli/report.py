@@ -28,7 +28,7 @@ from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.output import print_json
 from smtpraft.node import compiled_parts
 
-_ASKED: Final = {
+_ROUTES: Final = {
     "status.json": "/v1/status",
     "overview.json": "/v1/overview",
     "members.json": "/v1/members?linearizable=0",
@@ -49,12 +49,12 @@ def report(client: ApiClient, arguments: Namespace) -> int:
             os.fchmod(file.fileno(), 0o600)
             _add(archive, f"report-{stamp}/machine.json", json.dumps(_machine(), indent=1))
             for number, endpoint in enumerate(client.endpoints, start=1):
-                room = f"report-{stamp}/endpoint-{number}"
+                folder = f"report-{stamp}/endpoint-{number}"
                 for name, text in _facts(client, endpoint):
-                    _add(archive, f"{room}/{name}", text)
+                    _add(archive, f"{folder}/{name}", text)
                     answered += name == "status.json"
     except FileExistsError:
-        raise CommandError(Exit.FAILED, f"{path} is there already; name another file") from None
+        raise CommandError(Exit.FAILED, f"{path} already exists; name another file") from None
     except OSError as error:
         raise CommandError(Exit.FAILED, f"{path}: cannot be written: {error.strerror}") from None
     if arguments.write_out == "json":
@@ -62,13 +62,13 @@ def report(client: ApiClient, arguments: Namespace) -> int:
     else:
         print(f"{path}: {answered} of {len(client.endpoints)} endpoints answered")
     if not answered:
-        print("smtpraft: no endpoint answered; the archive tells of this machine only", file=sys.stderr)
+        print("smtpraft: no endpoint answered; the archive describes only this machine", file=sys.stderr)
         return Exit.UNAVAILABLE
     return Exit.OK
 
 
 def _facts(client: ApiClient, endpoint: str) -> Iterator[tuple[str, str]]:
-    for name, path in _ASKED.items():
+    for name, path in _ROUTES.items():
         try:
             answer = client.ask(endpoint, "GET", path)
         except EndpointError as error:

@@ -30,8 +30,8 @@ def setup(arguments: Namespace) -> int:
         print_json({FILES[name]: {"file": str(directory / name), "made": new} for name, new in made.items()})
         return Exit.OK
     for name, new in made.items():
-        print(f"{FILES[name]} = {shown(str(directory / name))}  # {'made' if new else 'was there, and is as it was'}")
-    print("Every node of the cluster needs the same two files. smtpraft@.service names them; elsewhere set them so.")
+        print(f"{FILES[name]} = {shown(str(directory / name))}  # {'created' if new else 'already exists, unchanged'}")
+    print("Every node of the cluster needs the same two files. smtpraft@.service sets both; otherwise add these lines.")
     return Exit.OK
 
 

@@ -35,7 +35,7 @@ def simulate(arguments: argparse.Namespace) -> int:
             failures.append((order, day))
             progress.clear()
             if arguments.write_out != "json":
-                _tell(order, day)
+                _print_violation(order, day)
             if len(failures) >= arguments.stop_after:
                 break
     progress.clear()
@@ -58,7 +58,7 @@ def _faults(text: str | None) -> frozenset[str] | None:
     names = frozenset(name for name in text.split(",") if name and name != "none")
     unknown = sorted(names.difference(FAULTS))
     if unknown:
-        raise CommandError(Exit.USAGE, f"no fault is called {', '.join(unknown)}; there are: {', '.join(FAULTS)}")
+        raise CommandError(Exit.USAGE, f"unknown fault {', '.join(unknown)}; choose from: {', '.join(FAULTS)}")
     return names
 
 
@@ -96,7 +96,7 @@ class _Progress:
             self._shown = False
 
 
-def _tell(order: Order, day: Day) -> None:
+def _print_violation(order: Order, day: Day) -> None:
     """Print one violation, with its trace and the command that reproduces it."""
     print(f"VIOLATION of {day.rule} on {day.plan}, event {day.events}")
     print(f"  {day.text.rstrip()}")

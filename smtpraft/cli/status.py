@@ -18,7 +18,7 @@ _HEADERS: Final = (
 
 
 def status(client: ApiClient, arguments: Namespace) -> int:
-    """Print one line per endpoint; with `--cluster` also the members that no endpoint stands for."""
+    """Print one line per endpoint; with `--cluster`, also one for each member that is not among the endpoints."""
     client.check_files()
     found: list[tuple[str, Json]] = []
     failures: list[str] = []
@@ -45,25 +45,27 @@ def status(client: ApiClient, arguments: Namespace) -> int:
             else:
                 rows = [row[:place] + row[place:][1:] for row in rows]
         print_rows(headers, rows, arguments.write_out)
-        _tell_level([facts for _, facts in found])
-        _tell_poison([facts for _, facts in found])
+        _print_level_notice([facts for _, facts in found])
+        _print_poison_notice([facts for _, facts in found])
     for failure in failures:
         print(f"smtpraft: {printable(failure)}", file=sys.stderr)
     return Exit.UNAVAILABLE if failures else Exit.OK
 
 
-def _tell_level(found: list[Json]) -> None:
-    """Say for whom the cluster waits before it uses what a new release brings."""
+def _print_level_notice(found: list[Json]) -> None:
+    """Print the members that must be upgraded and reachable before the cluster can raise its feature level."""
     for facts in found:
         waits_for = facts.get("level_waits_for")
         if isinstance(waits_for, list) and waits_for:
             names = printable(", ".join(map(str, waits_for)))
-            print(f"smtpraft: level {facts.get('level')} until upgraded and there: {names}", file=sys.stderr)
+            print(
+                f"smtpraft: level {facts.get('level')} until these nodes are upgraded and up: {names}", file=sys.stderr
+            )
             return
 
 
-def _tell_poison(found: list[Json]) -> None:
-    """Say how many messages are held as poison, if any are."""
+def _print_poison_notice(found: list[Json]) -> None:
+    """Print the number of messages that are held as poison, if there are any."""
     for facts in found:
         totals = facts.get("totals")
         if isinstance(totals, dict) and isinstance(count := totals.get("poison"), int) and count:
@@ -85,7 +87,7 @@ def _status_of(client: ApiClient, endpoint: str) -> Json | str:
 
 
 def _unseen(found: list[tuple[str, Json]]) -> list[Json]:
-    """Return what the nodes that answered know of the members that did not; the leader's word counts most."""
+    """Return the members that did not respond, as the other nodes see them. The leader's view takes precedence."""
     seen = {facts.get("node_id") for _, facts in found}
     members: dict[str, Json] = {}
     for _, facts in sorted(found, key=lambda pair: pair[1].get("role") == "leader"):
@@ -134,14 +136,14 @@ def _encrypted(peers: object) -> str:
 
 
 def _lane(facts: object) -> str:
-    """Return how much of the mail took the lane."""
+    """Return the percentage of messages that took the fast path."""
     if not isinstance(facts, dict) or not facts.get("received"):
         return "-"
     return f"{100 * facts.get('in_lane', 0) // facts['received']}%"
 
 
 def _workers(rows: object) -> str:
-    """Return the processes that speak SMTP for a node, by their ids."""
+    """Return the process ids of a node's SMTP workers."""
     if not isinstance(rows, list) or not rows:
         return "-"
     return ",".join(str(row.get("pid") or "starts") if row.get("state") == "listens" else "starts" for row in rows)

@@ -98,7 +98,7 @@ def _object(piece: Piece) -> dict[str, object]:
 
 def _text(piece: Piece) -> str:
     if piece.header is None:
-        return f"{piece.segment:<38} {piece.offset:>9} damaged: no sound batch here"
+        return f"{piece.segment:<38} {piece.offset:>9} damaged: no valid batch here"
     header, state = piece.header, piece.header.hard_state
     entries = f"{header.first_index}..{header.last_index}" if header.last_index else "-"
     line = (
@@ -117,5 +117,5 @@ def _text(piece: Piece) -> str:
 def _directory(arguments: Namespace) -> str:
     directory = Path(arguments.data_dir)
     if not (directory / "wal").is_dir():
-        raise CommandError(Exit.USAGE, f"{directory} is no data directory of a node: it has no wal/ in it")
+        raise CommandError(Exit.USAGE, f"{directory} is not a node's data directory: it has no wal/ in it")
     return str(directory.resolve())

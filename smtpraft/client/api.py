@@ -17,11 +17,11 @@ from typing import Any, BinaryIO, Final
 from urllib.parse import urlencode
 
 from smtpraft.client.exits import CommandError, Exit
-from smtpraft.client.local_node import dialled, own_places
+from smtpraft.client.local_node import dialled, local_endpoints
 
 PAGE_MESSAGES: Final = 500
 _HAS_MAJORITY: Final = "/readyz?exclude=room&exclude=not-draining"
-_OUTCOME_UNKNOWN: Final = "the request may or may not have been executed: check before retrying"
+_OUTCOME_UNKNOWN: Final = "it may be done or not: check before retrying"
 _STALE: Final = {"linearizable": "0"}
 PORT_MAX: Final = 65_535
 FETCH_BYTES: Final = 1024 * 1024
@@ -108,7 +108,7 @@ class ApiClient:
     token: str = field(default="", repr=False)
     tls: Tls = Tls()
     note: str = ""
-    """Why there is no token although the local configuration names a token file."""
+    """Why reachable is no token although the local configuration names a token file."""
     token_named: bool = True
     """True if the user chose the token. A token from the configuration is not sent to Unix sockets, which need none."""
 
@@ -197,7 +197,7 @@ class ApiClient:
                         elif key == "data":
                             yield name, HttpAnswer(endpoint, response.status, value.encode()).json()
                 except (http.client.HTTPException, OSError) as error:
-                    raise CommandError(Exit.UNAVAILABLE, f"{endpoint}: broke off: {_reason(error)}") from None
+                    raise CommandError(Exit.UNAVAILABLE, f"{endpoint}: connection lost: {_reason(error)}") from None
                 return
         raise CommandError(Exit.UNAVAILABLE, *failures)
 
@@ -224,9 +224,7 @@ class ApiClient:
             finally:
                 connection.close()
         except http.client.HTTPException as error:
-            reason = (
-                _reason(error) if isinstance(error, http.client.InvalidURL) else "what answers there is no smtpraft"
-            )
+            reason = _reason(error) if isinstance(error, http.client.InvalidURL) else "the server is not smtpraft"
             raise EndpointError(f"{endpoint}: {reason}", sent=sent) from None
         except (OSError, UnicodeError) as error:
             raise EndpointError(f"{endpoint}: {_reason(error)}", sent=sent) from None
@@ -273,7 +271,7 @@ class ApiClient:
             CommandError: no endpoint answers.
         """
         asked = f"{path}?{urlencode(query)}" if query else path
-        there = []
+        reachable = []
         failures = []
         for endpoint in self.endpoints:
             try:
@@ -281,11 +279,11 @@ class ApiClient:
                     answer = self._allowed(self.ask(endpoint, "GET", asked))
                     if answer.status != 503:
                         return answer, False
-                there.append(endpoint)
+                reachable.append(endpoint)
             except EndpointError as error:
                 failures.append(str(error))
         status = Exit.UNAVAILABLE
-        for endpoint in there:
+        for endpoint in reachable:
             try:
                 answer = self._allowed(self.ask(endpoint, "GET", f"{path}?{urlencode({**(query or {}), **_STALE})}"))
             except EndpointError as error:
@@ -361,9 +359,11 @@ class ApiClient:
                     try:
                         block = response.read(FETCH_BYTES)
                     except (http.client.HTTPException, OSError) as error:
-                        raise CommandError(Exit.UNAVAILABLE, f"{endpoint}: broke off: {_reason(error)}") from None
+                        raise CommandError(Exit.UNAVAILABLE, f"{endpoint}: connection lost: {_reason(error)}") from None
                 if response.length:
-                    raise CommandError(Exit.UNAVAILABLE, f"{endpoint}: broke off: {response.length} bytes are missing")
+                    raise CommandError(
+                        Exit.UNAVAILABLE, f"{endpoint}: connection lost: {response.length} bytes are missing"
+                    )
                 return endpoint
             finally:
                 connection.close()
@@ -399,7 +399,7 @@ class ApiClient:
 
 def warn_stale(answer: HttpAnswer) -> None:
     """Warn on stderr that `answer` comes from a single node and may be stale."""
-    text = f"no majority answers: this is what {answer.endpoint} knows, and may be out of date"
+    text = f"no majority answers: this is the local state of {answer.endpoint}, and may be out of date"
     print(f"smtpraft: {text}", file=sys.stderr)
 
 
@@ -407,7 +407,7 @@ def _reason(error: Exception) -> str:
     if isinstance(error, TimeoutError):
         return "no answer in time"
     if isinstance(error, ssl.SSLCertVerificationError):
-        return f"its certificate is not to be trusted: {error.verify_message}; see --cacert"
+        return f"its certificate is not trusted: {error.verify_message}; see --cacert"
     if isinstance(error, FileNotFoundError):
         return "no such socket: no node is running there"
     if isinstance(error, ConnectionRefusedError):
@@ -428,14 +428,14 @@ def endpoints_from(text: str | None, config: str | None = None) -> tuple[list[st
         CommandError: `config` cannot be read.
     """
     text = text or ("" if config else os.environ.get("SMTPRAFT_ENDPOINTS", ""))
-    named = [_whole(part.strip()) for part in text.split(",") if part.strip()]
+    named = [_expand(part.strip()) for part in text.split(",") if part.strip()]
     if named:
         return named, ""
-    places = own_places(config, os.environ)
-    return [place.endpoint for place in places], next((place.token_file for place in places if place.token_file), "")
+    found = local_endpoints(config, os.environ)
+    return [local.endpoint for local in found], next((local.token_file for local in found if local.token_file), "")
 
 
-def _whole(endpoint: str) -> str:
+def _expand(endpoint: str) -> str:
     """Expand a shorthand such as `8025`, `:8025`, `mx1` or a socket path into a full endpoint."""
     if endpoint.startswith(("unix:", "http://", "https://")):
         return endpoint

@@ -73,7 +73,7 @@ def _hint(error: str, line: str) -> str:
     if any(quote in line for quote in "\u201c\u201d\u201e\u2018\u2019"):
         return ': write straight quotes, "like this"'
     if "\u00a0" in line:
-        return ": the line has a blank that is none (U+00A0); type it anew"
+        return ": the line has a no-break space (U+00A0); replace it with a space"
     parts = _STATEMENT.match(line)
     if parts is None or not parts[3]:
         return ""

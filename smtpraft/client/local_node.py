@@ -40,7 +40,7 @@ DEFAULTS: Final[dict[str, str | list[str]]] = {
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class LocalEndpoint:
     """A node's admin endpoint and the file with its token ("" if it needs none)."""
 
     endpoint: str
@@ -48,7 +48,7 @@ class Place:
 
 
 @dataclass(frozen=True, slots=True)
-class OwnNode:
+class LocalNode:
     """A local node's configuration: the file (None if it has none), the parsed document, and the environment."""
 
     path: Path | None
@@ -71,11 +71,11 @@ class OwnNode:
         section, _, key = name.partition(".")
         content = self.document.get(section)
         written = content.get(key) if isinstance(content, dict) else None
-        beneath = unit_variables(str(self.path)) if self.path is not None else {}
-        return self.environ.get(_variable(name)) or written or beneath.get(_variable(name)) or DEFAULTS[name]
+        unit_defaults = unit_variables(str(self.path)) if self.path is not None else {}
+        return self.environ.get(_variable(name)) or written or unit_defaults.get(_variable(name)) or DEFAULTS[name]
 
 
-def own_nodes(config: str | None, environ: Mapping[str, str]) -> list[OwnNode]:
+def own_nodes(config: str | None, environ: Mapping[str, str]) -> list[LocalNode]:
     """Return the local nodes. If none is configured, return one with the default settings.
 
     Raises:
@@ -86,24 +86,24 @@ def own_nodes(config: str | None, environ: Mapping[str, str]) -> list[OwnNode]:
         _, document, problems = read_document(path)
         if problems:
             raise CommandError(Exit.CONFIG, *problems)
-        return [OwnNode(Path(path), document, environ)]
+        return [LocalNode(Path(path), document, environ)]
     if any(_variable(name) in environ for name in DEFAULTS):
-        return [OwnNode(None, {}, environ)]
+        return [LocalNode(None, {}, environ)]
     found = []
     for file in _files():
         _, document, problems = read_document(str(file))
         if not problems:
-            found.append(OwnNode(file, document, environ))
-    return found or [OwnNode(None, {}, environ)]
+            found.append(LocalNode(file, document, environ))
+    return found or [LocalNode(None, {}, environ)]
 
 
-def own_places(config: str | None, environ: Mapping[str, str]) -> list[Place]:
+def local_endpoints(config: str | None, environ: Mapping[str, str]) -> list[LocalEndpoint]:
     """Return the admin endpoints of the local nodes.
 
     Raises:
         CommandError: the given configuration file cannot be read.
     """
-    return [_place(node) for node in own_nodes(config, environ)]
+    return [_endpoint_of(node) for node in own_nodes(config, environ)]
 
 
 def unit_variables(path: str | None) -> dict[str, str]:
@@ -139,23 +139,23 @@ def _variable(name: str) -> str:
     return f"SMTPRAFT_{name.replace('.', '__').upper()}"
 
 
-def _place(node: OwnNode) -> Place:
+def _endpoint_of(node: LocalNode) -> LocalEndpoint:
     """Return a node's admin endpoint: its Unix socket if that accepts a connection, otherwise `admin.listen`."""
-    beneath = unit_variables(str(node.path)) if node.path is not None else {}
-    for data_dir in dict.fromkeys((node.setting("node.data_dir"), beneath.get(_variable("node.data_dir"), ""))):
+    unit_defaults = unit_variables(str(node.path)) if node.path is not None else {}
+    for data_dir in dict.fromkeys((node.setting("node.data_dir"), unit_defaults.get(_variable("node.data_dir"), ""))):
         path_here = os.path.abspath(os.path.join(data_dir, node.setting("admin.socket")))
         if data_dir and _listens(path_here):
-            return Place(f"unix:{path_here}")
+            return LocalEndpoint(f"unix:{path_here}")
     scheme = "https://" if node.setting("admin.tls_cert_file") else ""
-    return Place(scheme + dialled(node.setting("admin.listen")), node.setting("admin.token_file"))
+    return LocalEndpoint(scheme + dialled(node.setting("admin.listen")), node.setting("admin.token_file"))
 
 
 def _listens(path: str) -> bool:
     """True if this user can connect to the Unix socket at `path`."""
-    with socket.socket(socket.AF_UNIX) as asking:
-        asking.settimeout(0.2)
+    with socket.socket(socket.AF_UNIX) as probe:
+        probe.settimeout(0.2)
         try:
-            asking.connect(path)
+            probe.connect(path)
         except OSError:
             return False
     return True

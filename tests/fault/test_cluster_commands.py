@@ -56,10 +56,10 @@ async def test_without_a_majority_reads_tell_what_one_node_knows(tmp_path: Path)
         answers = await asyncio.gather(*(typed(port, *words) for words, _, _ in cases))  # each waits for a majority
         for (words, expected, exit_status), (status, output, errors) in zip(cases, answers, strict=True):
             assert (status, expected in output) == (exit_status, True), (words, status, output, errors)
-            marked = "this is what" in errors
+            marked = "this is the local state of" in errors
             assert marked == (words[0] in ("queue", "member", "kv") and "--stale" not in words), (words, errors)
         _, output, _ = await typed(port, "check", "queue")
-        assert f"no majority: that is what {left.id} knows" in output
+        assert f"no majority: local state of {left.id}" in output
         status, _, errors = await typed(port, "queue", "delete", message)
         assert status == 75, "a change needs a majority"
-        assert "this is what" not in errors
+        assert "this is the local state of" not in errors

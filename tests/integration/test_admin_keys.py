@@ -203,7 +203,7 @@ async def test_a_write_whose_outcome_is_unknown_is_not_tried_elsewhere(
     silent, task = listen(lambda _: None)
     put = ["kv", "put", "k", "v", "--endpoints"]
     assert await asyncio.to_thread(main, [*put, f"{silent},{house.endpoint}"]) == 75
-    assert "look before you repeat it" in capsys.readouterr().err
+    assert "check before retrying" in capsys.readouterr().err
     await task
     problem = json.dumps({"error": "no majority answered in time", "code": "outcome-unknown"}).encode()
     head = b"HTTP/1.1 503 x\r\nContent-Length: %d\r\n\r\n" % len(problem)

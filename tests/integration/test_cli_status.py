@@ -110,7 +110,7 @@ async def test_checks_exit_as_monitoring_expects(tmp_path: Path, capsys: pytest.
         assert status == 2, output
         status, output, _ = await typed(capsys, "check", "cert", *at)
         assert status == 3
-        assert "is no https://" in output
+        assert "is not https://" in output
     status, output, _ = await typed(capsys, "check", "quorum", *at)
     assert status == 2, "nobody answers: the cluster may be gone"
     assert output.startswith("SMTPRAFT QUORUM CRITICAL: ")

@@ -142,7 +142,7 @@ def find_areas() -> Iterator[tuple[str, str]]:
         for node in ast.walk(ast.parse(text)):
             match node:
                 case ast.Call(func=ast.Attribute(attr="getLogger"), args=[ast.Name(id="__name__")]):
-                    # `python -m` runs it, and calls it so.
+                    # Under `python -m`, the module's `__name__` is "__main__".
                     yield name, "__main__" if 'if __name__ == "__main__":' in text else name
                 case ast.Call(func=ast.Attribute(attr="getLogger"), args=[ast.Constant(value=str(logger))]):
                     if logger != "smtpraft":  # the parent of all, which only sets their level

@@ -1,4 +1,4 @@
-"""The house stands as `docs/design.md` draws it: imports point down the page only."""
+"""The package has the layers that `docs/design.md` describes: a layer imports only from those below it."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ FILES_MAX: Final = 25
 BOTTOM: Final = {"types", "errors", "versions", "mail", "lane", "compiled", "histogram"}
 LIBRARY: Final = {"consensus", "storage", "cluster", "fastlog", "config", *BOTTOM}
 
-# What each room may import of ours. A name that is missing here has no place in the house yet.
+# The packages that each top-level package may import. Every package must be listed here.
 MAY_IMPORT: Final = {
     "cli": {
         *("bench", "demo", "node", "client", "simulator", "version"),
@@ -69,7 +69,7 @@ CLUSTER_LAYERS: Final = (
 )
 """The folders of `cluster/`, from the bottom up. Its own modules stand above all of them."""
 
-# Modules beside the rooms, and the room that each is part of.
+# Top-level modules that count as part of another package.
 PART_OF: Final = {
     "__init__": "version",
     "_version": "version",
@@ -89,12 +89,12 @@ def sources() -> list[Path]:
 
 
 class Outline(NamedTuple):
-    """What the tests ask of a file."""
+    """The facts about a source file that the tests check."""
 
     docstring: str | None
     imports: list[ast.Import | ast.ImportFrom]
     classes: list[str]
-    """The public ones, but for protocols."""
+    """The names of the public classes, except protocols."""
 
 
 @cache
@@ -119,14 +119,14 @@ def imports_below(parent: ast.AST) -> Iterator[ast.Import | ast.ImportFrom]:
             yield from imports_below(node)
 
 
-def room_of(module: str) -> str:
-    """Return the room of a dotted name below `smtpraft`; "" is the package itself."""
+def package_of(module: str) -> str:
+    """Return the top-level package of a dotted name below `smtpraft`; "" stands for `smtpraft` itself."""
     name = module.partition(".")[0] or "__init__"
     return PART_OF.get(name, name)
 
 
 def imported(path: Path) -> Iterator[tuple[int, str]]:
-    """Yield (line, module) of each import of ours, wherever in the file it stands; `a.b` for `smtpraft.a.b`."""
+    """Yield (line, module) for each import from `smtpraft`, at any depth; `smtpraft.a.b` is given as `a.b`."""
     for node in outline(path).imports:
         match node:
             case ast.Import(names=names):
@@ -149,14 +149,14 @@ def python_sources() -> list[Path]:
     return [path for path in sources() if path.suffix in (".py", ".pyi")]
 
 
-def test_imports_point_down_the_page_only() -> None:
+def test_imports_point_to_lower_layers_only() -> None:
     wrong = []
     for path in python_sources():
-        room = room_of(path.relative_to(PACKAGE).with_suffix("").as_posix().replace("/", "."))
+        package = package_of(path.relative_to(PACKAGE).with_suffix("").as_posix().replace("/", "."))
         for line, module in imported(path):
-            target = room_of(module)
-            if target != room and target not in MAY_IMPORT.get(room, set()):
-                wrong.append(f"{path.relative_to(PACKAGE.parent)}:{line}: {room} imports {module or 'smtpraft'}")
+            target = package_of(module)
+            if target != package and target not in MAY_IMPORT.get(package, set()):
+                wrong.append(f"{path.relative_to(PACKAGE.parent)}:{line}: {package} imports {module or 'smtpraft'}")
     assert wrong == []
 
 
@@ -170,18 +170,18 @@ def test_the_folders_of_cluster_are_layers() -> None:
         f"{path.relative_to(PACKAGE)}:{line}: {module}"
         for path in PACKAGE.glob("cluster/*/*.py")
         for line, module in imported(path)
-        if room_of(module) == "cluster" and layer(module) > CLUSTER_LAYERS.index(path.parent.name)
+        if package_of(module) == "cluster" and layer(module) > CLUSTER_LAYERS.index(path.parent.name)
     ]
     assert upwards == []
 
 
-def test_every_room_has_a_place_in_the_house() -> None:
-    rooms = {room_of(path.relative_to(PACKAGE).parts[0].partition(".")[0]) for path in sources()}
-    assert rooms - set(MAY_IMPORT) == set()
+def test_every_package_is_in_the_import_table() -> None:
+    packages = {package_of(path.relative_to(PACKAGE).parts[0].partition(".")[0]) for path in sources()}
+    assert packages - set(MAY_IMPORT) == set()
 
 
-def test_only_the_door_opens_to_the_halves_of_fastlog() -> None:
-    """A `private` module of a room is named in that room only; `fastlog` is how the others reach the hot paths."""
+def test_private_modules_are_imported_only_within_their_package() -> None:
+    """A module with a leading underscore is imported only within its package; other packages use `fastlog`."""
     wrong = []
     for path in python_sources():
         home = path.relative_to(PACKAGE).with_suffix("").parts
@@ -189,13 +189,13 @@ def test_only_the_door_opens_to_the_halves_of_fastlog() -> None:
             *parents, last = module.split(".")
             if last in ("_version", "__main__", "") or not last.startswith("_"):
                 continue
-            room = room_of(module) if not parents else parents[0]
-            if room_of(home[0]) != room:
+            package = package_of(module) if not parents else parents[0]
+            if package_of(home[0]) != package:
                 wrong.append(f"{path.relative_to(PACKAGE.parent)}:{line}: {module}")
     assert wrong == []
 
 
-def test_no_folder_has_more_files_than_one_can_look_over() -> None:
+def test_no_folder_has_too_many_files() -> None:
     folders = Counter(path.parent.relative_to(PACKAGE.parent).as_posix() for path in sources())
     assert {name: count for name, count in folders.items() if count > FILES_MAX} == {}
 
@@ -207,7 +207,7 @@ def test_every_folder_of_the_unit_tests_is_a_folder_of_the_package() -> None:
 
 
 def test_every_module_says_what_it_is_for() -> None:
-    """And every annotation may name what is defined below it."""
+    """Also, only `fastlog.py` may use a star import."""
     for path in python_sources():
         if path.suffix == ".py":
             assert outline(path).docstring, path
@@ -236,7 +236,7 @@ def test_no_modules_import_each_other_in_a_circle() -> None:
 
 
 def needed(path: Path, names: Mapping[str, Path]) -> set[str]:
-    """Return the modules of ours that a file imports, wherever in it, and be it for types only."""
+    """Return the `smtpraft` modules that a file imports, including imports in functions and for type checking."""
     found = set()
     for node in outline(path).imports:
         if isinstance(node, ast.Import):

@@ -1,8 +1,9 @@
-"""`smtpraft dns`: the records that a mail server needs in DNS, and what is wrong with those that are there.
+"""`smtpraft dns`: lists the DNS records that the cluster needs, and checks the published ones against them.
 
-command    the command: asks a running node and DNS, prints
-nodes      the nodes, as far as they are known, and whether all sign with the same keys
-needed     each record that the configuration needs, beside what DNS has
-spf        may an address send mail of a domain?
-record     one record, as a zone file has it
+command    queries a running node and DNS, and prints the result
+nodes      finds the nodes' host names, and compares their DKIM keys
+needed     checks the A, AAAA, PTR, MX, SPF, DKIM and DMARC records
+certified  checks the records that follow from the certificates: the submission name and TLSA
+spf        evaluates an SPF record for an IP address
+record     a record with its state, and its zone file syntax
 """

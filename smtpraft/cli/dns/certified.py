@@ -1,4 +1,4 @@
-"""What the certificates of the nodes ask of DNS: a name for mail programs, and keys that are published there (DANE)."""
+"""Checks the DNS records that follow from the nodes' certificates: the name for mail clients, and TLSA (DANE)."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _SHA256: Final = 1
 
 @dataclass(frozen=True, slots=True)
 class Certificate:
-    """What a node shows to its clients, as far as it matters here."""
+    """The names and hashes of a certificate that a node presents to SMTP clients."""
 
     names: tuple[str, ...]
     fingerprint: str
@@ -28,25 +28,25 @@ class Certificate:
 
     @property
     def tlsa(self) -> str:
-        """The record that lasts as long as its key."""
+        """The value of a TLSA record for this certificate's key. It stays valid across renewals with the same key."""
         return f"{_EE} 1 {_SHA256} {self.key_hash}"
 
     def is_named_by(self, record: Tlsa) -> bool:
-        """Return True if `record` vouches for it."""
+        """True if the TLSA `record` matches this certificate or its key."""
         hashed = self.key_hash if record.selector else self.fingerprint
         return (record.usage, record.matching, record.data.hex()) == (_EE, _SHA256, hashed)
 
 
 def certificates_of(client: ApiClient) -> dict[str, list[Certificate]]:
-    """Return what each node shows, by its id; nothing if none answers."""
+    """Return the certificates of each node by node id, or an empty dict if no endpoint responds."""
     for endpoint in client.endpoints:
         try:
             answer = client.ask(endpoint, "GET", "/v1/certificates")
         except EndpointError:
             continue
         if answer.status == 200:
-            told: dict[str, Any] = answer.json()
-            return {str(node["id"]): [_read(fact) for fact in node["certificates"]] for node in told["nodes"]}
+            response: dict[str, Any] = answer.json()
+            return {str(node["id"]): [_read(fact) for fact in node["certificates"]] for node in response["nodes"]}
     return {}
 
 
@@ -55,12 +55,12 @@ def _read(fact: Mapping[str, Any]) -> Certificate:
 
 
 def common_name(shown: Mapping[str, Sequence[Certificate]]) -> str:
-    """Return the name that people type into their programs; "" if there is none for all nodes."""
+    """Return the server name that users should enter in their mail clients, or "" if the nodes share none."""
     return name_for_people([name for found in shown.values() for each in found for name in each.names], "")
 
 
-async def of_people(dns: AllDns, name: str, addresses: Mapping[str, Sequence[str]]) -> list[DnsRecord]:
-    """Return the address records of the name for mail programs; `addresses` are those of each node's name."""
+async def check_submission_name(dns: AllDns, name: str, addresses: Mapping[str, Sequence[str]]) -> list[DnsRecord]:
+    """Check that `name`, the server name for mail clients, resolves to every node. `addresses` are by host name."""
     answers = await asyncio.gather(*(dns.addresses(name, ipv6=ipv6) for ipv6 in (False, True)))
     published = {address for answer in answers for address in answer.records}
     lacking = [host for host, own in addresses.items() if own and not published & set(own)]
@@ -71,7 +71,7 @@ async def of_people(dns: AllDns, name: str, addresses: Mapping[str, Sequence[str
         state = RecordState.MISSING
     elif lacking:
         state = RecordState.DIFFERENT
-        advice = f"DNS lacks the address of {', '.join(lacking)}: no program goes there when the others are down"
+        advice = f"DNS lacks the address of {', '.join(lacking)}: mail clients cannot use it when the others are down"
     wanted = (
         sorted(published) if state is RecordState.RIGHT else [address for own in addresses.values() for address in own]
     )
@@ -79,16 +79,16 @@ async def of_people(dns: AllDns, name: str, addresses: Mapping[str, Sequence[str
     return [DnsRecord(name, type, of, state, purpose, advice) for type, of in by_family(wanted).items() if of]
 
 
-async def of_keys(
+async def check_tlsa(
     dns: AllDns, host: MailHost, shown: Mapping[str, Sequence[Certificate]]
 ) -> tuple[list[DnsRecord], bool]:
-    """Return the TLSA records of a node's name, if there are any, and whether there could be: its zone is signed."""
+    """Check the TLSA records of `host`. The flag is True if it has none, but could because its zone is signed."""
     certificates = [each for node in host.nodes for each in shown.get(node, ()) if each.key_hash]
     if not certificates:
         return [], False
     answer = await dns.tlsa(host.name, 25)
     name = f"_25._tcp.{host.name}"
-    purpose = f"the key that {host.name} shows: servers that check it (DANE) bring mail to no other"
+    purpose = f"the TLS key of {host.name}: servers that check it (DANE) refuse any other key"
     values = tuple(dict.fromkeys(each.tlsa for each in certificates))
     if answer.kind is Kind.FAILED:
         return [DnsRecord(name, "TLSA", values, RecordState.UNKNOWN, purpose, no_answer(answer))], False
@@ -97,6 +97,6 @@ async def of_keys(
     if all(any(each.is_named_by(record) for record in answer.records) for each in certificates):
         return [DnsRecord(name, "TLSA", values, RecordState.RIGHT, purpose)], False
     if any(record.usage != _EE for record in answer.records):
-        return [], False  # one for an authority, which is not known here
-    advice = "DNS names another key, and such servers bring no mail: replace it, or delete it until the next renewal"
+        return [], False  # a record for a CA cannot be checked here
+    advice = "DNS names another key, so such servers deliver no mail: replace it, or delete it until the next renewal"
     return [DnsRecord(name, "TLSA", values, RecordState.DIFFERENT, purpose, advice)], False

@@ -1,4 +1,4 @@
-"""`smtpraft dns [DOMAIN]`: what to publish, in the form of a zone, and what of it is there."""
+"""`smtpraft dns [DOMAIN]`: prints the required DNS records as a zone file, each with its current state."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
-from smtpraft.cli.dns.certified import Certificate, certificates_of, common_name, of_keys, of_people
-from smtpraft.cli.dns.needed import Needed, WantedRecord
-from smtpraft.cli.dns.nodes import Nodes, nodes_of, running
+from smtpraft.cli.dns.certified import Certificate, certificates_of, check_submission_name, check_tlsa, common_name
+from smtpraft.cli.dns.needed import MailDomain, RecordChecker
+from smtpraft.cli.dns.nodes import Nodes, fetch_identities, nodes_of
 from smtpraft.cli.dns.record import DnsRecord, RecordState, in_zone
 from smtpraft.client.api import ApiClient
 from smtpraft.client.exits import CommandError, Exit
@@ -37,19 +37,19 @@ _HEAD: Final = (
 
 
 def dns(client: ApiClient, arguments: Namespace) -> int:
-    """Print the records that the configuration needs; the status says whether all of them are there."""
+    """Print the records that the configuration needs. The exit status is 0 only if all are published correctly."""
     path = own_nodes(arguments.config, os.environ)[0].path
     loaded = load_or_fail(str(path) if path else None, as_unit=True)
     config = loaded.config
     if set(loaded.sources.values()) == {"default"}:
         raise CommandError(Exit.CONFIG, "there is no configuration here: name the file of a node, --config FILE")
-    told, why = running(client)
-    keys, problems = _keys(config, told.get("records") or {})
-    nodes = nodes_of(config, told, why, keys)
+    reported, why = fetch_identities(client)
+    keys, problems = _keys(config, reported.get("records") or {})
+    nodes = nodes_of(config, reported, why, keys)
     nodes.problems += problems
     wanted = list(_wanted(config, keys, arguments.domain))
     hints = list(_hints(config, wanted, keys))
-    records, more = asyncio.run(_look(config, nodes, wanted, certificates_of(client)))
+    records, more = asyncio.run(_check_records(config, nodes, wanted, certificates_of(client)))
     hints += more
     if arguments.write_out == "json":
         rows = [
@@ -80,10 +80,10 @@ def dns(client: ApiClient, arguments: Namespace) -> int:
     return Exit.TEMPFAIL if nodes.doubts or RecordState.UNKNOWN in states else Exit.OK
 
 
-def _keys(config: Config, told: Mapping[str, str]) -> tuple[dict[str, str], list[str]]:
-    """Return the DKIM records of the keys that sign, by name, and what is wrong with the others.
+def _keys(config: Config, reported: Mapping[str, str]) -> tuple[dict[str, str], list[str]]:
+    """Return the DKIM record of each configured key by DNS name, and the errors for unreadable keys.
 
-    The files are often the node's alone: what it has told of them will do.
+    Often only the node may read a key file. The record that the node `reported` is used then.
     """
     records: dict[str, str] = {}
     problems: list[str] = []
@@ -92,23 +92,23 @@ def _keys(config: Config, told: Mapping[str, str]) -> tuple[dict[str, str], list
         try:
             records |= public_records(read_keys([setting])[0])
         except ConfigError as error:
-            if name in told:
-                records[name] = told[name]
+            if name in reported:
+                records[name] = reported[name]
             else:
                 problems += error.problems
     return records, problems
 
 
-def _wanted(config: Config, keys: Mapping[str, str], only: str | None) -> Iterator[WantedRecord]:
-    """Yield the domains that need records, or the one that was named."""
+def _wanted(config: Config, keys: Mapping[str, str], only: str | None) -> Iterator[MailDomain]:
+    """Yield the domains that need records, or just the domain `only`."""
     local = [canonical_domain(domain) for domain in config.smtp.local_domains]
     signed = [name.partition("._domainkey.")[2] for name in keys]
     named = canonical_domain(only.removesuffix(".")) if only else ""
     if named and not is_public_hostname(named):
-        raise CommandError(Exit.USAGE, f"{only} is no domain that others could know, as example.org is")
+        raise CommandError(Exit.USAGE, f"{only} is not a public domain name such as example.org")
     for domain in [named] if named else dict.fromkeys([*local, *signed]):
         if is_public_hostname(domain):
-            yield WantedRecord(
+            yield MailDomain(
                 domain,
                 takes_mail=_is_open(config) and domain in local,
                 sends_mail=_sends(config),
@@ -117,7 +117,7 @@ def _wanted(config: Config, keys: Mapping[str, str], only: str | None) -> Iterat
 
 
 def _is_open(config: Config) -> bool:
-    """Return whether other machines can bring mail."""
+    """True if an SMTP listener is reachable from other machines."""
     return any(not is_loopback(parse_listener(text).address.host) for text in config.smtp.listen)
 
 
@@ -125,15 +125,15 @@ def _sends(config: Config) -> bool:
     return MX in Routes(config.delivery.routes).destinations
 
 
-def _hints(config: Config, wanted: Sequence[WantedRecord], keys: Mapping[str, str]) -> Iterator[str]:
-    """Yield what the configuration lacks, rather than DNS."""
+def _hints(config: Config, wanted: Sequence[MailDomain], keys: Mapping[str, str]) -> Iterator[str]:
+    """Yield hints about gaps in the configuration, as opposed to gaps in DNS."""
     if not wanted:
         yield "the configuration names no domain: set smtp.local_domains, or name one, as in `smtpraft dns example.org`"
     if config.smtp.local_domains and not _is_open(config):
-        yield "smtp.listen has only addresses of this machine: nobody outside can bring mail, so there is no MX record"
+        yield "smtp.listen has only loopback addresses: the node cannot receive outside mail, so no MX record is listed"
     if wanted and not _sends(config):
         yield (
-            "no route says `mx:`, so other servers send your mail on: whoever runs them knows what belongs into the "
+            "no route says `mx:`, so other servers relay your mail: ask their operator what to put into the "
             "SPF record of your domain"
         )
     signed = {name.partition("._domainkey.")[2] for name in keys}
@@ -142,44 +142,44 @@ def _hints(config: Config, wanted: Sequence[WantedRecord], keys: Mapping[str, st
             yield f"mail of {domain.name} is not signed; to make a key, run `smtpraft dkim new {domain.name}`"
 
 
-async def _look(
-    config: Config, nodes: Nodes, wanted: Sequence[WantedRecord], shown: Mapping[str, Sequence[Certificate]]
+async def _check_records(
+    config: Config, nodes: Nodes, wanted: Sequence[MailDomain], shown: Mapping[str, Sequence[Certificate]]
 ) -> tuple[list[DnsRecord], list[str]]:
-    """Return what is needed, beside what DNS says, and what else would be good; `shown` are certificates by node."""
+    """Check all required records against DNS; return them, and further hints. `shown` has each node's certificates."""
     delivery = config.delivery
     resolver = Resolver(delivery.nameservers, dnssec=delivery.dnssec)
-    needed = Needed(resolver, private=delivery.private_destinations, nameless=nodes.nameless)
+    needed = RecordChecker(resolver, private=delivery.private_destinations, nameless=nodes.nameless)
     sends = _sends(config)
     if not sends and not any(domain.takes_mail for domain in wanted):
         found = []
     else:
-        found = await asyncio.gather(*(needed.of_host(host, sends_mail=sends) for host in nodes.hosts))
+        found = await asyncio.gather(*(needed.check_host(host, sends_mail=sends) for host in nodes.hosts))
     domains = {domain.name for domain in wanted}
     greeted = [host for host in nodes.hosts if sends and host.name not in domains]
     greetings, of_domains = await asyncio.gather(
-        asyncio.gather(*map(needed.of_greeting, greeted)), asyncio.gather(*map(needed.of_domain, wanted))
+        asyncio.gather(*map(needed.check_helo_spf, greeted)), asyncio.gather(*map(needed.check_domain, wanted))
     )
-    certified, hints = await _certified(config, nodes, needed, shown) if needed.addresses else ([], [])
+    certified, hints = await _check_certificate_records(config, nodes, needed, shown) if needed.addresses else ([], [])
     return [record for records in (*found, certified, greetings, *of_domains) for record in records], hints
 
 
-async def _certified(
-    config: Config, nodes: Nodes, needed: Needed, shown: Mapping[str, Sequence[Certificate]]
+async def _check_certificate_records(
+    config: Config, nodes: Nodes, needed: RecordChecker, shown: Mapping[str, Sequence[Certificate]]
 ) -> tuple[list[DnsRecord], list[str]]:
-    """Return what the certificates ask for, and what else would be good."""
+    """Check the records that follow from the certificates; return them, and further hints."""
     records: list[DnsRecord] = []
     hints: list[str] = []
     if _takes_logins(config) and len(nodes.hosts) > 1 and shown:
         name = common_name(shown)
         if name and name not in needed.addresses:
-            records += await of_people(needed.dns, name, needed.addresses)
+            records += await check_submission_name(needed.dns, name, needed.addresses)
         elif not name:
             hints.append(
-                "no certificate has a name for all nodes, such as mail.example.org: people whose programs know one "
+                "no certificate has a name for all nodes, such as mail.example.org: users who have configured one "
                 "node cannot send while it is down"
             )
     for host in nodes.hosts:
-        found, could_be = await of_keys(needed.dns, host, shown)
+        found, could_be = await check_tlsa(needed.dns, host, shown)
         records += found
         if could_be:
             hints.append(
@@ -197,29 +197,31 @@ def _takes_logins(config: Config) -> bool:
 
 def _print(records: Sequence[DnsRecord], nodes: Nodes, hints: Sequence[str]) -> None:
     if records:
-        _say(_HEAD)
+        _print_comment(_HEAD)
     for record in records:
         state = record.state.value
-        _say(f"{state if record.state is RecordState.RIGHT else state.upper()}: {record.purpose}", before="\n")
+        _print_comment(
+            f"{state if record.state is RecordState.RIGHT else state.upper()}: {record.purpose}", before="\n"
+        )
         if record.advice:
-            _say(f"{record.advice[0].upper()}{record.advice[1:]}.")
+            _print_comment(f"{record.advice[0].upper()}{record.advice[1:]}.")
         for value in record.values:
             print("\n".join(map(printable, in_zone(record.name, record.type, value).split("\n"))))
     print()
     for text in nodes.problems:
-        _say(f"WRONG: {text}")
+        _print_comment(f"WRONG: {text}")
     for text in nodes.doubts:
-        _say(f"UNKNOWN: {text}")
+        _print_comment(f"UNKNOWN: {text}")
     for text in hints:
-        _say(f"Note: {text}")
+        _print_comment(f"Note: {text}")
     if nodes.agreed:
-        _say(f"{nodes.agreed[0].upper()}{nodes.agreed[1:]}.")
+        _print_comment(f"{nodes.agreed[0].upper()}{nodes.agreed[1:]}.")
     if records:
         counts = Counter(record.state for record in records)
-        _say(", ".join(f"{counts[state]} {state.value}" for state in RecordState if counts[state]) + ".")
+        _print_comment(", ".join(f"{counts[state]} {state.value}" for state in RecordState if counts[state]) + ".")
 
 
-def _say(text: str, before: str = "") -> None:
-    """Print a comment of a zone file."""
+def _print_comment(text: str, before: str = "") -> None:
+    """Print `text` as a zone file comment."""
     lines = textwrap.wrap(printable(text), _WIDTH, break_long_words=False, break_on_hyphens=False)
     print(before + "\n".join(f"; {line}" for line in lines))

@@ -1,4 +1,4 @@
-"""What each record should say, beside what DNS says: of the nodes' names, and of the domains that they serve."""
+"""Works out the DNS records that the nodes and their mail domains need, and compares them with the published ones."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 from typing import Final, Protocol, TypeVar
 
 from smtpraft.cli.dns.record import DnsRecord, RecordState
-from smtpraft.cli.dns.spf import Unsure, Useless, spf_of, unnamed, with_addresses
+from smtpraft.cli.dns.spf import SpfPermError, SpfTempError, spf_of, unauthorized, with_addresses
 from smtpraft.delivery.internet.reserved import is_reserved
 from smtpraft.delivery.internet.resolver import Dns, Found, Kind
 
@@ -18,57 +18,57 @@ FIRST_DMARC: Final = "v=DMARC1; p=none; rua=mailto:postmaster@{}"
 PREFERENCE: Final = 10
 _TAG: Final = re.compile(r"\s*([A-Za-z]\w*)\s*=([^;]*)", re.ASCII)
 _AT_PROVIDER: Final = (
-    "only who gave you the address can set this, not the zone of your domain: look for `reverse DNS` at your provider"
+    "this is set by the provider of the address, not in your domain's zone: look for `reverse DNS` at your provider"
 )
 
 _Record = TypeVar("_Record")
 
 
 class AllDns(Dns, Protocol):
-    """What is asked."""
+    """The DNS queries of delivery, plus reverse lookups."""
 
     async def pointers(self, address: str) -> Found[str]: ...
 
 
 @dataclass(frozen=True, slots=True)
 class MailHost:
-    """A name that nodes greet with."""
+    """A host name that one or more nodes use in their SMTP greeting and in EHLO."""
 
     name: str
     nodes: tuple[str, ...]
-    """Their ids: usually one."""
+    """The ids of the nodes that use this name; normally one."""
     known_as: tuple[str, ...] = ()
-    """Public addresses at which the cluster reaches them, if any: a hint where DNS has none."""
+    """The public cluster addresses of these nodes. They are suggested if the name has no address record."""
 
 
 @dataclass(frozen=True, slots=True)
-class WantedRecord:
-    """What the configuration says of one domain."""
+class MailDomain:
+    """A mail domain, and how the configuration uses it."""
 
     name: str
     takes_mail: bool
-    """Mail from outside, for this domain, comes to the nodes."""
+    """True if the nodes receive mail for this domain from the internet."""
     sends_mail: bool
-    """The nodes write to the servers of others themselves."""
+    """True if the nodes deliver directly to other domains' mail servers."""
     keys: Mapping[str, str] = field(default_factory=dict)
-    """Text of each DKIM record, by its name."""
+    """The text of each DKIM record, by DNS name."""
 
 
 @dataclass(slots=True)
-class Needed:
-    """What is needed of DNS, for one cluster."""
+class RecordChecker:
+    """Checks the DNS records of one cluster."""
 
     dns: AllDns
     private: bool = False
-    """Private addresses are fine: the network is one's own."""
+    """True if private IP addresses are acceptable, as on an internal network."""
     nameless: Sequence[str] = ()
-    """Nodes whose names are not known here."""
+    """The ids of nodes whose host names are unknown."""
     addresses: dict[str, list[str]] = field(default_factory=dict)
-    """Of each host, that others can reach."""
+    """The reachable IP addresses of each host name; filled in by `check_host`."""
 
-    async def of_host(self, host: MailHost, *, sends_mail: bool) -> list[DnsRecord]:
-        """Return the address records of `host`, and what leads back from its addresses to its name."""
-        purpose = f"where {host.name} is (node {_listed(host.nodes)})"
+    async def check_host(self, host: MailHost, *, sends_mail: bool) -> list[DnsRecord]:
+        """Check the A and AAAA records of `host`, and with `sends_mail` the PTR records of its addresses."""
+        purpose = f"the address of {host.name} (node {_listed(host.nodes)})"
         answers = await asyncio.gather(*(self.dns.addresses(host.name, ipv6=ipv6) for ipv6 in (False, True)))
         found = [address for answer in answers for address in answer.records]
         usable = [address for address in found if self.private or not is_reserved(address)]
@@ -116,22 +116,22 @@ class Needed:
             state, advice = RecordState.DIFFERENT, f"DNS says {_listed(answer.records)}; {_AT_PROVIDER}"
         return DnsRecord(name, "PTR", (f"{host.name}.",), state, purpose, advice)
 
-    async def of_domain(self, wanted: WantedRecord) -> list[DnsRecord]:
-        """Return the records of a domain. `of_host` was asked for all hosts before."""
+    async def check_domain(self, wanted: MailDomain) -> list[DnsRecord]:
+        """Check the MX, SPF, DKIM and DMARC records of a domain. Call `check_host` for all hosts first."""
         records = [self._mx(wanted.name)] if wanted.takes_mail else []
         if wanted.sends_mail:
             records.append(self._spf_of_all(wanted.name))
         records += [self._dkim(name, text) for name, text in wanted.keys.items()]
         return [*await asyncio.gather(*records, self._dmarc(wanted.name))]
 
-    async def of_greeting(self, host: MailHost) -> DnsRecord:
-        """Return the SPF record of a node's own name, by which receivers judge mail without a sender."""
+    async def check_helo_spf(self, host: MailHost) -> DnsRecord:
+        """Check the SPF record of a node's own host name, which receivers use for mail with a null reverse-path."""
         return await self._spf(host.name, self.addresses[host.name], "v=spf1 a -all")
 
     async def _mx(self, domain: str) -> DnsRecord:
         ours = tuple(self.addresses)
         values = tuple(f"{PREFERENCE} {host}." for host in ours)
-        purpose = f"who takes mail for {domain}"
+        purpose = f"the servers that receive mail for {domain}"
         answer = await self.dns.exchangers(domain)
         state, advice = RecordState.RIGHT, ""
         if answer.kind is Kind.FAILED:
@@ -139,7 +139,7 @@ class Needed:
         elif not answer.records:
             state = RecordState.MISSING
             if answer.kind is Kind.NO_NAME:
-                advice = f"DNS has nothing under this name: look whether {domain} is registered, and has a zone"
+                advice = f"DNS has nothing under this name: check that {domain} is registered and has a zone"
         else:
             there = [exchanger.host for exchanger in sorted(answer.records)]
             reached = await self._reached(there)
@@ -151,7 +151,7 @@ class Needed:
                     advice = f"DNS lacks {_listed(lacking)}: no mail goes there when the others are down"
                 else:
                     advice = (
-                        f"DNS says {_listed(there)}, no node of this cluster: that is right only if mail is passed on "
+                        f"DNS says {_listed(there)}, outside this cluster: that is right only if mail is forwarded "
                         "to the nodes from there"
                     )
             else:
@@ -159,7 +159,7 @@ class Needed:
         return _completed(DnsRecord(domain, "MX", values, state, purpose, advice), self.nameless)
 
     async def _reached(self, exchangers: Sequence[str]) -> set[str]:
-        """Return our hosts to which these mail servers lead, by name or address."""
+        """Return the hosts of this cluster that the MX names `exchangers` point to, by name or by address."""
         reached: set[str] = set()
         for name in exchangers:
             if name in self.addresses:
@@ -186,11 +186,11 @@ class Needed:
         if not found:
             return DnsRecord(domain, "TXT", (first,), RecordState.MISSING, purpose)
         if len(found) > 1:
-            advice = f"there are {len(found)} such records, and so none counts: keep one, with all that is in them"
+            advice = f"there are {len(found)} such records, so receivers ignore them all: merge them into one"
             return DnsRecord(domain, "TXT", tuple(found), RecordState.DIFFERENT, purpose, advice)
         try:
-            lacking = await unnamed(self.dns, domain, found[0], addresses)
-        except Unsure as error:
+            lacking = await unauthorized(self.dns, domain, found[0], addresses)
+        except SpfTempError as error:
             return DnsRecord(
                 domain,
                 "TXT",
@@ -199,7 +199,7 @@ class Needed:
                 purpose,
                 f"DNS did not answer: {str(error).partition(': ')[0]}",
             )
-        except Useless as error:
+        except SpfPermError as error:
             advice = f"DNS says {found[0]}, which receivers cannot use: {error}"
             return DnsRecord(domain, "TXT", (first,), RecordState.DIFFERENT, purpose, advice)
         if not lacking:
@@ -208,7 +208,7 @@ class Needed:
         return DnsRecord(domain, "TXT", (with_addresses(found[0], lacking),), RecordState.DIFFERENT, purpose, advice)
 
     async def _dkim(self, name: str, text: str) -> DnsRecord:
-        purpose = "the public key that proves signatures (DKIM)"
+        purpose = "the public key that verifies signatures (DKIM)"
         answer = await self.dns.texts(name)
         state, advice = RecordState.MISSING, ""
         if answer.kind is Kind.FAILED:
@@ -216,7 +216,7 @@ class Needed:
         elif len(answer.records) > 1:
             state, advice = (
                 RecordState.DIFFERENT,
-                f"there are {len(answer.records)} records, where one must be: keep this",
+                f"there are {len(answer.records)} records instead of one: keep only this one",
             )
         elif answer.records:
             published, ours = _tags(answer.records[0]), _tags(text)
@@ -224,7 +224,7 @@ class Needed:
                 return DnsRecord(name, "TXT", (answer.records[0],), RecordState.RIGHT, purpose)
             state, advice = (
                 RecordState.DIFFERENT,
-                "DNS has another key, and every signature counts as wrong: replace it",
+                "DNS has another key, so every signature fails: replace it",
             )
         return DnsRecord(name, "TXT", (text,), state, purpose, advice)
 
@@ -233,13 +233,13 @@ class Needed:
         purpose = f"what receivers do with mail that only claims to be from {domain} (DMARC)"
         first = (FIRST_DMARC.format(domain),)
         place = domain
-        while place == domain or "." in place:  # a subdomain goes by what its parents say (RFC 9989 §4.10)
+        while place == domain or "." in place:  # a subdomain inherits its parents' policy (RFC 9989 §4.10)
             answer = await self.dns.texts(f"_dmarc.{place}")
             if answer.kind is Kind.FAILED:
                 return DnsRecord(name, "TXT", first, RecordState.UNKNOWN, purpose, no_answer(answer))
             found = [text for text in answer.records if _tags(text).get("v") == "DMARC1"]
             if len(found) > 1:
-                advice = f"there are {len(found)} such records at _dmarc.{place}, and so none counts: keep one"
+                advice = f"there are {len(found)} such records at _dmarc.{place}, so all are ignored: keep one"
                 return DnsRecord(name, "TXT", tuple(found), RecordState.DIFFERENT, purpose, advice)
             if found:
                 return DnsRecord(f"_dmarc.{place}", "TXT", (found[0],), RecordState.RIGHT, purpose)
@@ -249,7 +249,7 @@ class Needed:
 
 
 def _completed(record: DnsRecord, unknown: Sequence[str]) -> DnsRecord:
-    """Return `record` as it stands while part of what belongs into it is not known."""
+    """Return `record` with a note that the nodes in `unknown` could not be checked. RIGHT becomes UNKNOWN."""
     if not unknown:
         return record
     advice = f"{_listed(unknown)} must be named there too, and cannot be checked yet"
@@ -258,7 +258,7 @@ def _completed(record: DnsRecord, unknown: Sequence[str]) -> DnsRecord:
 
 
 def by_family(addresses: Sequence[str]) -> dict[str, tuple[str, ...]]:
-    """Return the addresses by the type of their records."""
+    """Group IP addresses by their record type, A or AAAA."""
     return {
         "A": tuple(address for address in addresses if ":" not in address),
         "AAAA": tuple(address for address in addresses if ":" in address),
@@ -271,8 +271,8 @@ def _tags(text: str) -> dict[str, str]:
 
 
 def no_answer(answer: Found[_Record]) -> str:
-    """Return what is said of a failure of DNS."""
-    return f"DNS did not answer: {answer.reason.partition(': ')[0]}"  # then comes a line for each question
+    """Return the message for a failed DNS lookup."""
+    return f"DNS did not answer: {answer.reason.partition(': ')[0]}"  # drop the details of each query
 
 
 def _listed(words: Sequence[str]) -> str:

@@ -1,4 +1,4 @@
-"""The nodes that the records are about: from the configuration, and from a node that runs, which knows the others."""
+"""Finds the nodes' host names, from the configuration and a running node, and compares their DKIM keys."""
 
 from __future__ import annotations
 
@@ -18,21 +18,21 @@ from smtpraft.types import NodeId
 
 @dataclass(slots=True)
 class Nodes:
-    """What is known of them."""
+    """The host names of the cluster's nodes, and the findings about them."""
 
     hosts: list[MailHost] = field(default_factory=list)
     nameless: list[str] = field(default_factory=list)
-    """Ids of those whose names are not known."""
+    """The ids of nodes whose host names are unknown or not usable on the internet."""
     doubts: list[str] = field(default_factory=list)
-    """What could not be found out."""
+    """Messages about checks that could not be made."""
     problems: list[str] = field(default_factory=list)
-    """Nodes that sign with other keys, or greet with a name that others refuse."""
+    """Messages about nodes with different DKIM keys, or with a host name that other servers refuse."""
     agreed: str = ""
-    """That all sign with the same keys, if they do."""
+    """A message that all nodes have the same DKIM keys, or "" if that is not established."""
 
 
-def running(client: ApiClient) -> tuple[dict[str, Any], str]:
-    """Return what the first node that answers says of all, or why there is nothing."""
+def fetch_identities(client: ApiClient) -> tuple[dict[str, Any], str]:
+    """Return (response, "") for `/v1/identities` from the first endpoint that responds, or ({}, reason)."""
     why = "no node runs"
     for endpoint in client.endpoints:
         try:
@@ -46,11 +46,11 @@ def running(client: ApiClient) -> tuple[dict[str, Any], str]:
     return {}, why
 
 
-def nodes_of(config: Config, told: Mapping[str, Any], why: str, keys: Mapping[str, str]) -> Nodes:
-    """Return the nodes of the cluster of `config`, whose keys are `keys`; `told` and `why` come from `running`."""
+def nodes_of(config: Config, identities: Mapping[str, Any], why: str, keys: Mapping[str, str]) -> Nodes:
+    """Return the nodes of `config`'s cluster. `keys` are its DKIM records; the rest comes from `fetch_identities`."""
     own = config.node.id
     peers = {str(peer.id): peer.host for peer in parse_peers(config.cluster.peers, NodeId(own))}
-    rows: list[dict[str, Any]] = [row for row in told.get("nodes", []) if isinstance(row, dict)]
+    rows: list[dict[str, Any]] = [row for row in identities.get("nodes", []) if isinstance(row, dict)]
     found = Nodes()
     if rows and own not in (row["id"] for row in rows):
         why = f"the node that answers is of another cluster, with {', '.join(str(row['id']) for row in rows)}"
@@ -79,31 +79,31 @@ def nodes_of(config: Config, told: Mapping[str, Any], why: str, keys: Mapping[st
         known_as = tuple(places.get(node) or peers.get(node, "") for node in ids)
         found.hosts.append(MailHost(name, tuple(ids), tuple(place for place in known_as if _is_public(place))))
     if rows:
-        _compare_keys(found, own, rows, told.get("records") or {}, keys)
+        _compare_keys(found, own, rows, identities.get("records") or {}, keys)
     return found
 
 
 def _compare_keys(
     found: Nodes, own: str, rows: Sequence[Mapping[str, Any]], records: Mapping[str, str], keys: Mapping[str, str]
 ) -> None:
-    """Note whether all nodes sign with the same keys, and whether those are the ones that the configuration names."""
-    heard = {str(row["id"]): row for row in rows if row["digest"] is not None}
+    """Record in `found` whether all nodes use the same DKIM keys, and whether those are the configured ones."""
+    responded = {str(row["id"]): row for row in rows if row["digest"] is not None}
     silent = [str(row["id"]) for row in rows if row["digest"] is None]
     if silent:
         found.doubts.append(
             f"{', '.join(silent)} did not say which keys it signs with: it is down, or of an older release"
         )
-    if own not in heard:
+    if own not in responded:
         return
     if dict(records) != dict(keys):
         found.problems.append(f"{own} runs with other keys than its configuration names: reload it")
-    mine = heard[own]
-    others = {node: row for node, row in heard.items() if row["digest"] != mine["digest"]}
+    mine = responded[own]
+    others = {node: row for node, row in responded.items() if row["digest"] != mine["digest"]}
     for node, row in others.items():
         differences = [*_differences(node, own, row["keys"] or {}, mine["keys"] or {})]
         found.problems += differences or [f"{node} signs with other keys than {own}"]
-    if records and len(heard) > 1 and not silent and not others:
-        found.agreed = f"all {len(heard)} nodes sign with the same keys"
+    if records and len(responded) > 1 and not silent and not others:
+        found.agreed = f"all {len(responded)} nodes sign with the same keys"
 
 
 def _differences(node: str, own: str, theirs: Mapping[str, str], ours: Mapping[str, str]) -> Iterator[str]:

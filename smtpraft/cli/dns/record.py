@@ -1,4 +1,4 @@
-"""A DNS record that this server needs, and how things stand with it."""
+"""A required DNS record with the result of its check, and its formatting for a zone file."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ _STRING_BYTES: Final = 255  # of one string in a TXT record (RFC 1035 §3.3)
 
 
 class RecordState(enum.Enum):
-    """What DNS says of it."""
+    """How the published record compares with the required one."""
 
     RIGHT = "right"
     MISSING = "missing"
@@ -22,7 +22,7 @@ class RecordState(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class DnsRecord:
-    """Records of one name and type. `values` have no quotes; `purpose` and `advice` are for people."""
+    """The records of one name and type. `values` are unquoted; `purpose` and `advice` are text for the operator."""
 
     name: str
     type: str
@@ -43,7 +43,7 @@ def in_zone(name: str, type: str, value: str) -> str:
 
 
 def _strings(value: str) -> Sequence[str]:
-    """Return a text in quoted pieces of a length that DNS allows."""
+    """Split a TXT value into quoted strings of at most 255 bytes."""
     content = value.encode("utf-8")
     pieces = [content[start : start + _STRING_BYTES] for start in range(0, len(content), _STRING_BYTES)]
     return [f'"{"".join(map(_character, piece))}"' for piece in pieces or [b""]]

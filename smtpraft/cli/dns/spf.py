@@ -1,6 +1,6 @@
-"""The part of SPF (RFC 7208) that tells an operator whether his nodes may send the mail of a domain.
+"""A partial SPF evaluator (RFC 7208), enough to check that the nodes may send mail for a domain.
 
-Macros, `exists` and `ptr` depend on the message, or are not for use any more: here they name nobody.
+Macros, `exists` and `ptr` depend on the message or are deprecated. Here they never match.
 """
 
 from __future__ import annotations
@@ -19,37 +19,37 @@ _TERM: Final = re.compile(r"([+?~-]?)([A-Za-z][\w.-]*)([:=/]?)(.*)", re.ASCII)
 _Record = TypeVar("_Record")
 
 
-class Unsure(Exception):
-    """DNS did not answer; the text says why."""
+class SpfTempError(Exception):
+    """A DNS lookup failed (`temperror`, RFC 7208 §2.6.6)."""
 
 
-class Useless(Exception):
-    """Receivers cannot use the record; the text says why."""
+class SpfPermError(Exception):
+    """The SPF record is invalid (`permerror`, RFC 7208 §2.6.7)."""
 
 
 def spf_of(texts: Sequence[str]) -> list[str]:
-    """Return those of a name's TXT records that are for SPF."""
+    """Return the SPF records among the TXT records `texts`."""
     return [text for text in texts if text.lower() == _VERSION or text.lower().startswith(f"{_VERSION} ")]
 
 
-async def unnamed(dns: Dns, domain: str, record: str, addresses: Sequence[str]) -> list[str]:
-    """Return those of `addresses` that may not send mail of `domain` by its SPF record.
+async def unauthorized(dns: Dns, domain: str, record: str, addresses: Sequence[str]) -> list[str]:
+    """Return the `addresses` that the SPF `record` of `domain` does not authorize.
 
     Raises:
-        Unsure: DNS did not answer.
-        Useless: receivers cannot use the record.
+        SpfTempError: DNS did not answer.
+        SpfPermError: receivers cannot use the record.
     """
     return [address for address in addresses if not await _Check(dns, address).passes(domain, record)]
 
 
 def with_addresses(record: str, addresses: Sequence[str]) -> str:
-    """Return an SPF record that names these addresses too. They come first: nothing after `all` counts."""
+    """Return `record` with `addresses` added at the front, because terms after `all` are ignored."""
     named = [f"ip{'6' if ':' in address else '4'}:{address}" for address in addresses]
     return " ".join([_VERSION, *named, *record.split()[1:]])
 
 
 class _Check:
-    """Of one address."""
+    """The evaluation of SPF for one IP address. It counts DNS lookups across includes and redirects."""
 
     def __init__(self, dns: Dns, address: str) -> None:
         self._dns = dns
@@ -57,12 +57,12 @@ class _Check:
         self._lookups = 0
 
     async def passes(self, domain: str, record: str) -> bool:
-        """Return whether `record`, that of `domain`, lets the address pass."""
+        """True if `record`, the SPF record of `domain`, evaluates to `pass` for the address."""
         redirect = ""
         for term in record.split()[1:]:
             parts = _TERM.fullmatch(term)
             if parts is None:
-                raise Useless(f"it holds {term!r}, which means nothing")
+                raise SpfPermError(f"it contains the invalid term {term!r}")
             sign, name, separator, argument = parts.groups()
             if separator == "=":
                 redirect = argument if name.lower() == "redirect" else redirect
@@ -89,40 +89,42 @@ class _Check:
                 return await self._passes_at(place)
             case "a":
                 self._count()
-                return await self._is_of(place, length)
+                return await self._matches_host(place, length)
             case "mx":
                 self._count()
-                exchangers = _known(await self._dns.exchangers(place))
-                return any([await self._is_of(exchanger.host, length) for exchanger in exchangers if exchanger.host])
-        raise Useless(f"it holds {name!r}, which means nothing")
+                exchangers = _records_of(await self._dns.exchangers(place))
+                return any(
+                    [await self._matches_host(exchanger.host, length) for exchanger in exchangers if exchanger.host]
+                )
+        raise SpfPermError(f"it contains the unknown mechanism {name!r}")
 
     async def _passes_at(self, domain: str) -> bool:
         self._count()
-        records = spf_of(_known(await self._dns.texts(domain)))
+        records = spf_of(_records_of(await self._dns.texts(domain)))
         if len(records) != 1:
-            raise Useless(f"it refers to {domain}, which has {len(records) or 'no'} SPF records")
+            raise SpfPermError(f"it refers to {domain}, which has {len(records) or 'no'} SPF records")
         return await self.passes(domain, records[0])
 
-    async def _is_of(self, host: str, lengths: str) -> bool:
-        """Return whether the address is one of `host`, or in a network of that `lengths`, as in `24//64`, around it."""
+    async def _matches_host(self, host: str, lengths: str) -> bool:
+        """True if the address matches one of `host` within the prefix `lengths` (IPv4 and IPv6, as in `24//64`)."""
         ipv4, _, ipv6 = lengths.partition("/")
         length = (ipv6.removeprefix("/") or "128") if self._address.version == 6 else (ipv4 or "32")
-        found = _known(await self._dns.addresses(host, ipv6=self._address.version == 6))
+        found = _records_of(await self._dns.addresses(host, ipv6=self._address.version == 6))
         return any(self._is_in(f"{address}/{length}") for address in found)
 
     def _is_in(self, network: str) -> bool:
         try:
             return self._address in ipaddress.ip_network(network, strict=False)
         except ValueError:
-            raise Useless(f"it holds {network!r}, which is no network") from None
+            raise SpfPermError(f"it contains the invalid network {network!r}") from None
 
     def _count(self) -> None:
         self._lookups += 1
         if self._lookups > LOOKUPS_MAX:
-            raise Useless(f"it takes more than {LOOKUPS_MAX} questions to DNS")
+            raise SpfPermError(f"it needs more than {LOOKUPS_MAX} DNS lookups")
 
 
-def _known(answer: Found[_Record]) -> Sequence[_Record]:
+def _records_of(answer: Found[_Record]) -> Sequence[_Record]:
     if answer.kind is Kind.FAILED:
-        raise Unsure(answer.reason)
+        raise SpfTempError(answer.reason)
     return answer.records

@@ -1,1 +1,1 @@
-"""Users, aliases and bans on the command line."""
+"""The `user`, `alias` and `ban` commands."""

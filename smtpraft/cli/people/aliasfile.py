@@ -1,10 +1,10 @@
-"""Aliases as other mail servers keep them in files.
+"""Parses the alias files of other mail servers, for `smtpraft alias import`.
 
-    root: ann, bert@example.com          /etc/aliases: names of this machine, aliases(5)
+    root: ann, bert@example.com          /etc/aliases: local names, see aliases(5)
     info@example.org  ann, bert          Postfix's virtual(5)
 
-Lines that begin with blanks go on with the one before; # begins a comment. What is no address (programs, files, lists
-in other files) is named in `left_out`: nothing is dropped in silence.
+A line that begins with white space continues the previous line, and # begins a comment. Targets that are not addresses
+(programs, files, includes) are reported in `left_out`, never dropped silently.
 """
 
 from __future__ import annotations
@@ -22,16 +22,16 @@ _KINDS: Final = {"|": "a program", "/": "a file", ":": "a list in a file, or a c
 
 
 class AliasFile(NamedTuple):
-    """What is in such a file."""
+    """The result of parsing an alias file."""
 
     aliases: dict[str, list[str]]
-    """Name -> targets, all with a domain."""
+    """The targets of each alias. All addresses have a domain."""
     left_out: list[str]
-    """What could not be taken over, and why; each begins with the number of its line."""
+    """A message for each entry or target that cannot be imported, beginning with its line number."""
 
 
 def read_aliases(text: str, domain: str) -> AliasFile:
-    """Return the aliases in `text`; names without a domain are of `domain`."""
+    """Parse the aliases in `text`. Names without a domain get `domain`."""
     found = AliasFile({}, [])
     first_lines: dict[str, int] = {}
     for number, line in _entries(text):
@@ -43,7 +43,7 @@ def read_aliases(text: str, domain: str) -> AliasFile:
         name = complete(name, domain)
         earlier = first_lines.setdefault(canonical_address(name), number)
         if earlier != number:
-            found.left_out.append(f"{number}: {name} stands in line {earlier} already")
+            found.left_out.append(f"{number}: {name} is already defined in line {earlier}")
             continue
         targets = []
         for part in filter(None, map(str.strip, _PART.findall(entry["targets"]))):
@@ -52,14 +52,14 @@ def read_aliases(text: str, domain: str) -> AliasFile:
                 continue
             addresses, unreadable = read_list(part.removeprefix("\\"))
             targets += [complete(address.address, domain) for address in addresses]
-            found.left_out.extend(f"{number}: {name}: {piece} is no address" for piece in unreadable)
+            found.left_out.extend(f"{number}: {name}: {piece} is not an address" for piece in unreadable)
         if targets:
             found.aliases[name] = targets
     return found
 
 
 def _entries(text: str) -> Iterator[tuple[int, str]]:
-    """Yield the number of each entry's first line, and all its lines as one."""
+    """Yield (first line number, text) for each entry, with its continuation lines joined."""
     begin, parts = 0, list[str]()
     for number, line in enumerate(text.split("\n"), 1):
         if not line.strip() or line.lstrip().startswith("#"):

@@ -1,4 +1,4 @@
-"""`smtpraft user …`, `alias …` and `ban …`: who may send, which addresses stand for others, and who is locked out."""
+"""`smtpraft user …`, `alias …` and `ban …`: manage accounts, aliases and login bans through the admin API."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ FILE_BYTES_MAX: Final = 16 * 1024 * 1024
 _STATUSES: Final = {400: Exit.USAGE, 404: Exit.NO_SUCH, 409: Exit.FAILED}
 
 
-# ---- people ----------------------------------------------------------------------------------------------------------
+# ---- users -----------------------------------------------------------------------------------------------------------
 
 
 def add_user(client: ApiClient, arguments: Namespace) -> int:
-    """Let somebody log in, and say what to type into a mail program."""
-    if "@" not in arguments.name:  # said before a password is typed twice
+    """Create an account, and print the settings for the user's mail client."""
+    if "@" not in arguments.name:  # checked here to fail before the password prompt
         raise CommandError(
             Exit.USAGE, f"{arguments.name} has no domain: write the whole address, as in ann@example.org"
         )
@@ -48,12 +48,12 @@ def change_password(client: ApiClient, arguments: Namespace) -> int:
     """Change a password."""
     password = new_password(arguments.name, arguments.password_file)
     facts = _change(client, "/v1/users/password", {"name": arguments.name, "password": password})
-    _print_done(facts, arguments, f"{facts['name']} has another password. App passwords stay as they are.")
+    _print_done(facts, arguments, f"{facts['name']} has a new password. App passwords are unchanged.")
     return Exit.OK
 
 
 def list_users(client: ApiClient, arguments: Namespace) -> int:
-    """Print who can log in."""
+    """List the accounts with their app passwords and grants."""
     found, status = _listed(client, "/v1/users", "users", arguments)
     if arguments.write_out == "json":
         print_json({"users": list(found)})
@@ -78,7 +78,7 @@ def grant(client: ApiClient, arguments: Namespace) -> int:
 
 
 def revoke(client: ApiClient, arguments: Namespace) -> int:
-    """Take a grant back."""
+    """Revoke a user's permission to send as an address or a domain."""
     facts = _change_grant(client, "revoke", arguments)
     _print_done(facts, arguments, f"{facts['name']} has no grant for {facts['address']} any more, on any node.")
     return Exit.OK
@@ -94,14 +94,14 @@ def _change_grant(client: ApiClient, action: str, arguments: Namespace) -> Json:
 
 
 def delete_user(client: ApiClient, arguments: Namespace) -> int:
-    """Let nobody log in under a name."""
+    """Delete an account."""
     facts = _change(client, "/v1/users/delete", {"name": arguments.name})
     _print_done(facts, arguments, f"{facts['name']} cannot log in any more, on any node.")
     return Exit.OK
 
 
 def add_app_password(client: ApiClient, arguments: Namespace) -> int:
-    """Make a password for one program and print it: nobody can see it again."""
+    """Create an app password and print it. It cannot be shown again later."""
     facts = _change(client, "/v1/users/app-passwords/add", {"name": arguments.name, "label": arguments.label})
     if arguments.write_out == "json":
         print_json(facts)
@@ -112,7 +112,7 @@ def add_app_password(client: ApiClient, arguments: Namespace) -> int:
 
 
 def delete_app_password(client: ApiClient, arguments: Namespace) -> int:
-    """Lock one program out."""
+    """Delete an app password."""
     facts = _change(client, "/v1/users/app-passwords/delete", {"name": arguments.name, "label": arguments.label})
     _print_done(facts, arguments, f"{facts['label']} cannot log in as {facts['name']} any more.")
     return Exit.OK
@@ -129,14 +129,14 @@ def _print_submission(facts: Json, password: str) -> None:
     for name, value in [*rows, ("Login", facts["name"]), ("Password", password)]:
         print(f"  {name:<9} {printable(str(value))}")
     if not ports:
-        print("No port takes logins yet: set tls.cert_file, and listen on port 465 or 587 (smtp.listen).")
+        print("No port accepts logins yet: set tls.cert_file, and listen on port 465 or 587 (smtp.listen).")
 
 
 # ---- aliases ---------------------------------------------------------------------------------------------------------
 
 
 def change_alias(client: ApiClient, arguments: Namespace) -> int:
-    """Add targets to an alias, take some away, or name all of them anew."""
+    """Add targets to an alias, remove targets from it, or replace all its targets."""
     body: Json = {"name": arguments.name}
     if arguments.targets:
         body["targets"] = list(arguments.targets)
@@ -146,12 +146,12 @@ def change_alias(client: ApiClient, arguments: Namespace) -> int:
     if targets:
         _print_done(facts, arguments, f"{facts['name']} -> {', '.join(map(str, targets))}")
     else:
-        _print_done(facts, arguments, f"{facts['name']} leads nowhere any more: the alias is gone.")
+        _print_done(facts, arguments, f"{facts['name']} has no targets left: the alias is deleted.")
     return Exit.OK
 
 
 def list_aliases(client: ApiClient, arguments: Namespace) -> int:
-    """Print aliases and where they lead."""
+    """List the aliases with their targets."""
     found, status = _listed(client, "/v1/aliases", "aliases", arguments)
     if arguments.write_out == "json":
         print_json({"aliases": list(found)})
@@ -166,11 +166,11 @@ def list_aliases(client: ApiClient, arguments: Namespace) -> int:
 
 
 def import_aliases(client: ApiClient, arguments: Namespace) -> int:
-    """Write the aliases of a file, each as the file has it; others stay. DATA if something could not be taken over."""
+    """Import an alias file, replacing aliases of the same name. Return DATA if anything could not be imported."""
     domain = (arguments.domain or "").removeprefix("@")
     aliases, left_out = read_aliases(read_text(arguments.file, FILE_BYTES_MAX), domain)
     if not aliases and not left_out:
-        raise CommandError(Exit.DATA, f"{arguments.file}: no aliases are in it")
+        raise CommandError(Exit.DATA, f"{arguments.file}: the file contains no aliases")
     bare = next((name for name in (*aliases, *chain(*aliases.values())) if name.endswith("@")), None)
     if bare is not None:
         raise CommandError(Exit.USAGE, f"{bare[:-1]} has no domain: say which, as in --domain example.org")
@@ -192,7 +192,7 @@ def import_aliases(client: ApiClient, arguments: Namespace) -> int:
         count = f"{len(written)} alias{'' if len(written) == 1 else 'es'}"
         print(f"{count} would be written" if arguments.dry_run else f"{count} written, on all nodes")
         for text in left_out:
-            print(f"smtpraft: not taken over: {printable(text)}", file=sys.stderr)
+            print(f"smtpraft: not imported: {printable(text)}", file=sys.stderr)
     return Exit.DATA if left_out else Exit.OK
 
 
@@ -200,7 +200,7 @@ def import_aliases(client: ApiClient, arguments: Namespace) -> int:
 
 
 def list_bans(client: ApiClient, arguments: Namespace) -> int:
-    """Print who may not log in, and until when."""
+    """List the networks that are banned from logging in, with the end of each ban."""
     found, status = _listed(client, "/v1/bans", "bans", arguments)
     if arguments.write_out == "json":
         print_json({"bans": list(found)})
@@ -217,7 +217,7 @@ def delete_ban(client: ApiClient, arguments: Namespace) -> int:
     return Exit.OK
 
 
-# ---- what they share -------------------------------------------------------------------------------------------------
+# ---- helpers ---------------------------------------------------------------------------------------------------------
 
 
 def _change(client: ApiClient, path: str, body: Json) -> Json:
@@ -228,7 +228,7 @@ def _change(client: ApiClient, path: str, body: Json) -> Json:
 
 
 def _listed(client: ApiClient, path: str, kind: str, arguments: Namespace) -> tuple[list[Json], Exit]:
-    """Return what is there, and TEMPFAIL if it is one node's word, for want of a majority."""
+    """Fetch all pages of a listing. The status is TEMPFAIL if there is no majority, so that the result may be stale."""
     found: list[Json] = []
     query = {"limit": str(PAGE)} | ({"match": arguments.text} if arguments.text else {})
     status = Exit.OK
@@ -236,7 +236,8 @@ def _listed(client: ApiClient, path: str, kind: str, arguments: Namespace) -> tu
         answer, stale = client.read(path, query)
         if stale and status == Exit.OK:
             warn_stale(answer)
-            client, status = replace(client, endpoints=[answer.endpoint]), Exit.TEMPFAIL  # one node's, not some of each
+            # Read all further pages from the same node.
+            client, status = replace(client, endpoints=[answer.endpoint]), Exit.TEMPFAIL
         if answer.status != 200:
             _fail(answer)
         page = answer.json()

@@ -1,4 +1,4 @@
-"""Passwords as people hand them over: typed twice at a terminal, or in a file as their editor saved it."""
+"""Reads a new password from a file, or prompts for it twice on the terminal."""
 
 from __future__ import annotations
 
@@ -13,28 +13,28 @@ FILE_BYTES_MAX: Final = 64 * 1024
 
 
 def new_password(name: str, file: str | None) -> str:
-    """Return a password for `name` from `file` (`-`: stdin), or ask for it.
+    """Return a new password for `name` from `file` (`-` is stdin), or prompt for it if `file` is None.
 
     Raises:
-        CommandError: there is none that could be typed again. The text never holds what was given.
+        CommandError: the password is missing or could not be typed in a mail client. The message never quotes it.
     """
-    password = _asked(name) if file is None else _read(file)
+    password = _prompt(name) if file is None else _read(file)
     if not password:
         raise CommandError(Exit.DATA, "the password is empty")
     if not password.isprintable():
-        raise CommandError(Exit.DATA, "the password has a character that nobody sees or types, such as a tab")
+        raise CommandError(Exit.DATA, "the password has a non-printable character, such as a tab")
     if password != password.strip():
-        raise CommandError(Exit.DATA, "the password begins or ends with a blank, which mail programs lose: remove it")
+        raise CommandError(Exit.DATA, "the password begins or ends with a space, which mail programs strip: remove it")
     return password
 
 
-def _asked(name: str) -> str:
+def _prompt(name: str) -> str:
     if sys.stdin is None or not sys.stdin.isatty():
         raise CommandError(Exit.USAGE, "no terminal to ask for a password: use --password-file FILE, or - for stdin")
     try:
         first = getpass.getpass(f"Password for {name}: ")
         if first and getpass.getpass("Once more: ") != first:
-            raise CommandError(Exit.DATA, "the two are not the same: nothing was changed")
+            raise CommandError(Exit.DATA, "the passwords do not match: nothing was changed")
     except EOFError:
         raise CommandError(Exit.DATA, "no password was typed: nothing was changed") from None
     return first

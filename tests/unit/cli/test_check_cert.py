@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from smtpraft.cli.checks import CheckLevel, judge_shown
+from smtpraft.cli.checks import CheckLevel, check_smtp_certificates
 
 DAY = 86_400
 NOW = 1_000 * DAY
@@ -31,7 +31,7 @@ def node(name: str, *certificates: dict[str, Any], answers: bool = True, problem
         ([node("a", shown("a.example")), node("b", shown("b.example", since=5))], CheckLevel.OK, "2 nodes"),
         ([node("a", shown(), shown(key="EC", since=5)), node("b", shown())], CheckLevel.OK, "2 nodes"),
         ([node("a", shown(since=5)), node("b", shown())], CheckLevel.CRITICAL, "b shows an older certificate"),
-        ([node("a", shown()), node("b")], CheckLevel.CRITICAL, "b shows none"),
+        ([node("a", shown()), node("b")], CheckLevel.CRITICAL, "b has no certificate"),
         ([node("a", shown(), problem="gone")], CheckLevel.CRITICAL, "a cannot load its files: gone"),
         ([node("a", shown()), node("b", answers=False)], CheckLevel.WARNING, "b does not answer"),
         ([node("a", shown(days=20))], CheckLevel.WARNING, "for 20 more days"),
@@ -41,5 +41,5 @@ def node(name: str, *certificates: dict[str, Any], answers: bool = True, problem
     ],
 )
 def test_what_the_nodes_show_is_judged(nodes: list[dict[str, Any]], level: CheckLevel, said: str) -> None:
-    found, text, _ = judge_shown(nodes, NOW, LIMITS)
+    found, text, _ = check_smtp_certificates(nodes, NOW, LIMITS)
     assert (found, said in text) == (level, True), text

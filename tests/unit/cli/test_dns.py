@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from smtpraft.cli.dns.certified import Certificate, common_name, of_keys, of_people
-from smtpraft.cli.dns.needed import MailHost, Needed, WantedRecord
+from smtpraft.cli.dns.certified import Certificate, check_submission_name, check_tlsa, common_name
+from smtpraft.cli.dns.needed import MailDomain, MailHost, RecordChecker
 from smtpraft.cli.dns.nodes import nodes_of
 from smtpraft.cli.dns.record import DnsRecord, RecordState, in_zone
-from smtpraft.cli.dns.spf import Useless, unnamed
+from smtpraft.cli.dns.spf import SpfPermError, unauthorized
 from smtpraft.cli.entry import main
 from smtpraft.client import local_node
 from smtpraft.config import ClusterSettings, Config, NodeSettings, SmtpSettings
@@ -71,10 +71,10 @@ def needed(
     """Return the records of two nodes and their domain, by type and name, where DNS differs so from `PUBLISHED`."""
 
     async def look() -> list[DnsRecord]:
-        asked = Needed(Zone({**PUBLISHED, **changes}), nameless=nameless)
-        found = [record for host in hosts for record in await asked.of_host(host, sends_mail=True)]
+        asked = RecordChecker(Zone({**PUBLISHED, **changes}), nameless=nameless)
+        found = [record for host in hosts for record in await asked.check_host(host, sends_mail=True)]
         keys = {"s1._domainkey.example.org": KEY}
-        return found + await asked.of_domain(WantedRecord("example.org", takes_mail=True, sends_mail=True, keys=keys))
+        return found + await asked.check_domain(MailDomain("example.org", takes_mail=True, sends_mail=True, keys=keys))
 
     return {f"{record.type} {record.name}": record for record in asyncio.run(look())}
 
@@ -90,7 +90,7 @@ def test_records_that_are_there_are_right() -> None:
     [
         ("A mx2.example.org", [], RecordState.MISSING, "ADDRESS-OF-b", "Write the public address of that machine"),
         ("A mx2.example.org", ["10.0.0.2"], RecordState.DIFFERENT, "ADDRESS-OF-b", "10.0.0.2, which nobody outside"),
-        ("MX example.org", [], RecordState.MISSING, "10 mx1.example.org.", "whether example.org is registered"),
+        ("MX example.org", [], RecordState.MISSING, "10 mx1.example.org.", "check that example.org is registered"),
         (
             "MX example.org",
             ["10 mx1.example.org"],
@@ -103,7 +103,7 @@ def test_records_that_are_there_are_right() -> None:
             ["5 old.example.net"],
             RecordState.DIFFERENT,
             "10 mx1.example.org.",
-            "no node of this cluster",
+            "outside this cluster",
         ),
         ("MX example.org", ["0 "], RecordState.DIFFERENT, "10 mx1.example.org.", "takes no mail"),
         ("TXT example.org", [], RecordState.MISSING, "v=spf1 ip4:198.51.100.1 ip4:198.51.100.2 ~all", ""),
@@ -126,7 +126,7 @@ def test_records_that_are_there_are_right() -> None:
             ["v=spf1 mx -all", "v=spf1 a -all"],
             RecordState.DIFFERENT,
             "v=spf1 mx -all",
-            "none counts",
+            "ignore",
         ),
         ("TXT s1._domainkey.example.org", [], RecordState.MISSING, KEY, ""),
         ("TXT s1._domainkey.example.org", ["v=DKIM1; p=other"], RecordState.DIFFERENT, KEY, "another key"),
@@ -180,8 +180,8 @@ def test_another_name_for_all_nodes_is_right() -> None:
 
 
 def test_a_subdomain_goes_by_the_dmarc_record_of_its_parent() -> None:
-    asked = Needed(Zone(PUBLISHED))
-    (record,) = asyncio.run(asked.of_domain(WantedRecord("news.example.org", takes_mail=False, sends_mail=False)))
+    asked = RecordChecker(Zone(PUBLISHED))
+    (record,) = asyncio.run(asked.check_domain(MailDomain("news.example.org", takes_mail=False, sends_mail=False)))
     assert (record.state, record.name) == (RecordState.RIGHT, "_dmarc.example.org")
 
 
@@ -202,15 +202,15 @@ def test_a_subdomain_goes_by_the_dmarc_record_of_its_parent() -> None:
 )
 def test_spf_names_an_address_or_does_not(record: str, passes: bool) -> None:
     """RFC 7208 §5."""
-    lacking = asyncio.run(unnamed(Zone(PUBLISHED), "sender.example", record, ["198.51.100.1"]))
+    lacking = asyncio.run(unauthorized(Zone(PUBLISHED), "sender.example", record, ["198.51.100.1"]))
     assert lacking == ([] if passes else ["198.51.100.1"])
 
 
 @pytest.mark.parametrize("record", ["v=spf1 ip:1.2.3.4", "v=spf1 ip4:1.2.3", "v=spf1 include:loop.example"])
 def test_spf_that_receivers_cannot_use_is_wrong(record: str) -> None:
     zone = Zone({"TXT loop.example": ["v=spf1 include:loop.example -all"]})
-    with pytest.raises(Useless):
-        asyncio.run(unnamed(zone, "sender.example", record, ["198.51.100.1"]))
+    with pytest.raises(SpfPermError):
+        asyncio.run(unauthorized(zone, "sender.example", record, ["198.51.100.1"]))
 
 
 def test_a_text_stands_in_a_zone_file_as_dns_takes_it() -> None:
@@ -290,13 +290,13 @@ def test_a_key_that_is_published_must_be_the_one_that_is_shown(
     published: list[str], state: RecordState, value: str
 ) -> None:
     """RFC 7672 §2.2: who looks brings no mail otherwise."""
-    (record,), _ = asyncio.run(of_keys(Zone({"TLSA mx1.example.org": published}), HOSTS[0], SHOWN))
+    (record,), _ = asyncio.run(check_tlsa(Zone({"TLSA mx1.example.org": published}), HOSTS[0], SHOWN))
     assert (record.state, record.values) == (state, (value,))
 
 
 def test_a_key_need_not_be_published() -> None:
-    assert asyncio.run(of_keys(Zone({}), HOSTS[0], SHOWN)) == ([], True)
-    assert asyncio.run(of_keys(Zone({}), HOSTS[0], {})) == ([], False)
+    assert asyncio.run(check_tlsa(Zone({}), HOSTS[0], SHOWN)) == ([], True)
+    assert asyncio.run(check_tlsa(Zone({}), HOSTS[0], {})) == ([], False)
 
 
 @pytest.mark.parametrize(
@@ -311,5 +311,5 @@ def test_a_key_need_not_be_published() -> None:
 def test_the_name_for_mail_programs_leads_to_every_node(published: list[str], states: dict[str, RecordState]) -> None:
     name = common_name(SHOWN)
     assert name == "mail.example.org"
-    records = asyncio.run(of_people(Zone({f"A {name}": published}), name, ADDRESSES))
+    records = asyncio.run(check_submission_name(Zone({f"A {name}": published}), name, ADDRESSES))
     assert {record.type: record.state for record in records} == states

@@ -116,7 +116,7 @@ def test_no_node_is_69(nobody: str, capsys: pytest.CaptureFixture[str]) -> None:
 def test_what_is_no_queue_id_never_reaches_a_node(nobody: str, text: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["queue", "show", text, "--endpoints", nobody]) in (64, 69)
     assert main(["queue", "delete", "ALL", "x"]) == 64
-    assert "ALL stands alone" in capsys.readouterr().err
+    assert "ALL cannot be combined" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("text", ["0", "-1", "nan", "inf", "1e99", "soon"])

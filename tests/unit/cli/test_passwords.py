@@ -43,8 +43,8 @@ def test_a_file_holds_the_password_however_it_was_saved(
         (b"\xef\xbb\xbf\r\n", "empty"),
         (b"secret one\nsecret two\n", "one line"),
         ("secret für Ann".encode("latin-1"), "UTF-8"),
-        (b"secret one \n", "blank"),
-        (b" secret one\n", "blank"),
+        (b"secret one \n", "space"),
+        (b" secret one\n", "space"),
         (b"secret\tone\n", "tab"),
     ],
 )

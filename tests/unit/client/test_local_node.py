@@ -13,7 +13,7 @@ import pytest
 from smtpraft.cli import main
 from smtpraft.client import local_node
 from smtpraft.client.api import ApiClient, endpoints_from, token_from
-from smtpraft.client.local_node import DEFAULTS, Place, dialled, own_places, unit_variables
+from smtpraft.client.local_node import DEFAULTS, LocalEndpoint, dialled, local_endpoints, unit_variables
 from smtpraft.config import Config
 
 
@@ -46,7 +46,7 @@ def test_what_is_taken_for_a_default_is_one() -> None:
 
 
 def test_without_any_configuration_it_is_the_default_node() -> None:
-    assert own_places(None, {}) == [Place("127.0.0.1:8025")]
+    assert local_endpoints(None, {}) == [LocalEndpoint("127.0.0.1:8025")]
 
 
 @pytest.mark.parametrize("how", ["option", "variable"])
@@ -54,15 +54,17 @@ def test_the_node_of_a_file_is_asked_through_its_socket_or_where_it_listens(mach
     path = machine / "x.toml"
     path.write_text('[node]\ndata_dir = "d"\n[admin]\nlisten = "0.0.0.0:9025"\ntoken_file = "token"\n')
     given = (str(path), {}) if how == "option" else (None, {"SMTPRAFT_CONFIG": str(path)})
-    assert own_places(*given) == [Place("127.0.0.1:9025", "token")]
+    assert local_endpoints(*given) == [LocalEndpoint("127.0.0.1:9025", "token")]
     with listening(machine / "d/admin.sock"):
-        assert own_places(*given) == [Place(f"unix:{machine}/d/admin.sock")]
-    assert own_places(*given) == [Place("127.0.0.1:9025", "token")], "a socket that a killed node left is no node"
+        assert local_endpoints(*given) == [LocalEndpoint(f"unix:{machine}/d/admin.sock")]
+    assert local_endpoints(*given) == [LocalEndpoint("127.0.0.1:9025", "token")], (
+        "a socket that a killed node left is no node"
+    )
 
 
 def test_a_container_is_configured_by_variables() -> None:
     environ = {"SMTPRAFT_ADMIN__LISTEN": "[::]:9025", "SMTPRAFT_ADMIN__TLS_CERT_FILE": "cert.pem"}
-    assert own_places(None, environ) == [Place("https://[::1]:9025")]
+    assert local_endpoints(None, environ) == [LocalEndpoint("https://[::1]:9025")]
 
 
 def test_the_nodes_of_the_unit_are_found_with_what_the_unit_sets(machine: Path) -> None:
@@ -72,9 +74,9 @@ def test_the_nodes_of_the_unit_are_found_with_what_the_unit_sets(machine: Path) 
         (machine / "etc/smtpraft" / name).write_text("")
     (machine / "etc/smtpraft/node-1.toml").write_text('[admin]\nlisten = "10.0.0.1:8025"\n')
     token = str(machine / "etc/smtpraft/admin-token")
-    assert own_places(None, {}) == [Place("10.0.0.1:8025", token)]
+    assert local_endpoints(None, {}) == [LocalEndpoint("10.0.0.1:8025", token)]
     with listening(machine / "var/lib/smtpraft/node-1/admin.sock"):
-        assert own_places(None, {}) == [Place(f"unix:{machine}/var/lib/smtpraft/node-1/admin.sock")]
+        assert local_endpoints(None, {}) == [LocalEndpoint(f"unix:{machine}/var/lib/smtpraft/node-1/admin.sock")]
     assert unit_variables(str(machine / "etc/smtpraft/node-1.toml")) == {
         "SMTPRAFT_NODE__ID": "node-1",
         "SMTPRAFT_NODE__DATA_DIR": f"{machine}/var/lib/smtpraft/node-1",

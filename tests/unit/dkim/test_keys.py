@@ -105,7 +105,7 @@ def test_a_file_that_is_there_stays_as_it_is(tmp_path: Path, capsys: pytest.Capt
     path.write_text("mine")
     assert main(["dkim", "new", "example.org", "--out", str(path)]) == 78
     assert path.read_text() == "mine"
-    assert "stays as it is" in capsys.readouterr().err
+    assert "was not changed" in capsys.readouterr().err
 
 
 def test_programs_read_the_same_as_people(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
