@@ -247,7 +247,7 @@ class ApiClient:
             CommandError: every endpoint failed. The status is TEMPFAIL if one answered with a status in `next_on`
                 (503: no quorum), otherwise UNAVAILABLE.
         """
-        failures = []
+        failures: list[str] = []
         status = Exit.UNAVAILABLE
         for endpoint in self.endpoints:
             try:
