@@ -79,7 +79,7 @@ async def test_a_message_is_found_followed_and_reported_without_secrets(
             assert private not in everything
         status, _, errors = await typed(capsys, "report", "r.tar.gz")
         assert status == Exit.FAILED
-        assert "there already" in errors
+        assert "already exists" in errors
 
 
 async def test_checks_exit_as_monitoring_expects(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
