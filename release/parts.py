@@ -53,7 +53,7 @@ PLAIN: Final = {
     "smtpraft.cluster.replication": ("appends", "driver", "inbound", "quorum_contact", "reads"),
     "smtpraft.cluster.commands": ("commit_replies", "forwarding", "lane", "proposals"),
     "smtpraft.cluster.network": ("acknowledging", "connection", "heartbeats", "outbound", "sockets", "wire"),
-    "smtpraft.smtp": ("fast", "memory", "protocol"),
+    "smtpraft.smtp": ("connection", "memory", "session"),
 }
 """The consensus core, its driver and the SMTP session: plain Python, compiled with the types of the .pxd beside each.
 

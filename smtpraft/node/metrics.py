@@ -1,4 +1,4 @@
-"""The counters of parts that `admin` may not know, as metrics."""
+"""Prometheus metrics for the parts of a node that `admin` may not import: cluster, storage, SMTP and delivery."""
 
 from __future__ import annotations
 
@@ -13,13 +13,14 @@ from smtpraft.cluster.base.durations import COMMIT_BUCKETS_S, Durations
 from smtpraft.cluster.node import Node
 from smtpraft.delivery.destination import DestinationQueue
 from smtpraft.delivery.outcomes import DeliveryMetrics
+from smtpraft.histogram import Histogram
 from smtpraft.smtp.statistics import SmtpStatistics
 from smtpraft.storage.stats import BATCH_BUCKETS, SYNC_BUCKETS_S, WalStats
 from smtpraft.tls.certificates import Certificates
 
 
 def histogram(name: str, text: str, bounds: Sequence[float], counts: Sequence[int], total: float) -> Metric:
-    """Return a histogram from counts that are not cumulative, the last of them for what is above every bound."""
+    """Return a histogram from per-bucket counts. The last count is for values above every bound."""
     family = HistogramMetricFamily(f"smtpraft_{name}", text)
     family.add_metric([], _buckets(bounds, counts), total)
     return family
@@ -40,7 +41,7 @@ def _buckets(bounds: Sequence[float], counts: Sequence[int]) -> list[tuple[str, 
 
 
 def node_metrics(node: Node) -> Iterable[Metric]:
-    """Yield what the disk and the network have done for this node."""
+    """Yield the metrics of the node's log, consensus and peer connections."""
     stats: WalStats = node.writer_stats
     yield histogram(
         "wal_fsync_duration_seconds", "Syncs of the log.", SYNC_BUCKETS_S, stats.sync_counts, stats.sync_seconds
@@ -106,67 +107,33 @@ def node_metrics(node: Node) -> Iterable[Metric]:
 
 
 def lane_view(statistics: SmtpStatistics) -> dict[str, int]:
-    """Return how many messages were received, and how many of them took the lane: for `/v1/status`."""
+    """Return how many messages were received, and how many of them on the fast path, for `/v1/status`."""
     return {"received": statistics.messages_received, "in_lane": statistics.messages_in_lane}
 
 
 def smtp_metrics(statistics: SmtpStatistics) -> Iterable[Metric]:
-    """Yield what the SMTP side has seen."""
-    yield gauge("smtp_connections", "Open connections.", statistics.connections)
-    listeners = {text: float(count) for text, count in statistics.connections_by_listener.items()}
-    yield labelled("smtp_connections", "Connections since the start.", "listener", listeners, counts=True)
-    denied = {reason: float(count) for reason, count in statistics.connections_denied.items()}
-    yield labelled("smtp_connections_denied", "Connections refused.", "reason", denied, counts=True)
-    received = {text: float(count) for text, count in statistics.received_by_listener.items()}
-    yield labelled("messages_received", "Messages answered with 250.", "listener", received, counts=True)
-    yield counter(
-        "messages_in_lane",
-        "Messages received on the compiled fast path.",
-        statistics.messages_in_lane,
-    )
-    yield counter("recipients_received", "Recipients of messages answered with 250.", statistics.recipients_received)
-    yield counter("messages_signed", "Messages signed (DKIM).", statistics.messages_signed)
-    yield counter(
-        "signing_failures",
-        "Messages that went unsigned because of an error; the log has it.",
-        statistics.signing_failures,
-    )
-    yield counter("smtp_logins", "Sessions in which somebody has logged in.", statistics.logins)
-    yield counter("smtp_clients_gone", "Messages queued whose client left before the 250.", statistics.clients_gone)
-    yield counter("messages_received_bytes", "Bytes of messages answered with 250.", statistics.bytes_received)
-    rejected = CounterMetricFamily(
-        "smtpraft_messages_rejected", "Refused connections, commands and messages.", labels=["stage", "code"]
-    )
-    for (stage, code), count in statistics.messages_rejected.items():
-        rejected.add_metric([stage, str(code)], count)
-    yield rejected
-    yield counter(
-        "smtp_outcomes_unknown", "Connections closed: a message's outcome was unknown.", statistics.outcomes_unknown
-    )
-    secured = {version: float(count) for version, count in statistics.tls_sessions.items()}
-    yield labelled("smtp_tls_sessions", "Clients that have begun with TLS.", "version", secured, counts=True)
-    yield counter("smtp_tls_failures", "TLS handshakes of clients that failed.", statistics.tls_failures)
-    yield counter("smtp_timeouts", "Connections closed because the client was silent.", statistics.timeouts)
-    times, sizes = statistics.ack_seconds, statistics.message_bytes
-    yield histogram(
-        "smtp_ack_duration_seconds",
-        "Time from the final dot to the reply, of accepted messages.",
-        times.bounds,
-        times.counts,
-        times.sum,
-    )
-    yield histogram("message_size_bytes", "Sizes of messages.", sizes.bounds, sizes.counts, sizes.sum)
+    """Yield the metrics that the fields of `SmtpStatistics` declare."""
+    for metric, value in statistics.metrics():
+        if isinstance(value, Histogram):
+            yield histogram(metric.name, metric.help, value.bounds, value.counts, value.sum)
+        elif isinstance(value, int):
+            yield (gauge if metric.is_gauge else counter)(metric.name, metric.help, value)
+        else:
+            family = CounterMetricFamily(f"smtpraft_{metric.name}", metric.help, labels=metric.labels)
+            for key, count in value.items():
+                family.add_metric([str(label) for label in key] if isinstance(key, tuple) else [key], count)
+            yield family
 
 
 def certificate_metrics(certificates: Certificates | None, problem: str, now: float) -> Iterable[Metric]:
-    """Yield how long what clients are shown is valid, and whether the files can be used."""
+    """Yield the time until each TLS certificate expires, and whether the certificate files are usable."""
     left = {each.name: each.until - now for each in reversed(certificates.shown if certificates is not None else ())}
     yield labelled("certificate_expiry_seconds", "Time until a certificate shown to clients ends.", "name", left)
     yield gauge("certificate_failed", "1 if the files of [tls] cannot be used; the log says why.", float(problem != ""))
 
 
 def worker_metrics(rows: Sequence[Mapping[str, object]]) -> Iterable[Metric]:
-    """Yield what the processes that speak SMTP for the node are doing."""
+    """Yield the metrics of the SMTP worker processes, from the rows of `SmtpWorkers.view`."""
     listening = sum(row["state"] == "listens" for row in rows)
     yield gauge("smtp_workers", "SMTP worker processes that listen.", listening)
     restarts = sum(int(str(row["restarts"])) for row in rows)
@@ -174,7 +141,7 @@ def worker_metrics(rows: Sequence[Mapping[str, object]]) -> Iterable[Metric]:
 
 
 def delivery_metrics(metrics: DeliveryMetrics, destinations: Sequence[DestinationQueue]) -> Iterable[Metric]:
-    """Yield what this node has delivered."""
+    """Yield the metrics of this node's deliveries."""
     results = {result: float(count) for result, count in metrics.recipients.items()}
     yield labelled("deliveries", "Recipients by the result of an attempt.", "result", results, counts=True)
     reached = {security: float(count) for security, count in metrics.security.items()}

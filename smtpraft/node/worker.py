@@ -1,8 +1,8 @@
-"""The process of an SMTP worker: `smtp.workers` of a node starts it, nobody else.
+"""The entry point of an SMTP worker process. Only a node with `smtp.workers` starts it.
 
-It is told what to do over the Unix socket whose descriptor it is given, and ends when that is closed: a node that is
-killed leaves no worker behind, even if the worker's loop is stuck, for a thread looks after it. Signals are for the
-node (a service manager sends SIGTERM to both): the node says when to drain.
+The worker is controlled through the Unix socket whose descriptor it is given, and exits when that socket closes. A
+thread watches the socket, so a killed node leaves no worker behind even if the worker's loop is stuck. The worker
+ignores signals: a service manager sends SIGTERM to the node too, and the node decides when to drain.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import Final
 
 import smtpraft
+from smtpraft import compiled
 from smtpraft.client.exits import Exit
 from smtpraft.dkim.keys import DkimKey
 from smtpraft.node import logs
@@ -44,16 +45,20 @@ log = logging.getLogger(__name__)
 
 BEGIN_S: Final = 30.0
 END_S: Final = GOODBYE_S + 2.0
-_HALVES: Final = ("SMTPRAFT_PURE", "SMTPRAFT_LANE")
-_NODES_OWN: Final = ("SMTPRAFT_", "NOTIFY_SOCKET", "WATCHDOG_", "LISTEN_", "CREDENTIALS_DIRECTORY")
+_NODE_VARIABLES: Final = ("SMTPRAFT_", "NOTIFY_SOCKET", "WATCHDOG_", "LISTEN_", "CREDENTIALS_DIRECTORY")
 
 
 def command() -> tuple[list[str], dict[str, str]]:
-    """Return what starts a worker, without the descriptor, and its environment: of the package that runs here.
+    """Return the command line (without the descriptor) and the environment that start a worker of this package.
 
-    A worker speaks to the world: of the node's settings, its credentials and its service manager it gets nothing.
+    A worker is exposed to the network, so the variables for the node's settings, credentials and service manager are
+    left out.
     """
-    environ = {name: value for name, value in os.environ.items() if name in _HALVES or not name.startswith(_NODES_OWN)}
+    environ = {
+        name: value
+        for name, value in os.environ.items()
+        if name in compiled.VARIABLES or not name.startswith(_NODE_VARIABLES)
+    }
     root = str(Path(smtpraft.__file__).resolve().parents[1])
     if sys.path and sys.path[0] and str(Path(sys.path[0]).resolve()) == root:  # `python -m smtpraft` beside the package
         environ["PYTHONPATH"] = os.pathsep.join(filter(None, (root, environ.get("PYTHONPATH"))))
@@ -72,16 +77,16 @@ def main(arguments: Sequence[str]) -> int:
         print(f"smtpraft: {error}", file=sys.stderr)
         return OTHER_RELEASE
     except (OSError, FrameError):
-        return Exit.UNAVAILABLE  # the node has gone before it said anything
+        return Exit.UNAVAILABLE  # the node exited before it sent the configuration
     line.setblocking(False)
     threading.Thread(target=_end_with_node, args=(line.fileno(),), name="node-watch", daemon=True).start()
-    standing = _Standing(begin.node)
-    standing.take(begin.state)
+    log_context = _LogContext(begin.node)
+    log_context.take(begin.state)
     logs.share_stderr()
     gc.freeze()
     try:
         with asyncio.Runner(loop_factory=loop_factory(begin.loop)) as runner:
-            runner.run(Worker(begin, line, standing.take, _signer_of).run())
+            runner.run(Worker(begin, line, log_context.take, _signer_of).run())
     except OSError as error:
         log.error("worker=%d cannot listen: %s", begin.number, error.strerror or error)
         return Exit.UNAVAILABLE
@@ -98,15 +103,15 @@ def _signer_of(keys: Sequence[DkimKey]) -> MailSigner:
 
 
 class OtherRelease(Exception):
-    """The node runs another release than this process."""
+    """The node and this process run different releases."""
 
 
 def receive_begin(line: socket.socket) -> Begin:
-    """Wait for the first two frames.
+    """Receive the RELEASE and BEGIN frames, and return the latter.
 
     Raises:
-        OtherRelease: this process cannot work for that node.
-        OSError, FrameError: they do not come, or are none.
+        OtherRelease: the node runs a different release.
+        OSError, FrameError: the frames did not arrive in time, or are invalid.
     """
     line.settimeout(BEGIN_S)
 
@@ -115,7 +120,7 @@ def receive_begin(line: socket.socket) -> Begin:
         while len(data) < count:
             more = line.recv(count - len(data))
             if not more:
-                raise FrameError("the line ends")
+                raise FrameError("the link was closed")
             data += more
         return data
 
@@ -127,15 +132,15 @@ def receive_begin(line: socket.socket) -> Begin:
     return decode_begin(receive(length - 1))
 
 
-class _Standing:
-    """What the node is, for the log."""
+class _LogContext:
+    """Keeps the worker's log level, format, node id and term equal to the node's."""
 
     def __init__(self, node: str) -> None:
         self._node_and_term = logs.NodeAndTerm(node)
         self._logs: tuple[str, str] = ("", "")
 
     def take(self, state: NodeState) -> None:
-        """The node's state is another."""
+        """Apply a new state of the node."""
         self._node_and_term = logs.NodeAndTerm(self._node_and_term.node, state.term)
         if self._logs != (state.log_level, state.log_format):
             self._logs = (state.log_level, state.log_format)
@@ -143,9 +148,9 @@ class _Standing:
 
 
 def _end_with_node(fd: int) -> None:
-    """End this process some time after the other end of its line was closed, whatever its loop is doing."""
+    """Exit `END_S` after the node has closed its end of the link, even if the event loop is stuck."""
     watch = select.poll()
-    watch.register(fd, 0)  # hang-up is told without asking
+    watch.register(fd, 0)  # poll always reports a hang-up
     watch.poll()
     time.sleep(END_S)
     os._exit(Exit.SOFTWARE)

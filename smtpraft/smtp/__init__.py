@@ -1,4 +1,4 @@
-"""Mail in: SMTP sessions; an envelope becomes a command, a commit becomes a 250."""
+"""The SMTP server: receives messages, submits them to the cluster, and replies 250 once they are committed."""
 
 from __future__ import annotations
 
@@ -6,13 +6,23 @@ from typing import Final
 
 from smtpraft.compiled import is_compiled
 from smtpraft.histogram import Histogram
-from smtpraft.smtp import fast
-from smtpraft.smtp.handler import SubmitMail
+from smtpraft.smtp import session
 from smtpraft.smtp.server import SmtpServer
+from smtpraft.smtp.services import People, Services, SubmitMail
 from smtpraft.smtp.statistics import SmtpStatistics
 from smtpraft.smtp.workers.pool import SmtpWorkers, WorkersFailed
 
-COMPILED: Final = is_compiled(fast)
+COMPILED: Final = is_compiled(session)
 """True if the session is compiled."""
 
-__all__ = ["COMPILED", "Histogram", "SmtpServer", "SmtpStatistics", "SmtpWorkers", "SubmitMail", "WorkersFailed"]
+__all__ = [
+    "COMPILED",
+    "Histogram",
+    "People",
+    "Services",
+    "SmtpServer",
+    "SmtpStatistics",
+    "SmtpWorkers",
+    "SubmitMail",
+    "WorkersFailed",
+]

@@ -1,4 +1,4 @@
-"""Whether a user may send as the `From:` of a message, and the warning when a message leaves unsigned for it.
+"""The check that an authenticated user may send as the addresses in the `From:` field.
 
 A DKIM signature tells the world that the domain vouches for the author, so a user gets one only for addresses that the
 user could also give in MAIL (`Recipients.may_send_as`). Clients in the relay networks are not checked.
@@ -8,20 +8,56 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Final, NamedTuple
 
+from smtpraft.config import SmtpSettings
 from smtpraft.dkim.addresses import UnclearAuthor, authors_of
-from smtpraft.dkim.author import header_of
+from smtpraft.mail.header import section_of
 from smtpraft.recipients.result import Recipients
+from smtpraft.smtp.filters import PASS, Filter, Verdict, after_lookup
+from smtpraft.smtp.services import Services
+from smtpraft.smtp.signing import Signing
+from smtpraft.smtp.state import Client, Transaction
 
 log = logging.getLogger(__name__)
 
 WARN_AGAIN_S: Final = 600.0
-WARNED_USERS_MAX: Final = 100  # within that time
+WARNED_USERS_MAX: Final = 100  # within WARN_AGAIN_S
+
+
+class AuthorCheck(Filter):
+    """Allows a user's message to be signed, or else lets it leave unsigned or refuses it (`smtp.foreign_from`)."""
+
+    def __init__(self, settings: SmtpSettings, services: Services, signing: Signing | None) -> None:
+        super().__init__(settings, services, signing)
+        self._refuses = settings.foreign_from == "refuse"
+        self._warnings = AuthorWarnings(services.clock)
+
+    def applies_to(self, client: Client) -> bool:
+        return client.user != ""
+
+    def message(self, client: Client, envelope: Transaction) -> Verdict:
+        has_key = self.signing is not None and self.signing.concerns(envelope.content_blocks)
+        if not has_key and not self._refuses:
+            return PASS
+
+        def verdict_of(authorship: Authorship | None) -> str:
+            if authorship is None:
+                return "451 4.3.0 Error: the address in the From: field cannot be looked up, try again later"
+            if authorship.authors:
+                envelope.authors = authorship.authors if has_key else ()
+                return PASS
+            self._warnings.warn(client.user, authorship, is_refused=self._refuses)
+            return authorship.refusal if self._refuses else PASS
+
+        recipients = self.services.people.recipients
+        assert recipients is not None, "a server with logins can look up addresses"
+        return after_lookup(partial(check_authors, recipients, client.user, envelope.content_blocks), verdict_of)
 
 
 class Authorship(NamedTuple):
-    """The result of the check. Exactly one field is set."""
+    """The result of `check_authors`. Exactly one field is set."""
 
     authors: tuple[str, ...] = ()
     """The addresses in `From:`: the user may send as all of them."""
@@ -39,31 +75,33 @@ class Authorship(NamedTuple):
 def check_authors(
     recipients: Recipients, user: str, blocks: Sequence[bytes], done: Callable[[Authorship | None], None]
 ) -> None:
-    """Call `done` once, perhaps before this returns; with None if an address cannot be looked up now."""
+    """Look up each `From:` address. Calls `done` once, possibly before returning; with None if a lookup fails."""
     try:
-        authors = authors_of(header_of(blocks)[0])
+        authors = authors_of(section_of(blocks))
     except UnclearAuthor as error:
         done(Authorship(unclear=str(error)))
         return
+    _look_up(recipients, user, authors, 0, done)
 
-    def ask(index: int) -> None:
-        def answered(is_allowed: bool | None) -> None:
-            if is_allowed is None:
-                done(None)
-            elif not is_allowed:
-                done(Authorship(foreign=authors[index]))
-            elif index + 1 < len(authors):
-                ask(index + 1)
-            else:
-                done(Authorship(authors))
 
-        recipients.may_send_as(user, authors[index], answered)
+def _look_up(
+    recipients: Recipients, user: str, authors: tuple[str, ...], index: int, done: Callable[[Authorship | None], None]
+) -> None:
+    def answered(is_allowed: bool | None) -> None:
+        if is_allowed is None:
+            done(None)
+        elif not is_allowed:
+            done(Authorship(foreign=authors[index]))
+        elif index + 1 < len(authors):
+            _look_up(recipients, user, authors, index + 1, done)
+        else:
+            done(Authorship(authors))
 
-    ask(0)
+    recipients.may_send_as(user, authors[index], answered)
 
 
 class AuthorWarnings:
-    """Tells the operator about mail that failed the check, once for each user in ten minutes."""
+    """Logs messages that failed the `From:` check, at most once per user in ten minutes."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
@@ -86,5 +124,7 @@ class AuthorWarnings:
             log.warning(
                 "%s user=%r from=%r reason='the user may not send as this From: address':"
                 " to allow it, run `smtpraft user grant USER ADDRESS`",
-                *(event, user, authorship.foreign),
+                event,
+                user,
+                authorship.foreign,
             )

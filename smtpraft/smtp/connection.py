@@ -1,15 +1,19 @@
-"""One SMTP connection below its commands: bytes in and out, time limits, the beginning and the end.
+"""The connection below an SMTP session: input and output, time limits, and closing.
 
-It stands in for the stream reader and the timers of aiosmtpd's `SMTP`, which do one write per reply line, one timer per
-command, and cancel whatever runs when the client hangs up.
+It uses no streams, tasks or futures. Input is processed in the callback that delivers it, and the reply to a final
+dot is written in the callback that reports the commit.
 
-- Replies are collected and leave in one write, when all that the client has said is answered (RFC 2920 §3.2).
-- Nobody cancels a session when its client leaves: a message that was handed over is waited for, and its result logged.
-- While a session is busy its client is not read from; what it says meanwhile waits in the kernel.
-- Sessions share the loop by time (`turns`): every step of a session's task is metered.
-- No timer is set per command: the server looks at every session now and then.
-- After a last reply the connection is half closed and read on for a moment; a close with unread input would be a reset,
-  and a reset makes the client's kernel throw our reply away.
+- Replies are buffered, and sent in one write when all received commands are answered (RFC 2920 §3.2).
+- A disconnect undoes nothing: the session still waits for a submitted message and logs its result.
+- A busy session does not read, so further input waits in the kernel.
+- Sessions share the event loop by time (`LoopBudget`). Input that arrives after the budget is spent waits for a turn.
+- There is no timer per command. The server calls `check_time` on every session periodically.
+- After the last reply the connection is half closed, and input is discarded for a moment. Closing with unread input
+  would send a reset, which makes the client's kernel drop our reply.
+
+A node rarely runs a full garbage collection, so no reference cycle may hold a session or its content.
+
+Content is received directly into the blocks that store it. Commands go through a buffer that all sessions share.
 """
 
 from __future__ import annotations
@@ -17,284 +21,457 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
-from typing import Any, TypeVar, cast
+from functools import partial
+from typing import Any, Final, TypeVar, cast
 
-from aiosmtpd.smtp import SMTP
-
-from smtpraft.logins.conversation import Conversation
+from smtpraft.cluster.network import sockets
 from smtpraft.smtp.chunks import Chunks
 from smtpraft.smtp.host import SessionHost
-from smtpraft.smtp.scan import ContentReader
+from smtpraft.smtp.memory import Request
+from smtpraft.smtp.proxy import Peer
+from smtpraft.smtp.scan import CommandLines, ContentReader
 from smtpraft.smtp.state import (
-    CLOSE_S,
-    DATA_BYTES_PER_S_MIN,
-    DATA_GRACE_S,
-    LINGER_S,
-    QUESTION_S,
-    STRESS_TIMEOUT_S,
+    CLOSED,
+    COMMAND,
+    COMMITTING,
+    CONTENT,
+    SUBMITTING,
+    TRANSITIONS,
+    WAITING,
     Client,
     SessionOver,
+    SessionState,
     Transaction,
 )
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("smtpraft.smtp.protocol")
+
+STRESS_TIMEOUT_S: Final = 10.0  # for idle clients while connections are scarce; Postfix: smtpd_timeout under stress
+DATA_GRACE_S: Final = 600.0
+DATA_BYTES_PER_S_MIN: Final = 100  # averaged over a message, after the grace period; Postfix has 500 under stress
+MEMORY_WAIT_S: Final = 60.0  # before the 354, for which a client waits two minutes (RFC 5321 §4.5.3.2.4)
+CONTENT_WAIT_S: Final = 150.0  # within a message: a client waits three minutes to send a block (§4.5.3.2.5)
+LOOKUP_S: Final = 120.0  # a backstop: every lookup and check has a shorter timeout of its own
+LINGER_S: Final = 2.0
+CLOSE_S: Final = 10.0  # for a client that does not read our last reply
 
 _T = TypeVar("_T")
 
 
-class AiosmtpdConnection(SMTP):
-    """aiosmtpd's `SMTP` with its Session, Envelope and hooks, and our own way of moving bytes.
-
-    Created by the listener for each connection; lives until both its task and its transport have ended.
-    """
+class ClientConnection:
+    """An asyncio buffered protocol for one client. `SmtpSession` derives from it and implements the commands."""
 
     session: Client
-    envelope: Transaction
-    transport: asyncio.Transport | None
-    listener = ""
-    """Which of `smtp.listen` the client came to."""
-    replied: asyncio.Future[str]
 
     def __init__(self, host: SessionHost, loop: asyncio.AbstractEventLoop) -> None:
-        # Not super().__init__: it inspects every member of the handler and of itself, for each connection.
         self.loop = loop
         self.hostname = host.settings.hostname
-        self.event_handler = host.handler
-        self.enable_SMTPUTF8 = True
-        self.transport = None
-        self._handle_hooks = host.hooks
+        self.listener = ""
+        """The name of the listener that accepted the connection."""
+        self.proxied: Peer | None = None
+        """The client named in a PROXY header, if there was one."""
+        self.transport: asyncio.Transport | None = None
+        self._fd = -1
+        self.envelope = Transaction()
         self._host = host
+        self._handler = host.handler
         self._settings = host.settings
         self._statistics = host.statistics
+        self._memory = host.memory
+        self._buffer = host.buffer
         self._turns = host.turns
-        self._received = b""
+        self._unread = b""  # input that waits for a turn; reading is paused meanwhile
+        self._lines = CommandLines()
         self._replies: list[bytes] = []
-        self._waiter: asyncio.Future[None] | None = None
+        self._state = COMMAND
+        self._state_before_wait = COMMAND
+        self._content: ContentReader | Chunks | None = None  # while content is being received
+        self._content_since = 0.0
         self._reading_paused = False
         self._writing_paused = False
         self._eof = False
         self._lost = False
-        self._closing = False
-        self._timed_out = False
-        self._waiting_since = loop.time()
-        self._wait_max_s = host.settings.command_timeout_s
-        self._wait_max_stressed_s = STRESS_TIMEOUT_S
-        self._content: ContentReader | Chunks | None = None  # while it is received
-        self._content_since = 0.0
         self._loan = host.memory.loan()
-        self._handler_coroutine: asyncio.Task[None] | None = None
-        self._hears: Callable[[Any, bytes | None], Any] | None = None  # takes the next line of an AUTH exchange
-        self._conversation: Conversation | None = None
+        self._request: Request | None = None  # a pending request for memory
+        self._request_timer: asyncio.Handle | None = None  # ends the wait for memory
+        self._command_s = host.settings.command_timeout_s
+        self._command_stressed_s = min(self._command_s, STRESS_TIMEOUT_S)
+        self._wait_for_command()
 
-    # What the transport calls.
+    # Called by the transport.
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = transport = cast(asyncio.Transport, transport)
         peer = transport.get_extra_info("peername")
-        admitted = self._host.admit(self, peer)
+        admitted = self._host.admit(self, self.proxied or peer)
         if isinstance(admitted, str):
-            self._lost = True  # nothing to forget
+            self._lost = True  # it was never admitted, so `connection_lost` has nothing to do
+            self._enter(CLOSED)
             log.info("connection refused client=%r reply=%r", peer, admitted)
             transport.write(admitted.encode() + b"\r\n")
             transport.close()
             return
+        self._fd = sockets.descriptor(transport)
         self.session = admitted
-        self.envelope = Transaction()
-        self._handler_coroutine = self.loop.create_task(self._serve(), name="smtp-session")
+        self._wait_for_command()
+        try:
+            self._greet()
+        except Exception as error:
+            self._fail(error)
 
-    async def _serve(self) -> None:
-        await self._turns.metered(self._handle_client())
+    def get_buffer(self, sizehint: int) -> memoryview:
+        content = self._content
+        return self._buffer if content is None or self._state is not CONTENT else content.room()
 
-    def data_received(self, data: bytes) -> None:
-        if self._closing or self._lost:
-            return  # read only so that the last reply arrives
-        self._received = self._received + data if self._received else data
-        if self._waiter is None:
-            self._pause_reading()  # busy: what it says now can wait in the kernel
+    def buffer_updated(self, nbytes: int) -> None:
+        if self._state is CLOSED or self._lost:
+            return  # discarded; reading it avoids a reset
+        if self._unread or (self._turns.is_spent and not self._is_busy()):
+            if not self._unread:
+                self._turns.wait(self._take_unread)
+            self._unread += self.get_buffer(-1)[:nbytes]
+            self._pause_reading()
         else:
-            self._wake()
+            self._take_input(nbytes)
+
+    def _take_unread(self) -> None:
+        """Process the input that waited for a turn, as if the transport had just received it."""
+        while self._unread and not (self._state is CLOSED or self._lost):
+            room = self.get_buffer(-1)
+            count = min(len(room), len(self._unread))
+            room[:count] = self._unread[:count]
+            self._unread = self._unread[count:]
+            if not self._unread:
+                self._resume_reading()
+            self._take_input(count)
+
+    def _take_input(self, nbytes: int) -> None:
+        if self._state is CONTENT:
+            self._run(self._take_content, nbytes)
+            return
+        self._lines.feed(bytes(self._buffer[:nbytes]))
+        if self._is_busy() or self._writing_paused:
+            self._pause_reading()
+        else:
+            self._run()
 
     def eof_received(self) -> bool:
+        self._take_unread()
         self._eof = True
-        self._wake()
-        if self._closing and self.transport is not None:
-            self.transport.close()
-        return True  # it may have closed only its half: commands it has sent are answered
+        if self._state is CLOSED:
+            if self.transport is not None:
+                self.transport.close()
+        elif not self._is_busy() and not self._lost:
+            self._run()
+        return True  # the client may have closed only its sending side, and still reads replies
 
     def connection_lost(self, error: Exception | None) -> None:
         if self._lost:
             return
         self._lost = True
         self.transport = None
-        self._wake()
-        if self._handler_coroutine is None or self._handler_coroutine.done():
-            self._host.forget(self)
+        if self._state is CLOSED:
+            self._host.admission.forget(self)
+        elif self._state is not COMMITTING:
+            log.debug("session over client=%s reason='connection lost'", self.session.client_host)
+            self._finish("", False)
 
     def pause_writing(self) -> None:
         self._writing_paused = True
 
     def resume_writing(self) -> None:
         self._writing_paused = False
-        self._wake()
+        if not self._is_busy() and not self._lost:
+            self._run()
 
-    # What the server and the hooks ask.
+    # Called by the server and the handler.
 
     @property
     def gone(self) -> bool:
-        """True if the client has left."""
+        """True if the client has disconnected."""
         return self._lost
 
     @property
     def waits(self) -> bool:
-        """True if the session waits for its client alone."""
-        return self._waiter is not None
+        """True if the session is waiting only for input from its client."""
+        return not (self._is_busy() or self._unread)
 
     @property
     def over(self) -> bool:
-        """True if the session has ended. Its connection may still have to."""
-        return self._closing
+        """True if the session has ended. Its connection may still be closing."""
+        return self._state is CLOSED
 
-    def answer_message(self, envelope: Transaction, reply: str) -> None:
-        """Take the reply to the final dot, which `MailHandler.handle_DATA` waits for."""
-        if not self.replied.done():
-            self.replied.set_result(reply)
-
-    def wait_anew(self) -> None:
-        """Let the time begin again that a client is made to wait for the reply to its final dot."""
-        if not self._closing:
+    def restart_commit_timer(self) -> None:
+        """Restart the time limit for the reply to the final dot."""
+        if self._state is COMMITTING:
             self._start_wait(self._wait_max_s)
 
     def drain(self) -> None:
-        """Say 421 now if the session is idle, or as soon as the message under way is answered."""
-        if self._content is None:
-            self._wake()
+        """Send 421 now if the session is idle, or else as soon as the current message is answered."""
+        if self._content is None and not self._is_busy():
+            self._run()
 
     def abort(self) -> None:
-        """Cut the connection. What was handed over goes on and is waited for."""
+        """Drop the connection. The session still waits for the result of a submitted message."""
         if self.transport is not None:
             self.transport.abort()
 
     def abandon(self) -> None:
-        """Cut the connection and wait for nothing: the server closes."""
+        """Drop the connection and end the session at once, because the server is closing."""
         self.abort()
-        if self._handler_coroutine is not None:
-            self._handler_coroutine.cancel()
+        if self._state is COMMITTING:
+            log.warning("outcome unknown client=%s error='server closed'", self.session.client_host)
+        self._finish("", False)
 
     def check_time(self, now: float, stressed: bool) -> None:
-        """Act if the client has taken too long. Called now and then for every session: no timer is set per command."""
+        """Enforce the time limits. `stressed` is true while connections are scarce, and shortens the idle limit."""
+        if self._unread:
+            return  # the client is waiting for the server
         overdue = now - self._waiting_since > (self._wait_max_stressed_s if stressed else self._wait_max_s)
         content = self._content or self.envelope.chunks
         if content is not None and not overdue:
             content_s = now - self._content_since - DATA_GRACE_S
             overdue = content_s > content.size_bytes / DATA_BYTES_PER_S_MIN
-            if self._waiter is not None and self._host.memory.gives_way(self._loan, now):
+            if not self._is_busy() and self._memory.should_evict(self._loan, now):
                 log.info("content dropped client=%s reason='others wait for its memory'", self.session.client_host)
                 content.forget()
-                self._host.memory.release(self._loan)
+                self._release()
         if not overdue:
             return
-        if self._closing or self._waiter is None or self._writing_paused:
-            # It does not take our last words, or our replies; or the commit is overdue, and then only the client's
-            # repeating can mend it (RFC 1047).
+        if self._state is CLOSED or self._is_busy() or self._writing_paused:
+            # Either the client does not read our replies, or the commit is overdue. In that case no reply is safe,
+            # and the client must send the message again (RFC 1047).
             self.abort()
             return
-        self._timed_out = True
-        self._wake()
+        self._statistics.timeouts += 1
+        log.debug("session over client=%s reason='timeout'", self.session.client_host)
+        self._finish(f"421 4.4.2 {self.hostname} Error: timeout exceeded", False)
 
-    # Input and output.
+    # Implemented by the session.
 
-    def _wake(self) -> None:
-        waiter = self._waiter
-        if waiter is not None:
-            self._waiter = None
-            if not waiter.done():
-                waiter.set_result(None)
+    def _greet(self) -> None:
+        raise NotImplementedError
+
+    def _run_commands(self) -> None:
+        raise NotImplementedError
+
+    def _take_content(self, count: int) -> None:
+        raise NotImplementedError
+
+    def _execute(self, verb: bytes, method: Callable[[Any, Any], object], argument: Any) -> None:
+        raise NotImplementedError
+
+    def _cancel_pending(self) -> None:
+        raise NotImplementedError
+
+    # The state.
+
+    def _enter(self, state: SessionState) -> None:
+        assert state in TRANSITIONS[self._state], f"{self._state.name} -> {state.name}"
+        self._state = state
+
+    def _is_busy(self) -> bool:
+        """True if the session cannot process input now, but will later."""
+        state = self._state
+        return state is WAITING or state is COMMITTING or state is SUBMITTING
+
+    def _suspend(self) -> None:
+        self._state_before_wait = self._state
+        self._enter(WAITING)
+
+    def _resume(self, step: Callable[[Any], object], argument: Any) -> None:
+        """End a wait and continue with `step(argument)`, unless the session has ended meanwhile."""
+        if self._state is WAITING:
+            self._enter(self._state_before_wait)
+            self._run(step, argument)
+
+    # Used by the session.
+
+    def _run(self, step: Callable[[Any], object] | None = None, argument: Any = None) -> None:
+        """Call `step(argument)` if it is given, then execute the buffered commands. Any exception ends the session."""
+        if self._state is CLOSED:
+            return
+        self._turns.begin()
+        try:
+            if step is not None:
+                step(argument)
+            self._run_commands()
+        except SessionOver as over:
+            log.debug("session over client=%s reason=%r", self.session.client_host, over.reason or over.reply)
+            self._finish(over.reply, over.reason == "quit")
+        except Exception as error:
+            self._fail(error)
+        self._turns.end()
+
+    def _fail(self, error: Exception) -> None:
+        """Log an unexpected exception and end the session."""
+        log.error("session failed client=%s", self.session.client_host, exc_info=error)
+        # A 421 would deny a message that may be committed.
+        is_unknown = self._state is COMMITTING or self.envelope.handed_over
+        self._finish("" if is_unknown else f"421 4.3.0 {self.hostname} Error: internal error", False)
+
+    def _yields_turn(self, commands_done: int) -> bool:
+        """True if the next command must wait for another turn. The session is then suspended until `_next_turn`."""
+        turns = self._turns
+        if not (self._lines.waiting_bytes and (turns.is_spent or (commands_done and turns.is_over()))):
+            return False
+        if commands_done:
+            self._wait_for_command()
+        self._suspend()
+        turns.wait(self._next_turn, commands_done > 0)
+        return True
+
+    def _next_turn(self) -> None:
+        if self._state is not WAITING:
+            return  # the session has ended meanwhile
+        self._enter(self._state_before_wait)
+        if self._lost:
+            self._finish("", False)
+        elif self._writing_paused:
+            self._wait_for_command()  # the client must read its replies first
+        else:
+            self._run()
+
+    def _idle(self) -> None:
+        """Send the buffered replies and wait for more input.
+
+        Raises:
+            SessionOver: no more input can come, or the server is draining and no message is being received.
+        """
+        if self._content is None:
+            if self._host.draining:
+                raise SessionOver(f"421 4.3.2 {self.hostname} Service shutting down", reason="draining")
+            if self._lost:
+                raise SessionOver(reason="connection lost")
+        if self._eof:
+            raise SessionOver(reason="end of input")
+        if self._reading_paused and not self._unread:
+            self._resume_reading()
+        if self._replies:
+            self._flush()
+
+    def _resume_reading(self) -> None:
+        if self._reading_paused and self.transport is not None and not self.transport.is_closing():
+            self._reading_paused = False
+            self.transport.resume_reading()
 
     def _pause_reading(self) -> None:
         if not self._reading_paused and self.transport is not None and not self.transport.is_closing():
             self._reading_paused = True
             self.transport.pause_reading()
 
-    def _start_wait(self, wait_max_s: float, wait_max_stressed_s: float | None = None) -> None:
+    def _start_wait(self, wait_max_s: float) -> None:
         self._waiting_since = self.loop.time()
-        self._wait_max_s = wait_max_s
-        self._wait_max_stressed_s = wait_max_s if wait_max_stressed_s is None else wait_max_stressed_s
+        self._wait_max_s = self._wait_max_stressed_s = wait_max_s
 
-    async def _read(self) -> bytes:
-        """Return what the client says next. If that must be waited for, all it has said so far is answered first.
-
-        Raises:
-            SessionOver: it has gone, or has been silent for too long, or (between messages) the server drains.
-        """
-        while True:
-            if self._lost:
-                raise SessionOver(reason="connection lost")
-            if self._timed_out:
-                self._statistics.timeouts += 1
-                raise SessionOver(f"421 4.4.2 {self.hostname} Error: timeout exceeded", reason="timeout")
-            if self._host.draining and self._content is None:
-                raise SessionOver(f"421 4.3.2 {self.hostname} Service shutting down", reason="draining")
-            if self._received and not self._writing_paused:
-                data = self._received
-                self._received = b""
-                return data
-            if self._eof and not self._received:
-                raise SessionOver(reason="end of input")
-            if self._reading_paused and not self._received:
-                self._reading_paused = False
-                assert self.transport is not None
-                self.transport.resume_reading()
-            self._flush()
-            self._waiter = self.loop.create_future()
-            await self._waiter
+    def _wait_for_command(self) -> None:
+        self._waiting_since = self.loop.time()
+        self._wait_max_s = self._command_s
+        self._wait_max_stressed_s = self._command_stressed_s
 
     def _flush(self) -> None:
-        if self._replies:
+        replies = self._replies
+        if replies:
             if self.transport is not None and not self._lost:
-                self.transport.write(b"".join(self._replies))
-            self._replies.clear()
+                sockets.write(self.transport, self._fd, replies[0] if len(replies) == 1 else b"".join(replies))
+            replies.clear()
 
     def _reply(self, reply: str) -> None:
-        """Answer with one line, without its CRLF. It leaves with the next flush."""
+        """Buffer a reply of one line, given without its CRLF."""
         self._replies.append(reply.encode() + b"\r\n")
 
-    async def push(self, status: str | bytes) -> None:
-        """The same, for hooks."""
-        self._replies.append((status.encode() if isinstance(status, str) else status) + b"\r\n")
+    def _wait_for_room(self, size_bytes: int, go_on: Callable[[bool], None]) -> None:
+        """Suspend the session until memory is available. Calls `go_on` with True, or with False after a timeout."""
+        wait_s = CONTENT_WAIT_S if self._loan.size_bytes else MEMORY_WAIT_S
+        self._suspend()
+        self._pause_reading()
+        self._flush()
+        self._start_wait(2 * wait_s)
+        self._request = self._memory.request(self._loan, size_bytes, partial(self._room_granted, go_on))
+        self._request_timer = self.loop.call_later(wait_s, self._room_wait_ended, go_on)
 
-    async def _ask(
-        self, question: Callable[[Callable[[_T], None]], None], go_on: Callable[[_T], Any], verb: bytes
-    ) -> None:
-        """Wait for a look-up that a command needs, and call `go_on` with the answer."""
-        answered: asyncio.Future[_T] = self.loop.create_future()
-        question(lambda answer: None if answered.done() else answered.set_result(answer))
-        if not answered.done():
-            self._flush()
-            self._start_wait(QUESTION_S)
-        waiting = go_on(await answered)
-        if waiting is not None:
-            await waiting
+    def _room_granted(self, go_on: Callable[[bool], None]) -> None:
+        assert self._request_timer is not None
+        self._request = None
+        self._request_timer.cancel()
+        # Not at once: the session that released the memory must finish its step first.
+        self._request_timer = self.loop.call_soon(self._room_wait_ended, go_on)
+
+    def _room_wait_ended(self, go_on: Callable[[bool], None]) -> None:
+        is_granted = self._request is None
+        self._request_timer = None
+        self._withdraw_request()
+        self._resume(go_on, is_granted)
+
+    def _withdraw_request(self) -> None:
+        if self._request_timer is not None:
+            self._request_timer.cancel()
+            self._request_timer = None
+        if self._request is not None:
+            self._memory.withdraw(self._request)
+            self._request = None
+
+    def _ask(self, start: Callable[[Callable[[_T], None]], None], go_on: Callable[[_T], object], verb: bytes) -> None:
+        """Start a lookup for a command, and suspend the session until `go_on` can be called with the result.
+
+        `start` must call its argument once, immediately or within a bounded time. `verb` is used in the log.
+        """
+        at_once: list[_T] = []
+        is_starting = True
+
+        def answered(answer: _T) -> None:
+            if is_starting:
+                at_once.append(answer)
+            else:
+                self._take_answer(verb, go_on, answer)
+
+        start(answered)
+        is_starting = False
+        if at_once:
+            go_on(at_once[0])
+            return
+        self._suspend()
+        self._pause_reading()
+        self._flush()
+        self._start_wait(LOOKUP_S)
+
+    def _take_answer(self, verb: bytes, go_on: Callable[[_T], object], answer: _T) -> None:
+        if self._turns.is_spent:  # one commit may answer the lookups of a thousand sessions
+            self._turns.wait(partial(self._take_answer, verb, go_on, answer))
+        else:
+            self._resume(partial(self._execute, verb, lambda _, answer: go_on(answer)), answer)
+
+    def _release(self) -> None:
+        """Return the memory of the current message to the budget, and withdraw any request for more."""
+        if self._request_timer is not None:
+            self._withdraw_request()
+        if self._loan.size_bytes:
+            self._memory.release(self._loan)
 
     def _finish(self, last_reply: str, polite: bool) -> None:
+        """End the session. `polite` is true after QUIT: no more input is expected, so there is no need to linger."""
+        if self._state is CLOSED:
+            return
         if last_reply:
             self._reply(last_reply)
-        self._content = None
-        self._received = b""
-        self._closing = True
-        if self._conversation is not None:
-            self._conversation.end()
-        self._handler_coroutine = None
+        if self._content is not None:
+            self._content.forget()
+            self._content = None
+        self.envelope.drop_content()
+        self._lines = CommandLines()
+        self._unread = b""
+        self._enter(CLOSED)
+        self._cancel_pending()
+        self._release()
         if self._lost or self.transport is None:
-            self._host.forget(self)
+            self._host.admission.forget(self)
             return
-        spoke = bool(self._replies)
+        has_replies = bool(self._replies)
         self._flush()
-        if polite or not spoke or self._eof or self.transport.is_closing():
+        if polite or not has_replies or self._eof or self.transport.is_closing():
             self._start_wait(CLOSE_S)
             self.transport.close()
             return
         self._start_wait(LINGER_S)
         self.transport.write_eof()
-        if self._reading_paused:
-            self._reading_paused = False
-            self.transport.resume_reading()
+        self._resume_reading()

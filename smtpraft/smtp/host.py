@@ -1,75 +1,127 @@
-"""What a session and its server need of each other."""
+"""The state that all sessions of one server share: settings, budgets, counters, TLS and the prepared replies."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from typing import Any, Protocol
+import logging
+from collections.abc import Sequence
+from functools import partial
+from typing import Any, Final, cast
 
 from smtpraft.cluster.network.turns import LoopBudget
-from smtpraft.config import ListenerRole, SmtpSettings
-from smtpraft.logins.conversation import Logins
-from smtpraft.recipients.result import Recipients
+from smtpraft.config import ListenerRole, SmtpSettings, parse_listener
+from smtpraft.dkim.keys import DkimKey
+from smtpraft.smtp.admission import ConnectionAdmission, Counts, OpenSession
 from smtpraft.smtp.handler import MailHandler
 from smtpraft.smtp.memory import MemoryBudget
+from smtpraft.smtp.policy import STRANGER, client_address
+from smtpraft.smtp.services import Services
+from smtpraft.smtp.signing import Signing
 from smtpraft.smtp.state import Client
 from smtpraft.smtp.statistics import SmtpStatistics
-from smtpraft.tls.server import ServerLayer
+from smtpraft.tls.certificates import Certificates
+from smtpraft.tls.layer import reason_of
+from smtpraft.tls.server import ServerLayer, TlsServer
+
+log = logging.getLogger("smtpraft.smtp.server")
+
+BUFFER_BYTES: Final = 64 * 1024
 
 
-class AnySession(Protocol):
-    """What the server needs of a session, whatever engine it is of."""
+class SessionHost:
+    """A server as its sessions see it. `configure` must be called before the first session starts."""
 
-    loop: asyncio.AbstractEventLoop
-    session: Client
-    listener: str
-    """Which of `smtp.listen` the client came to."""
+    def __init__(self, settings: SmtpSettings, services: Services, listeners: Sequence[str], counts: Counts) -> None:
+        """`listeners` are the names of the server's listeners, in the form of `smtp.listen`."""
+        self.services = services
+        self.statistics = SmtpStatistics.for_listeners(listeners)
+        self.admission = ConnectionAdmission(counts, self.statistics, services.people.is_banned)
+        self.memory = MemoryBudget(settings.max_inflight_bytes)
+        self.turns = LoopBudget()
+        self.buffer = memoryview(bytearray(BUFFER_BYTES))
+        """All sessions receive their commands here. Each must consume its input before it returns to the loop."""
+        self.draining = False
+        self.tls: TlsServer | None = None
+        self._listeners = listeners
+        self._certificates: Certificates | None = None
+        self._keys: list[DkimKey] = []
+        self._signing: Signing | None = None
 
-    def drain(self) -> None:
-        """Say 421 now if the session is idle, or as soon as the message under way is answered."""
-
-    def abort(self) -> None:
-        """Cut the connection. What was handed over goes on and is waited for."""
-
-    def abandon(self) -> None:
-        """Cut the connection and wait for nothing: the server closes."""
-
-    def check_time(self, now: float, stressed: bool) -> None:
-        """Act if the client has taken too long."""
-
-
-class SessionHost(Protocol):
-    """What a session needs of the server it belongs to."""
-
-    settings: SmtpSettings
-    statistics: SmtpStatistics
-    memory: MemoryBudget
-    turns: LoopBudget
-    draining: bool
-    handler: MailHandler
-    hooks: dict[str, Any]
-    greeting: bytes
-    helo_reply: bytes
-    takes_dsn: Callable[[], bool]
-    """True if all nodes support delivery status notifications."""
-    logins: Logins | None
-    """Where people are known; None: nobody can log in."""
-    recipients: Recipients | None
-    """What knows the addresses of the domains served here; None: all of them are taken."""
-    buffer: memoryview
-    """What sessions of the fast engine receive commands into, one after the other."""
+    def configure(self, settings: SmtpSettings, keys: Sequence[DkimKey], certificates: Certificates | None) -> None:
+        """Apply new settings, DKIM keys and certificates."""
+        self.settings = settings
+        self._use_certificates(certificates)
+        self._roles = {name: _role(name, certificates is not None) for name in self._listeners}
+        if list(keys) != self._keys:
+            self._keys = list(keys)
+            self._signing = Signing(self.services.signer_of(keys), self.statistics) if keys else None
+        self.handler = MailHandler(settings, self.services, self.statistics, self._signing)
+        self.greeting = f"220 {settings.hostname} ESMTP smtpraft\r\n".encode()
+        self.helo_reply = f"250 {settings.hostname}\r\n".encode()
+        self._ehlo_replies: dict[tuple[bool, bool], bytes] = {}
 
     def role_of(self, listener: str) -> ListenerRole:
-        """Return what a listener is for; `listener` is that of a session."""
+        """Return the role of the listener with this name."""
+        return self._roles.get(listener, ListenerRole.ANY)
 
-    def ehlo_reply(self, role: ListenerRole, *, is_secure: bool, takes_dsn: bool) -> bytes:
-        """Return the answer to EHLO."""
+    def admit(self, session: OpenSession, peer: Any) -> Client | str:
+        """Admit a connection and return its client, or return the reply that denies it."""
+        self.statistics.connections_total += 1
+        if self.draining:
+            return self.admission.deny("draining", f"421 4.3.2 {self.settings.hostname} Service shutting down")
+        address = client_address(peer[0]) if peer else None
+        needs_login = self.role_of(session.listener).takes_logins
+        if refusal := self.admission.admit(session, address, self.settings, needs_login):
+            return refusal
+        client = Client(session.loop, address, STRANGER if needs_login else self.handler.policy.rights_of(address))
+        client.needs_login = needs_login
+        client.peer = peer
+        return client
 
-    def tls_layer(self, session: AnySession) -> ServerLayer | None:
-        """Return TLS for a session that has begun without; None: there is no certificate."""
+    def ehlo_reply(self, is_secure: bool, takes_dsn: bool) -> bytes:
+        """Return the reply to EHLO (RFC 5321 §4.1.1.1), without AUTH. `is_secure`: the client already uses TLS."""
+        reply = self._ehlo_replies.get((is_secure, takes_dsn))
+        if reply is None:
+            settings = self.settings
+            lines = [settings.hostname, "PIPELINING", f"SIZE {settings.max_message_bytes}", "8BITMIME", "SMTPUTF8"]
+            lines += ["ENHANCEDSTATUSCODES", "CHUNKING", f"LIMITS RCPTMAX={settings.max_recipients}"]  # RFC 3030, 9422
+            if self.tls is not None and not is_secure:
+                lines.append("STARTTLS")
+            if takes_dsn:
+                lines.append("DSN")
+            reply = "".join(f"250-{line}\r\n" for line in lines).encode() + b"250 HELP\r\n"
+            self._ehlo_replies[is_secure, takes_dsn] = reply
+        return reply
 
-    def admit(self, session: AnySession, peer: Any) -> Client | str:
-        """Take the connection in, or return the reply that turns it away."""
+    def tls_layer(self, session: OpenSession) -> ServerLayer | None:
+        """Return a new TLS layer for a session, or None if there is no certificate."""
+        if self.tls is None:
+            return None
+        return self.tls.layer(cast(asyncio.BaseProtocol, session), partial(self._handshake_ended, session), self.turns)
 
-    def forget(self, session: AnySession) -> None:
-        """The session is over and its connection closed."""
+    def _handshake_ended(self, session: OpenSession, layer: ServerLayer, error: Exception | None) -> None:
+        client = session.session
+        if error is None:
+            client.tls = f"{layer.version} {layer.cipher}"
+            self.statistics.tls_sessions[layer.version] += 1
+        elif layer.has_heard or not isinstance(error, ConnectionError):  # otherwise it was only a port check
+            self.statistics.tls_failures += 1
+            log.info("no TLS client=%s reason=%r", client.client_host, reason_of(error))
+
+    def _use_certificates(self, certificates: Certificates | None) -> None:
+        if certificates is None:
+            if self.tls is not None:
+                self.tls.close()
+            self.tls = None
+        elif self.tls is None:
+            self.tls = TlsServer(certificates)
+        elif certificates != self._certificates:
+            self.tls.use(certificates)
+        self._certificates = certificates
+
+
+def _role(name: str, has_certificate: bool) -> ListenerRole:
+    try:
+        return parse_listener(name).role_with(has_certificate=has_certificate)
+    except ValueError:  # an inherited socket without a port
+        return ListenerRole.ANY

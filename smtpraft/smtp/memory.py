@@ -1,16 +1,15 @@
-"""Bounded memory for mail on its way in: what all sessions together hold of contents.
+"""The memory budget for the content that all sessions are receiving.
 
-A session asks before it receives; while it waits it does not read from its client. When the budget is spent:
+A session reserves memory as content arrives, and stops reading while it waits for more. When memory is short:
 
-- Large messages may fill only a part of it. The rest is for smaller ones, which do not wait for large ones.
-- One message at a time may go beyond the budget until it is answered. So what has begun can be finished, one after the
-  other, and no more memory is used than the budget and one message.
-- A message that holds much and does not grow gives way: its content is dropped, and its client told to come again.
+- Large messages may fill only part of the budget. The rest is kept for smaller ones, which therefore need not wait.
+- One message at a time may exceed the budget until it is answered. Messages that have begun can thus always finish,
+  and the total never exceeds the budget plus one message.
+- A message that holds much memory and does not grow is evicted: its content is dropped, and its client gets a 452.
 """
 
 from __future__ import annotations
 
-import asyncio
 from collections import deque
 from collections.abc import Callable
 from typing import Final
@@ -18,32 +17,33 @@ from typing import Final
 SMALL_BYTES: Final = 64 * 1024
 MEDIUM_BYTES: Final = 1024 * 1024
 IDLE_S_MIN: Final = 5.0
-IDLE_BYTE_S_MAX: Final = 5.0 * 1024 * 1024  # 1 MiB may stand still for 5 s while others wait, 100 KiB for 50 s
-LOOKS_MIN: Final = 3  # else it may be this process that stood still
+IDLE_BYTE_S_MAX: Final = 5.0 * 1024 * 1024  # while others wait, 1 MiB may be idle for 5 s, 100 KiB for 50 s
+LOOKS_MIN: Final = 3  # with fewer checks, the pause may have been in this process and not in the client
 
 
 class Loan:
-    """What one message holds. A session has one, for all its messages."""
+    """The memory reserved for one message. A session reuses one loan for all its messages."""
 
     def __init__(self) -> None:
         self.size_bytes = 0
         self.expected_bytes = 0
-        """What the client said that it will send: with it a message counts as large from the beginning."""
+        """The size declared in MAIL, by which a message can count as large from its start."""
         self.looks = 0
+        """The number of calls of `should_evict` since the loan last grew."""
         self.first_look_at = 0.0
 
 
 Request = tuple[Loan, int, Callable[[], None]]
-"""Who asks, for how many bytes, and what to call once they are taken."""
+"""A pending request for memory: the loan, the number of bytes, and the callback for when they are granted."""
 
 
 class MemoryBudget:
-    """So many bytes, lent out and given back."""
+    """A fixed number of bytes that sessions reserve and release."""
 
     def __init__(self, bytes_max: int) -> None:
         self.bytes_max = bytes_max
         self.used_bytes = 0
-        self._exempt: Loan | None = None  # it may go beyond the budget
+        self._exempt: Loan | None = None  # the one loan that may exceed the budget
         self._begun: deque[Request] = deque()
         self._new: deque[Request] = deque()
 
@@ -57,43 +57,30 @@ class MemoryBudget:
         return bool(self._begun or self._new)
 
     def try_take(self, loan: Loan, size_bytes: int) -> bool:
-        """Lend `size_bytes` more if that can be done now."""
+        """Add `size_bytes` to a loan if they are available now. Return True on success."""
         if not self._fits(loan, size_bytes):
             if self._exempt is not None or not loan.size_bytes:
                 return False
             self._exempt = loan
             if self._new:
-                self._serve()  # what it held no longer counts
+                self._serve()  # the exempt loan no longer counts against the budget
         loan.size_bytes += size_bytes
         loan.looks = 0
         self.used_bytes += size_bytes
         return True
 
-    async def take(self, loan: Loan, size_bytes: int, timeout_s: float) -> bool:
-        """Lend `size_bytes` more, after a wait of up to `timeout_s`. Return False if it was in vain."""
-        if self.try_take(loan, size_bytes):
-            return True
-        granted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        request = self.ask(loan, size_bytes, lambda: granted.set_result(None))
-        try:
-            await asyncio.wait((granted,), timeout=timeout_s)
-        finally:
-            if not granted.done():
-                self.withdraw(request)
-        return granted.done()
-
-    def ask(self, loan: Loan, size_bytes: int, granted: Callable[[], None]) -> Request:
-        """Wait for what `try_take` refused. `granted` is called once, by whoever makes room."""
+    def request(self, loan: Loan, size_bytes: int, granted: Callable[[], None]) -> Request:
+        """Queue a request that `try_take` refused. `granted` is called once, from the call that frees the memory."""
         request = (loan, size_bytes, granted)
         (self._begun if loan.size_bytes else self._new).append(request)
         return request
 
     def withdraw(self, request: Request) -> None:
-        """Wait no more for what was asked and not granted."""
+        """Cancel a request that has not been granted."""
         (self._begun if request in self._begun else self._new).remove(request)
 
     def release(self, loan: Loan) -> None:
-        """Take back all that a message holds."""
+        """Return all of a loan's memory to the budget."""
         self.used_bytes -= loan.size_bytes
         assert self.used_bytes >= 0, self.used_bytes
         loan.size_bytes = loan.expected_bytes = 0
@@ -102,10 +89,10 @@ class MemoryBudget:
         if self._begun or self._new:
             self._serve()
 
-    def gives_way(self, loan: Loan, now: float) -> bool:
-        """Return True if others wait, and this message holds much and has not grown for a while.
+    def should_evict(self, loan: Loan, now: float) -> bool:
+        """True if other messages are waiting, and this loan is large and has not grown for a while.
 
-        To be asked about every second of each message that is being received.
+        Call it about once a second for each message that is being received.
         """
         loan.looks += 1
         if loan.looks == 1:
@@ -129,10 +116,10 @@ class MemoryBudget:
         return used_bytes + size_bytes <= bytes_max
 
     def _serve(self) -> None:
-        """Grant what fits, and if a message that has begun must still wait while no other is exempt, exempt one."""
+        """Grant the requests that fit. If a begun message still waits and no loan is exempt, exempt one."""
         self._serve_fitting()
         if self._exempt is None and self._begun:
-            request = max(self._begun, key=_held_bytes)  # it frees most
+            request = max(self._begun, key=_held_bytes)  # finishing it frees the most memory
             self._exempt = request[0]
             self._grant(self._begun, request)
             self._serve_fitting()
@@ -144,7 +131,7 @@ class MemoryBudget:
                 if self._fits(loan, size_bytes):
                     self._grant(queue, request)
                 elif loan.size_bytes + size_bytes <= SMALL_BYTES:
-                    break  # nor is there room for any other
+                    break  # if a small request does not fit, no other does
 
     def _grant(self, queue: deque[Request], request: Request) -> None:
         queue.remove(request)

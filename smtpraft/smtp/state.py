@@ -1,8 +1,9 @@
-"""Who talks in an SMTP session, about what, and how long each may take: what both engines and the handler share."""
+"""The state of an SMTP session: its current activity, its client, and the mail transaction in progress."""
 
 from __future__ import annotations
 
 import asyncio
+import enum
 from typing import Final
 
 from aiosmtpd.smtp import Envelope, Session
@@ -10,19 +11,54 @@ from aiosmtpd.smtp import Envelope, Session
 from smtpraft.smtp.chunks import Chunks
 from smtpraft.smtp.policy import IpAddress, Rights, address_literal
 
-STRESS_TIMEOUT_S: Final = 10.0  # Postfix: smtpd_timeout under stress; for clients that are silent while slots run out
-DATA_GRACE_S: Final = 600.0
-DATA_BYTES_PER_S_MIN: Final = 100  # over a whole DATA, once the grace is over; Postfix has 500 under stress
-MEMORY_WAIT_S: Final = 60.0  # before 354, for which a client waits two minutes (RFC 5321 §4.5.3.2.4)
-CONTENT_WAIT_S: Final = 150.0  # in a message, of which a client waits three minutes to send a block (§4.5.3.2.5)
-QUESTION_S: Final = 120.0  # for what a command must find out; every lookup has a shorter timeout of its own
-COMMIT_BYTES_PER_S: Final = 1024 * 1024  # a large message has so much longer to reach the disks of a majority
-LINGER_S: Final = 2.0
-CLOSE_S: Final = 10.0  # for a client that does not take what we have written
+COMMIT_BYTES_PER_S: Final = 1024 * 1024  # each MiB of a message adds a second to its commit deadline
+
+
+class SessionState(enum.IntEnum):
+    """What a session is doing, and so what it does with the client's next bytes.
+
+    Whether a command is in sequence (RFC 5321 §4.1.4) follows from `Client.host_name` and the `Transaction`.
+    """
+
+    COMMAND = enum.auto()
+    """Reading commands."""
+    AUTH = enum.auto()
+    """Reading the response to a SASL challenge."""
+    CONTENT = enum.auto()
+    """Reading the content after DATA, or a chunk after BDAT."""
+    WAITING = enum.auto()
+    """Waiting for a lookup, a check, memory, or a turn on the event loop. Returns to the state that it left."""
+    SUBMITTING = enum.auto()
+    """Inside the call that checks and submits a message. A reply that arrives meanwhile is kept until it returns."""
+    COMMITTING = enum.auto()
+    """Waiting for the reply to the final dot. The session outlives its connection in this state."""
+    CLOSED = enum.auto()
+    """Ended. The connection may still be closing; input is discarded."""
+
+
+# Before Python 3.12, reading a member from its enum class costs a function call.
+COMMAND: Final[SessionState] = SessionState.COMMAND
+AUTH: Final[SessionState] = SessionState.AUTH
+CONTENT: Final[SessionState] = SessionState.CONTENT
+WAITING: Final[SessionState] = SessionState.WAITING
+SUBMITTING: Final[SessionState] = SessionState.SUBMITTING
+COMMITTING: Final[SessionState] = SessionState.COMMITTING
+CLOSED: Final[SessionState] = SessionState.CLOSED
+
+TRANSITIONS: Final[dict[SessionState, tuple[SessionState, ...]]] = {
+    COMMAND: (CONTENT, SUBMITTING, WAITING, AUTH, CLOSED),
+    AUTH: (COMMAND, WAITING, CLOSED),
+    CONTENT: (COMMAND, WAITING, CLOSED),
+    WAITING: (COMMAND, CONTENT, AUTH, CLOSED),
+    SUBMITTING: (COMMITTING, COMMAND, CLOSED),
+    COMMITTING: (COMMAND, CLOSED),
+    CLOSED: (),
+}
+"""The states that may follow each state."""
 
 
 class SessionOver(Exception):
-    """Raised in a session to end it: with this last reply, or, if empty, without a word."""
+    """Ends the session in which it is raised. `reply` is sent first, unless it is empty."""
 
     def __init__(self, reply: str = "", *, reason: str = "") -> None:
         super().__init__(reply, reason)
@@ -31,7 +67,7 @@ class SessionOver(Exception):
 
 
 class Client(Session):
-    """aiosmtpd's Session, with what policy knows about the client."""
+    """aiosmtpd's Session, extended with the client's address, rights and login."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, address: IpAddress | None, rights: Rights) -> None:
         super().__init__(loop)
@@ -39,38 +75,49 @@ class Client(Session):
         """`192.0.2.1` or `IPv6:2001:db8::1`."""
         self.rights = rights
         self.tls = ""
-        """Version and cipher, `TLSv1.3 TLS_AES_256_GCM_SHA384`; empty: no TLS."""
+        """TLS version and cipher, such as `TLSv1.3 TLS_AES_256_GCM_SHA384`; empty without TLS."""
         self.needs_login = False
-        """True if the client came to a submission port. Then it must log in first, wherever it comes from."""
+        """True on a submission port, where every client must log in before MAIL."""
         self.user = ""
-        """Who has logged in, as a full address; empty: nobody."""
+        """The full address of the authenticated user; empty before AUTH."""
         self.credential = b""
         """Identifies the password that was used (`Step.credential`)."""
 
 
 class Transaction(Envelope):
-    """aiosmtpd's Envelope. `mail_from` is None before MAIL and "" for the null reverse-path."""
+    """aiosmtpd's Envelope, extended. `mail_from` is None before MAIL and "" for the null reverse-path."""
+
+    authors: tuple[str, ...] = ()
+    """The `From:` addresses for which a user's message may be signed. Set by `AuthorCheck`."""
 
     def __init__(self) -> None:
         super().__init__()
         self.size_declared_bytes = 0
         self.returned = self.envelope_id = ""
         self.dsn: dict[str, tuple[str, str]] = {}
-        """NOTIFY and ORCPT of those recipients for whom they were given, by address."""
+        """The NOTIFY and ORCPT parameters, by address, of the recipients that had any."""
         self.body_8bitmime = False
         self.originals: dict[str, str] = {}
-        """What the client called a recipient whose address is another one: an alias."""
+        """Maps the target of an alias to the address that the client gave in RCPT."""
         self.sender_outside = ""
-        """Who the sender is for recipients outside the domains served here; "": the sender of MAIL."""
+        """The reverse-path for recipients outside the local domains; if empty, `mail_from` is used."""
         self.recipients_seen: set[tuple[str, str]] = set()
-        self.recipients_refused = False
+        """Local part and canonical domain of each accepted RCPT, to detect repeats."""
+        self.has_rcpt = False
+        """True once the client has sent RCPT, whether or not it was accepted."""
         self.content_blocks: list[bytes] = []
-        """Set before the DATA hook is called; the hook may empty it."""
+        """The content. Set at the final dot, and emptied when the message is submitted."""
         self.chunks: Chunks | None = None
-        """What came of the message by BDAT."""
+        """The content received by BDAT so far."""
         self.content_ascii = True
         self.in_lane = False
-        """True if the front has read all of the message, and left only its signing or its way to the node to Python."""
+        """True if the fast path read the whole message, and Python only signs it or forwards it to the node."""
         self.handed_over = False
-        """True if the message may be committed. Then nothing may be said but what the cluster says."""
+        """True once the message may be committed. From then on only the cluster's result may be reported."""
         self.size_bytes = 0
+
+    def drop_content(self) -> None:
+        """Free the content now, even if a late callback still refers to the transaction."""
+        self.content_blocks = []
+        if self.chunks is not None:
+            self.chunks.forget()

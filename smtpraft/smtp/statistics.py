@@ -1,52 +1,136 @@
-"""What the SMTP side counts: plain integers on the hot path, read by whoever exports them."""
+"""The counters of an SMTP server. Each is declared once, here, together with the metric that exports it.
+
+The values are plain integers, `Counter`s and `Histogram`s, which are cheap to update. Workers' reports, their sum in
+the node and the Prometheus metrics are all derived from the fields of `SmtpStatistics`.
+"""
+
+# ruff: noqa: RUF009 -- the helpers return `dataclasses.field`
 
 from __future__ import annotations
 
 from collections import Counter
-from dataclasses import dataclass, field
-from typing import Final
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field, fields
+from typing import Any, Final, NamedTuple, Self
 
 from smtpraft.histogram import Histogram
 
 ACK_SECONDS_BOUNDS: Final = tuple(0.0001 * 2**power for power in range(18))  # 0.1 ms to 13 s
 MESSAGE_BYTES_BOUNDS: Final = tuple(float(1024 * 4**power) for power in range(9))  # 1 KiB to 64 MiB
 
+Value = int | Counter[Any] | Histogram
+
+
+class Exported(NamedTuple):
+    """The Prometheus metric of a field."""
+
+    name: str
+    """Without the prefix `smtpraft_` and the suffix `_total`."""
+    help: str
+    labels: tuple[str, ...] = ()
+    is_gauge: bool = False
+
+
+def _counter(name: str, text: str) -> Any:
+    return field(default=0, metadata={"metric": Exported(name, text)})
+
+
+def _gauge(name: str, text: str) -> Any:
+    return field(default=0, metadata={"metric": Exported(name, text, is_gauge=True)})
+
+
+def _labelled(name: str, text: str, *labels: str) -> Any:
+    """Declare a `Counter`. Its key is the label's value, or a tuple of values if there are several labels."""
+    return field(default_factory=Counter, metadata={"metric": Exported(name, text, labels)})
+
+
+def _histogram(name: str, text: str, bounds: Sequence[float]) -> Any:
+    return field(default_factory=lambda: Histogram(bounds), metadata={"metric": Exported(name, text)})
+
 
 @dataclass(slots=True)
 class SmtpStatistics:
-    """Since the start of the server, but for `connections`."""
+    """The counts since the server started. A field without a metric is used only by the status and by tests."""
 
-    connections: int = 0
-    """Open now."""
+    connections: int = _gauge("smtp_connections", "Open connections.")
     connections_total: int = 0
-    connections_by_listener: Counter[str] = field(default_factory=Counter)
-    """The same, by the setting that the client came to."""
-    connections_denied: Counter[str] = field(default_factory=Counter)
-    """By reason: `total`, `client` (too many of one address), `draining`, `banned`."""
+    connections_by_listener: Counter[str] = _labelled("smtp_connections", "Connections since the start.", "listener")
+    connections_denied: Counter[str] = _labelled("smtp_connections_denied", "Connections refused.", "reason")
+    """The reasons are `total`, `client` (too many from one address), `draining` and `banned`."""
     messages_received: int = 0
-    """Answered, or answerable, with 250: committed."""
-    messages_in_lane: int = 0
-    """Of these, the ones that took the lane for usual mail."""
-    received_by_listener: Counter[str] = field(default_factory=Counter)
-    """The same, by the setting that the client came to."""
-    recipients_received: int = 0
-    bytes_received: int = 0
-    messages_rejected: Counter[tuple[str, int]] = field(default_factory=Counter)
-    """By stage (`connect`, `command`, `auth`, `mail`, `rcpt`, `data`) and reply code."""
-    outcomes_unknown: int = 0
-    """Connections closed without a reply because nobody could tell whether the message was committed."""
-    clients_gone: int = 0
-    """Messages committed after their client had left: it will send them again."""
-    timeouts: int = 0
-    ack_seconds: Histogram = field(default_factory=lambda: Histogram(ACK_SECONDS_BOUNDS))
-    """Final dot to reply, accepted messages."""
-    message_bytes: Histogram = field(default_factory=lambda: Histogram(MESSAGE_BYTES_BOUNDS))
-    messages_signed: int = 0
-    signing_failures: int = 0
-    """Messages that went unsigned because of an error."""
-    tls_sessions: Counter[str] = field(default_factory=Counter)
-    """Clients that have agreed on TLS with us, by version."""
-    tls_failures: int = 0
-    """Handshakes that came to nothing."""
-    logins: int = 0
-    """Sessions in which somebody has logged in. Those that failed are in `messages_rejected`."""
+    received_by_listener: Counter[str] = _labelled("messages_received", "Messages answered with 250.", "listener")
+    messages_in_lane: int = _counter("messages_in_lane", "Messages received on the compiled fast path.")
+    recipients_received: int = _counter("recipients_received", "Recipients of messages answered with 250.")
+    messages_signed: int = _counter("messages_signed", "Messages signed (DKIM).")
+    signing_failures: int = _counter("signing_failures", "Messages left unsigned because of an error; see the log.")
+    logins: int = _counter("smtp_logins", "Sessions with a successful login.")
+    clients_gone: int = _counter("smtp_clients_gone", "Messages queued whose client left before the 250.")
+    bytes_received: int = _counter("messages_received_bytes", "Bytes of messages answered with 250.")
+    messages_rejected: Counter[tuple[str, int]] = _labelled(
+        "messages_rejected", "Refused connections, commands and messages.", "stage", "code"
+    )
+    """The stages are `connect`, `command`, `auth`, `mail`, `rcpt` and `data`."""
+    outcomes_unknown: int = _counter("smtp_outcomes_unknown", "Connections closed: a message's outcome was unknown.")
+    tls_sessions: Counter[str] = _labelled("smtp_tls_sessions", "Completed TLS handshakes of clients.", "version")
+    tls_failures: int = _counter("smtp_tls_failures", "TLS handshakes of clients that failed.")
+    timeouts: int = _counter("smtp_timeouts", "Connections closed because the client was silent.")
+    ack_seconds: Histogram = _histogram(
+        "smtp_ack_duration_seconds", "Time from the final dot to the reply, of accepted messages.", ACK_SECONDS_BOUNDS
+    )
+    message_bytes: Histogram = _histogram("message_size_bytes", "Sizes of messages.", MESSAGE_BYTES_BOUNDS)
+
+    @classmethod
+    def for_listeners(cls, names: Sequence[str]) -> Self:
+        """Return zeroed statistics that list each listener, so that its metrics exist before its first client."""
+        statistics = cls()
+        for name in names:
+            statistics.connections_by_listener[name] = statistics.received_by_listener[name] = 0
+        return statistics
+
+    def metrics(self) -> Iterator[tuple[Exported, Value]]:
+        """Yield the metric and the value of each exported field."""
+        for each in fields(self):
+            if "metric" in each.metadata:
+                yield each.metadata["metric"], getattr(self, each.name)
+
+    def add(self, other: SmtpStatistics, *, ended: bool = False) -> None:
+        """Add a worker's counts to these. If the worker has `ended`, its gauges are left out."""
+        for each in fields(self):
+            ours, theirs = getattr(self, each.name), getattr(other, each.name)
+            if isinstance(ours, Histogram):
+                ours.counts = [one + another for one, another in zip(ours.counts, theirs.counts, strict=True)]
+                ours.sum += theirs.sum
+            elif isinstance(ours, Counter):
+                ours.update(theirs)
+            elif not (ended and "metric" in each.metadata and each.metadata["metric"].is_gauge):
+                setattr(self, each.name, ours + theirs)
+
+    def to_report(self) -> list[object]:
+        """Return the values in the order of the fields, as types that MessagePack can encode."""
+        report: list[object] = []
+        for each in fields(self):
+            value = getattr(self, each.name)
+            if isinstance(value, Histogram):
+                report.append((value.counts, value.sum))
+            else:
+                report.append(list(value.items()) if isinstance(value, Counter) else value)
+        return report
+
+    @classmethod
+    def from_report(cls, report: Sequence[Any]) -> Self:
+        """Return the statistics in a decoded `to_report`.
+
+        Raises:
+            TypeError, ValueError: the report has other fields or other histogram bounds.
+        """
+        statistics = cls()
+        for each, value in zip(fields(cls), report, strict=True):
+            ours = getattr(statistics, each.name)
+            if isinstance(ours, Histogram):
+                ours.counts = [int(count) for _, count in zip(ours.counts, value[0], strict=True)]
+                ours.sum = float(value[1])
+            elif isinstance(ours, Counter):
+                ours.update({tuple(key) if isinstance(key, list) else key: int(count) for key, count in value})
+            else:
+                setattr(statistics, each.name, int(value))
+        return statistics

@@ -21,7 +21,7 @@ from smtpraft.cluster.commands.proposals import Proposals
 from smtpraft.config import SmtpSettings
 from smtpraft.errors import NotReplicated
 from smtpraft.recipients.result import RecipientAnswer
-from smtpraft.smtp import server
+from smtpraft.smtp import People, Services, server
 from smtpraft.smtp.server import SmtpServer
 from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.machine import SpoolMachine
@@ -235,12 +235,14 @@ class Side:
         try:
             self.server = SmtpServer(
                 SmtpSettings(hostname="mx.test", **settings),
-                submit=client.submit,
-                ready=ready,
-                ready_cache_s=ready_cache_s,
-                clock=lambda: 0.0,
-                instance="t",
-                recipients=recipients,
+                Services(
+                    submit=client.submit,
+                    ready=ready,
+                    ready_cache_s=ready_cache_s,
+                    clock=lambda: 0.0,
+                    instance="t",
+                    people=People(recipients=recipients),
+                ),
             )
             if has_front:
                 self.server.use_lane(proposals.lane, client)
@@ -301,7 +303,7 @@ async def compare(first: Sequence[bytes], second: Sequence[bytes], host: str, **
     assert lane.transport.said == rules.transport.said
     assert lane.payloads == rules.payloads
     assert lines[lane] == lines[rules]
-    assert lane.server.memory.used_bytes == rules.server.memory.used_bytes == 0
+    assert lane.server.host.memory.used_bytes == rules.server.host.memory.used_bytes == 0
     ours, theirs = lane.server.statistics, rules.server.statistics
     for name in ("messages_received", "recipients_received", "bytes_received", "messages_rejected", "connections"):
         assert getattr(ours, name) == getattr(theirs, name), name

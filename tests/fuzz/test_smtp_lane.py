@@ -34,7 +34,7 @@ async def side() -> AsyncIterator[Callable[..., Side]]:
     for each in sides:
         each.session.abandon()
         each.session.connection_lost(None)
-        assert each.server.memory.used_bytes == 0
+        assert each.server.host.memory.used_bytes == 0
 
 
 def say(side: Side, *words: bytes) -> bytes:
@@ -286,7 +286,7 @@ async def test_a_yes_of_the_node_holds_for_as_long_as_the_server_was_told(side, 
 async def test_a_server_that_drains_waits_for_content_under_way(side: Callable[..., Side]) -> None:
     peer = side()
     say(peer, *WORDS, b"Subject: x\r\n")
-    peer.server.draining = True
+    peer.server.host.draining = True
     peer.session.drain()
     assert not peer.transport.is_over
     say(peer, b"\r\ntext\r\n.\r\n")
@@ -319,7 +319,7 @@ async def test_a_client_that_has_left_is_counted(side: Callable[..., Side]) -> N
 def test_the_plain_lane_takes_nothing_and_reads_what_is_committed() -> None:
     """Where nothing is compiled."""
     block = fastlog.encode_entries(1, 5, 0, fastlog.ENTRY_NORMAL, [envelope.encode_command(7, 3, 1, b"x"), b"\x05"])
-    assert list(lane.PlainLane(None, {}).committed(block, 7)) == [(5, 3, None), (6, 0, b"\x05")]
+    assert list(lane.Lane(None, {}).committed(block, 7)) == [(5, 3, None), (6, 0, b"\x05")]
 
 
 def lane_began(peer: Side) -> float:

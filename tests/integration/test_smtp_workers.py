@@ -25,7 +25,17 @@ import smtpraft
 from smtpraft.client.api import ApiClient
 from smtpraft.config import SmtpSettings
 from smtpraft.smtp.workers.connection_counts import ConnectionCounts
-from smtpraft.smtp.workers.frames import HEAD, MESSAGE, RELEASE, Begin, FrameKind, Given, NodeState, encode, frame
+from smtpraft.smtp.workers.frames import (
+    HEAD,
+    MESSAGE,
+    RELEASE,
+    Begin,
+    Configuration,
+    FrameKind,
+    NodeState,
+    encode,
+    frame,
+)
 from smtpraft.spool import commands
 from tests.fault.ports import PortBlock
 from tests.waiting import LIMIT_S, until_blocking
@@ -454,7 +464,7 @@ class Node:
             node="node-1",
             loop="uvloop",
             state=NodeState(ready=True, full=False, term=1, log_level="info", log_format="text"),
-            given=Given(SmtpSettings(**settings), [], None),
+            configuration=Configuration(SmtpSettings(**settings), [], None),
             listeners=[("smtp", self.listening.fileno())],
             connection_counts=connection_counts.fd,
             connection_counts_key=connection_counts.key,

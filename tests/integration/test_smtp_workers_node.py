@@ -16,7 +16,7 @@ import pytest
 
 from smtpraft.config import SmtpSettings
 from smtpraft.errors import Stopped
-from smtpraft.smtp import SmtpWorkers, WorkersFailed
+from smtpraft.smtp import Services, SmtpWorkers, WorkersFailed
 from smtpraft.smtp.statistics import SmtpStatistics
 from smtpraft.smtp.workers import pool as workers
 from smtpraft.smtp.workers.frames import (
@@ -31,7 +31,6 @@ from smtpraft.smtp.workers.frames import (
     decode_begin,
     encode,
     frame,
-    report_of,
 )
 from smtpraft.smtp.workers.listeners import close_listeners, open_listeners
 from smtpraft.spool.client import Submission, encode_message
@@ -104,14 +103,16 @@ class Stage:
         self._steps_s: list[float] = []
         self.workers = SmtpWorkers(
             SmtpSettings(listen=["127.0.0.1:0"], workers=1, **settings),
-            node="node-1",
-            loop_name="asyncio",
-            submit=self._submit,
-            submit_encoded=self._submit_encoded,
-            state=self._state,
-            command=[sys.executable, "-S", "-c", HAND_ON, self.path],
-            environ=os.environ,
-            on_failure=self.failures.append,
+            Services(submit=self._submit, ready=lambda: self.state.ready),
+            workers.NodeParts(
+                node="node-1",
+                loop_name="asyncio",
+                submit_encoded=self._submit_encoded,
+                state=self._state,
+                command=[sys.executable, "-S", "-c", HAND_ON, self.path],
+                environ=os.environ,
+                on_failure=self.failures.append,
+            ),
         )
 
     def _state(self) -> NodeState:
@@ -285,7 +286,7 @@ async def test_what_an_ended_worker_had_under_way_is_told_to_the_log(
     worker = await stage.begin()
     statistics = SmtpStatistics()
     statistics.connections = statistics.connections_total = statistics.messages_received = 4
-    await worker.say(FrameKind.REPORT, encode(report_of(statistics)))
+    await worker.say(FrameKind.REPORT, encode(statistics.to_report()))
     await worker.say(FrameKind.SUBMIT, submission(1, 100))
     await stage.submissions(1)
     assert stage.workers.statistics.connections == 4

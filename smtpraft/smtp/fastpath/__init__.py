@@ -1,24 +1,15 @@
-"""The door to the front of a session, `_front`: None where the session is not compiled, or no lane is asked for."""
+"""Loads the compiled front of the session. Both names are None if it is not built or the fast path is disabled."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from smtpraft import lane
-from smtpraft.compiled import is_compiled
-from smtpraft.smtp import fast
+from smtpraft import compiled
+from smtpraft.smtp import session
 
-if TYPE_CHECKING:
-    from smtpraft.smtp.fastpath._front import FastFrontSession as FrontSession
-    from smtpraft.smtp.fastpath._front import Front
+if TYPE_CHECKING or (compiled.is_compiled(session) and compiled.load("smtpraft.smtp.fastpath._front", fast_path=True)):
+    from smtpraft.smtp.fastpath._front import Front, FrontProtocol
 else:
-    Front = FrontSession = None
-    if lane.ENABLED and is_compiled(fast):
-        try:
-            from smtpraft.smtp.fastpath._front import FastFrontSession as FrontSession
-            from smtpraft.smtp.fastpath._front import Front
-        except ModuleNotFoundError as error:
-            if error.name != "smtpraft.smtp.fastpath._front":
-                raise
+    Front = FrontProtocol = None
 
-__all__ = ["Front", "FrontSession"]
+__all__ = ["Front", "FrontProtocol"]

@@ -1,4 +1,4 @@
-# The content of a usual message while it is received. Included by `_front.pyx`.
+# The buffer into which the front receives a message's content. Included by `_front.pyx`.
 
 cdef extern from "Python.h":
     PyObject *new_bytes "PyBytes_FromStringAndSize"(const char *, Py_ssize_t)
@@ -9,21 +9,21 @@ cdef extern from "Python.h":
 
 @cython.final
 cdef class Content:
-    """The octets from `start` to `filled` of a block that nobody else knows yet. Before them is room for the head.
+    """The bytes from `start` to `filled` of a private `bytes` object. The space before them is for the payload's head.
 
-    It scans as `_fastscan.ContentReader` does, and stops before the first octet that is not usual.
+    It scans like `_fastscan.ContentReader`, but stops before a bare CR, LF or NUL.
     """
     cdef PyObject *block
     cdef Py_ssize_t start, filled, capacity
     cdef int cr, line, high
-    cdef int dots  # after DATA: 1 behind a dot that begins a line, 2 behind its CR, 3 at the end
+    cdef int dots  # after DATA: 1 after a dot that begins a line, 2 after its CR, 3 after the final dot's LF
 
     def __dealloc__(self):
         Py_XDECREF(self.block)
 
     cdef inline void begin(self) noexcept:
         self.cr = self.high = self.dots = 0
-        self.line = 1  # as if behind a line's end
+        self.line = 1  # at the start of a line
 
     cdef inline Py_ssize_t size(self) noexcept:
         return self.filled - self.start
@@ -40,14 +40,14 @@ cdef class Content:
         return 0
 
     cdef int make_room(self, Py_ssize_t count) except -1:
-        """Have room for `count` octets more."""
+        """Ensure that `count` more bytes fit."""
         if self.filled + count > self.capacity:
             self.resize(max(self.filled + count, 2 * self.capacity))
         return 0
 
     cdef int resize(self, Py_ssize_t capacity) except -1:
         self.capacity = 0
-        _PyBytes_Resize(&self.block, capacity)  # on failure the block is gone, and NULL
+        _PyBytes_Resize(&self.block, capacity)  # on failure this frees the block and sets it to NULL
         self.capacity = capacity
         return 0
 
@@ -58,7 +58,7 @@ cdef class Content:
         return clean
 
     cdef Py_ssize_t take_stuffed(self, const uint8_t *at, Py_ssize_t count) noexcept:
-        """Take what follows DATA, up to and with the final dot; return how much that was. There is room for it."""
+        """Copy DATA content up to and including the final dot. Return the bytes consumed. Call `make_room` first."""
         cdef Py_ssize_t done = 0
         cdef int event = SCAN_NOTHING
         while done < count and self.dots < 3:
@@ -79,7 +79,7 @@ cdef class Content:
         return done
 
     cdef Py_ssize_t take_verbatim(self, const uint8_t *at, Py_ssize_t count) noexcept:
-        """Take what follows BDAT, in which a dot is only a dot; return how much that was. There is room for it."""
+        """Copy BDAT content, which has no dot-stuffing. Return the bytes consumed. Call `make_room` first."""
         cdef Py_ssize_t done = 0
         cdef int event = SCAN_NOTHING
         while done < count and event != SCAN_FAULT:
@@ -89,7 +89,7 @@ cdef class Content:
         return done
 
     cdef bytes give_text(self):
-        """Return the content so far, and forget it here."""
+        """Return the content received so far, and empty this buffer."""
         cdef bytes text = b""
         if self.block != NULL:
             text = PyBytes_FromStringAndSize(<char *>self.at(self.start), self.size())
@@ -97,14 +97,14 @@ cdef class Content:
         return text
 
     cdef bytes give_stuffed(self):
-        """As `give_text`, as it was sent after DATA: with its dots stuffed, and what may still be the end."""
+        """Like `give_text`, but as the client sent it: dot-stuffed, and with any partial end marker."""
         cdef bytes text = self.give_text()
         if text.startswith(b"."):
             text = b"." + text
         return text.replace(b"\r\n.", b"\r\n..") + b".\r\n"[: self.dots]
 
     cdef bytes with_head(self, Py_ssize_t head_bytes):
-        """Return the block as `head_bytes` for the caller to write, and the content. It stays here until `drop`."""
+        """Return the block: `head_bytes` for the caller to fill, then the content. It stays here until `drop`."""
         cdef Py_ssize_t size = self.size()
         if head_bytes != self.start:
             self.make_room(head_bytes - self.start)
@@ -123,7 +123,7 @@ cdef class Content:
 
 
 cdef Py_ssize_t read_chunk_line(const char *line, Py_ssize_t size, bint *is_last) noexcept nogil:
-    """Return the length that `BDAT n` or `BDAT n LAST` names; -1 if the line is something else, or `n` very large."""
+    """Return `n` from `BDAT n` or `BDAT n LAST`; -1 for any other line, or if `n` has more than seven digits."""
     cdef Py_ssize_t at = 5, length = 0
     if size < 6 or strncasecmp(line, "BDAT ", 5) != 0:
         return -1

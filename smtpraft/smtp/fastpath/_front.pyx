@@ -1,19 +1,19 @@
 # cython: language_level=3, boundscheck=False, wraparound=False, cdivision=True, initializedcheck=False
 # cython: autotestdict=False, auto_pickle=False
-"""The front of an SMTP session: the commands and the content of usual mail, from the receive buffer into the log.
+"""The front of an SMTP session: the compiled fast path from the receive buffer into the log.
 
-`FrontSession` answers MAIL, RCPT, DATA, BDAT and content by itself as long as they are what nearly all mail is. What
-it does not know it leaves to the rules (`fast`, `rules`), which are the specification: they are given the transaction
-as if they had heard it from its beginning, and go on with the next octet. Nothing is refused here, and nothing doubtful
-decided.
+`FrontSession` answers MAIL, RCPT, DATA, BDAT and content in their most common forms. It holds no policy and refuses
+nothing. It acts only on verdicts that Python has computed: the client's `Grant`, the grant's verdict on each domain or
+address, and `MailHandler.mail_refusal`. On anything else it falls back to the Python session (`session`), which is the
+specification: it hands over the transaction so far, and Python continues with the next byte.
 
-The content is scanned and copied once, to behind the place where the envelope and the `Received:` line will stand. So at
-the final dot the log's payload is complete (`spool.commands` has its form):
+The content is scanned and copied once, into a buffer that has room for the envelope and the `Received:` line before
+it. At the final dot that buffer becomes the payload of the log entry (`spool.commands` defines the format):
 
-    25 octets of the lane | prefix | envelope, MessagePack | Received: … | content
+    command header, 25 bytes | prefix | envelope, MessagePack | Received: … | content
 
-`Letter` is that message on its way through the lane (`commands.lane`): it writes the `250` when it is committed. A
-message that is to be signed, that a worker has received, or that the lane declines goes on by `MailHandler.commit`.
+`ProposedMessage` carries it through the lane (`commands.lane`), and writes the 250 at the commit. A message that must
+be signed, was received by a worker, or is declined by the lane is checked and submitted by the Python session.
 """
 
 from __future__ import annotations
@@ -27,10 +27,9 @@ import msgspec
 
 from smtpraft.mail.mailbox import canonical_domain
 from smtpraft.smtp.command import parse_mail
-from smtpraft.smtp.fast import CommandSession as Rules
 from smtpraft.smtp.handler import Reception
-from smtpraft.smtp.rules import OVERDUE_COMMIT_S, RESERVE_BYTES, methods_of
-from smtpraft.smtp.scan import ContentReader
+from smtpraft.smtp.session import OVERDUE_COMMIT_S, RESERVE_BYTES, command_methods
+from smtpraft.smtp.state import SessionState
 from smtpraft.smtp.trace import protocol_of, received_line
 from smtpraft.spool import commands
 from smtpraft.spool.messagelog import RECEPTION, MessageEvent, event_writer
@@ -44,8 +43,9 @@ from libc.stdint cimport uint8_t, uint32_t, uint64_t
 from libc.stdio cimport snprintf
 from libc.string cimport memchr, memcpy, memmove
 
-from smtpraft.cluster.commands._lane cimport COMMAND_BYTES, Lane, LaneProposal, observe
-from smtpraft.smtp.fast cimport CommandSession
+cimport smtpraft._formats as fmt
+from smtpraft.cluster.commands.lane cimport Lane, LaneProposal, observe
+from smtpraft.smtp.session cimport SmtpSession
 
 cdef extern from "../scan/_fastscan.h" nogil:
     enum:
@@ -67,76 +67,143 @@ cdef extern from "<sys/socket.h>" nogil:
 cdef extern from "<strings.h>" nogil:
     int strncasecmp(const char *, const char *, size_t)
 
+# The progress of a transaction that the front handles. The session stays in COMMAND until the final dot.
 cdef enum Stage:
     IDLE
-    MAIL  # was answered; then RCPT, then DATA or BDAT
-    RCPT
+    MAIL  # MAIL was accepted
+    RCPT  # at least one RCPT was accepted
     BETWEEN_CHUNKS
-    CONTENT  # from here on octets are content: after DATA
-    CHUNK  # after BDAT
+    CONTENT  # reading content after DATA
+    CHUNK  # reading content after BDAT
 
 cdef enum:
-    PREFIX_BYTES = 6  # of a command: kind, version, length of its header
-    ACCEPT = 1
-    ACCEPT_VERSION = 1
-    FLAG_8BITMIME = 2
     LINE_BYTES_MAX = 500
-    LINES_MAX = 32  # of one read: short ASCII lines, far less than a turn. The rules take the rest, by the clock.
+    LINES_MAX = 32  # per read, so that it takes far less than a turn; Python takes the rest and watches the time
     REPLIES_BYTES = 1024
     RECIPIENTS_MAX = 100
-    CONTENT_BYTES_MAX = 900000  # a longer one hardly fits one entry
+    CONTENT_BYTES_MAX = 900000  # a larger message is unlikely to fit in one entry
     HEADER_BYTES_SCANNED = 131072  # as in `trace`
-    REMEMBERED = 1024
+    ORIGINS_CACHED_MAX = 1024
 
 cdef double OVERDUE_COMMIT = OVERDUE_COMMIT_S
-cdef double CONTENT_S = 1.0  # content that takes longer is for the rules, which know how long it may take
+cdef double CONTENT_S = 1.0  # slower content goes to Python, which enforces the time limits
 cdef const char *DIGITS = b"0123456789ABCDEFGHJKMNPQRSTVWXYZ"
 cdef const char *QUEUED = b"250 2.0.0 Ok: queued as "
 cdef object encode = msgspec.msgpack.encode
 cdef object reception_log = logging.getLogger("smtpraft.smtp.handler")
 cdef object log = logging.getLogger("smtpraft.smtp.fast")
+cdef object connection_log = logging.getLogger("smtpraft.smtp.protocol")
+cdef object COMMAND = SessionState.COMMAND, COMMITTING = SessionState.COMMITTING
 
 
 include "_content.pxi"
 include "_payload.pxi"
 
 
-cdef class FrontSession(CommandSession):
-    """A session that answers usual mail by itself."""
+cdef class Front:
+    """The state that the fast path shares between all sessions of one server, under one set of settings."""
+    cdef object _handler, _is_full, _clock, _queue
+    cdef Lane _lane
+    cdef const uint8_t[::1] _view
+    cdef const uint8_t *_buffer  # `SessionHost.buffer`
+    cdef str _hostname
+    cdef Py_ssize_t _entry_bytes_max
+    cdef double _deadline_s
+    cdef Py_ssize_t _trace_bytes  # the length of the last transaction id
+    cdef dict _origins
+    cdef bint _ready  # the last verdict of `mail_refusal`
+    cdef double _asked_at, _ready_cache_s
+    cdef object _log_event  # writes the log line of a reception; None if that level is disabled
+    cdef bytes _date
+    cdef long long _second  # the time for which `_date` was formatted
+
+    def __init__(self, host, Lane lane, queue):
+        """`queue` is the `SpoolClient` to which commits are announced. If `lane` is None, Python submits all mail."""
+        self._view = host.buffer
+        self._buffer = &self._view[0]
+        self._handler = host.handler
+        self._is_full = host.services.full
+        self._clock = host.services.clock
+        self._ready_cache_s = host.services.ready_cache_s
+        self._hostname = host.settings.hostname
+        self._deadline_s = host.settings.commit_timeout_s
+        self._entry_bytes_max = commands.ONE_ENTRY_BYTES_MAX
+        self._lane = lane
+        self._queue = queue
+        self._origins = {}
+        self._asked_at = self._second = -1
+        self._trace_bytes = 10
+
+    cdef bint accepts_mail(self, double now) except -1:
+        """True if the node accepts mail. Asks Python at most once per pass of the loop, whose time is `now`."""
+        if now != self._asked_at and not self.was_ready(now):
+            self._asked_at = now
+            self._ready = False  # in case the call raises
+            self._ready = not self._handler.mail_refusal()
+            self._log_event = event_writer(reception_log)
+            self.update_date()
+        return self._ready
+
+    cdef inline bint was_ready(self, double now) noexcept:
+        """True if the node said within the last `ready_cache_s` that it accepts mail."""
+        return self._ready and now - self._asked_at < self._ready_cache_s
+
+    cdef Origin origin(self, client):
+        key = (client.client_host, client.host_name, client.tls, client.extended_smtp)
+        origin = self._origins.get(key)
+        if origin is None:
+            if len(self._origins) >= ORIGINS_CACHED_MAX:
+                self._origins.clear()
+            origin = self._origins[key] = Origin(client, self._hostname)
+        return origin
+
+    cdef int update_date(self) except -1:
+        cdef long long second = <long long><double>self._clock()
+        if second != self._second:
+            self._second = second
+            self._date = self._handler.date_now().encode()
+        return 0
+
+
+cdef class FrontSession(SmtpSession):
+    """A session that answers the most common commands in C, and falls back to its base class for all else."""
     cdef Front _front
     cdef Stage _stage
-    # The transaction under way.
+    # The current transaction.
     cdef bytes _mail_argument, _sender
     cdef list _recipients
     cdef int _flags
     cdef Py_ssize_t _declared_bytes
     cdef Content _text
-    cdef Py_ssize_t _chunk_left  # octets of the chunk that have not come
-    cdef bint _is_last  # chunk
-    # What holds until the rules hear something: then it is looked up again.
+    cdef Py_ssize_t _chunk_left  # bytes of the current chunk that have not arrived
+    cdef bint _is_last  # the current chunk is the last one
+    # The client's grant. Valid while `_knows_client`, which is cleared whenever Python processes input.
     cdef bint _knows_client
+    cdef object _grant
+    cdef dict _domains
+    cdef Py_ssize_t _size_max, _recipients_max
+    cdef int _received_max
+    cdef bint _may_commit
     cdef Origin _origin
-    cdef bint _relay
-    cdef bint _has_errors  # the rules have heard something since the last message, and may have counted errors
+    cdef bint _has_errors  # Python has processed input since the last message, and may have counted errors
 
     def __cinit__(self):
         self._text = Content.__new__(Content)
         self._stage = IDLE
 
     def __init__(self, host, loop, Front front):
-        CommandSession.__init__(self, host, loop)
+        SmtpSession.__init__(self, host, loop)
         self._front = front
 
-    # What the transport and the server call.
+    # Overrides of `ClientConnection`.
 
     cdef _take_input(self, Py_ssize_t nbytes):
-        """See `FastConnection`."""
         cdef const uint8_t *at = self._front._buffer
         cdef Py_ssize_t done
-        if self._content is not None or self._closing or self._lost or self._busy:
+        if self._state is not COMMAND or self._lost:
             self._knows_client = False
             self._has_errors = True
-            CommandSession._take_input(self, nbytes)
+            SmtpSession._take_input(self, nbytes)
             return
         self._turns.begin()
         try:
@@ -145,73 +212,75 @@ cdef class FrontSession(CommandSession):
                 self._writing_paused
                 or self._reading_paused
                 or self._eof
-                or self._hears is not None
                 or self._replies
                 or self._lines.waiting_bytes
                 or self._lines.is_in_faulty_line
                 or self._host.draining
             ):
-                if self._stage == IDLE and nbytes <= LINE_BYTES_MAX and self._greeting(at, nbytes):
+                if self._stage == IDLE and nbytes <= LINE_BYTES_MAX and self._ehlo_or_quit(at, nbytes):
                     done = nbytes
                 else:
-                    done = self._usual(at, nbytes)
+                    done = self._commands(at, nbytes)
                 if self._stage == BETWEEN_CHUNKS and 0 < done < nbytes and not self._replies:
-                    done += self._usual(at + done, nbytes - done)  # once more; many small chunks are for the rules
+                    done += self._commands(at + done, nbytes - done)  # only once: many small chunks go to Python
             self._turns.end()
             if done < nbytes:
-                self._leave_to_rules((<const char *>at)[done:nbytes])
+                self._fall_back((<const char *>at)[done:nbytes])
         except Exception:
             log.exception("session failed client=%s", self.session.client_host)
-            self._finish("" if self._handed_over else f"421 4.3.0 {self.hostname} Error: internal error", False)
+            is_unknown = self._state is COMMITTING
+            self._finish("" if is_unknown else f"421 4.3.0 {self.hostname} Error: internal error", False)
+
+    cdef _cancel_pending(self):
+        self._text.drop()
+        self._stage = IDLE
+        SmtpSession._cancel_pending(self)
 
     def eof_received(self):
-        """See `FastConnection`."""
         self._take_unread()
         if self._stage != IDLE:
-            self._leave_to_rules(b"")
-        return CommandSession.eof_received(self)
+            self._fall_back(b"")
+        return SmtpSession.eof_received(self)
 
     def drain(self):
-        """See `FastConnection`."""
         if self._stage != IDLE:
-            self._leave_to_rules(b"")
-        CommandSession.drain(self)
+            self._fall_back(b"")
+        SmtpSession.drain(self)
 
     def check_time(self, double now, bint stressed):
-        """See `FastConnection`."""
         cdef double since = self._waiting_since
         if self._stage >= BETWEEN_CHUNKS and now - self._content_since > CONTENT_S and not self._unread:
-            self._leave_to_rules(b"")
+            self._fall_back(b"")
             self._waiting_since = since
-        CommandSession.check_time(self, now, stressed)
+        SmtpSession.check_time(self, now, stressed)
 
-    # From the front to the rules.
+    # Falling back to Python.
 
-    cdef int _leave_to_rules(self, bytes data) except -1:
-        """Let the rules go on with `data`, and with the transaction under way as if they had heard it."""
+    cdef int _fall_back(self, bytes data) except -1:
+        """Hand the current transaction to the Python session, and let it continue with `data`."""
         cdef Stage stage = self._stage
         self._has_errors = True
         self._knows_client = False
         if stage != IDLE:
             self._give_transaction()
         if stage == CONTENT:
-            self._run(-1, self._go_on_with_content, self._text.give_stuffed() + data)
+            self._run(self._go_on_with_content, self._text.give_stuffed() + data)
             return 0
         if stage == CHUNK:
-            self._run(-1, self._go_on_with_chunk, data)
+            self._run(self._go_on_with_chunk, data)
             return 0
         if stage == BETWEEN_CHUNKS:
             text = self._text.give_text()
             self._give_chunks(len(text), False).feed(text)
         self._lines.feed(data)
-        if self._busy or self._writing_paused:
+        if self._is_busy() or self._writing_paused:
             self._pause_reading()
         else:
             self._run()
         return 0
 
     cdef int _give_transaction(self) except -1:
-        """Make the envelope what the rules would have made it."""
+        """Fill the envelope as the Python session would have for the same MAIL and RCPT commands."""
         cdef bytes each
         self._knows_client = False
         self._has_errors = True
@@ -222,30 +291,28 @@ cdef class FrontSession(CommandSession):
             local_part, _, domain = address.rpartition("@")
             envelope.rcpt_tos.append(address)
             envelope.recipients_seen.add((local_part, canonical_domain(domain)))
-            envelope.recipients_refused = True
+            envelope.has_rcpt = True
         self._stage = IDLE
 
     cdef object _give_chunks(self, Py_ssize_t length, bint is_last):
-        """Return the rules' reader of chunks, told of a single one: all that came here, and what is left of the last."""
-        return self._chunks(f"{length} LAST" if is_last else f"{length}")
+        """Return Python's chunk reader, expecting one chunk of `length` bytes in place of all chunks so far."""
+        return self._expect_chunk(f"{length} LAST" if is_last else f"{length}")
 
     def _go_on_with_chunk(self, bytes data):
         cdef bytes text = self._text.give_text()
-        self._content = chunks = self._give_chunks(len(text) + self._chunk_left, self._is_last)
-        self._took_content(chunks, self._scanned(chunks.feed, text + data))
+        self._receive(self._give_chunks(len(text) + self._chunk_left, self._is_last), text + data)
 
     def _go_on_with_content(self, bytes data):
-        self._content = content = ContentReader(self._settings.max_message_bytes, self.session.rights.loose_syntax)
-        self._took_content(content, self._scanned(content.feed, data))
+        self._receive(self._content_reader(), data)
 
     # The commands.
 
-    cdef bint _greeting(self, const uint8_t *at, Py_ssize_t count) except -1:
-        """Answer EHLO or QUIT, if that is all that came; many clients have a session for each message."""
+    cdef bint _ehlo_or_quit(self, const uint8_t *at, Py_ssize_t count) except -1:
+        """Answer a packet that holds only EHLO or QUIT. Many clients open a session for each message."""
         cdef Py_ssize_t place
         if count == 6 and strncasecmp(<const char *>at, "QUIT\r\n", 6) == 0:
             self._replies.append(b"221 2.0.0 Bye\r\n")
-            session_log.debug("session over client=%s reason=%r", self.session.client_host, "quit")
+            connection_log.debug("session over client=%s reason=%r", self.session.client_host, "quit")
             self._finish("", True)
             return True
         if count < 8 or strncasecmp(<const char *>at, "EHLO ", 5) != 0 or at[count - 2] != 13 or at[count - 1] != 10:
@@ -253,17 +320,17 @@ cdef class FrontSession(CommandSession):
         for place in range(5, count - 2):
             if not 32 < at[place] < 127:
                 return False
-        if self._junk_commands or self.session.needs_login:
-            return False
-        self._hello("EHLO", (<const char *>at)[5 : count - 2].decode("ascii"), extended=True)
+        if self._junk_commands or self._chain.grant is None or self._chain.hello:
+            return False  # Python might refuse it, or wait
+        self._hello(b"EHLO", (<const char *>at)[5 : count - 2].decode("ascii"), True)
         self._knows_client = False
         self._has_errors = True
         self._flush()
         self._wait_for_command()
         return True
 
-    cdef Py_ssize_t _usual(self, const uint8_t *at, Py_ssize_t count) except -1:
-        """Answer what is usual; return how many octets that was. The rest is for the rules."""
+    cdef Py_ssize_t _commands(self, const uint8_t *at, Py_ssize_t count) except -1:
+        """Answer the commands that the front can handle, and return the bytes consumed. The rest goes to Python."""
         cdef Py_ssize_t done = 0, size
         cdef const uint8_t *end
         cdef char replies[REPLIES_BYTES]
@@ -302,13 +369,13 @@ cdef class FrontSession(CommandSession):
         if filled and (self._stage >= CONTENT or done == count):
             self._say(replies, filled)
         elif filled:
-            self._replies.append(replies[:filled])  # they leave with the next, which is the rules'
+            self._replies.append(replies[:filled])  # sent together with Python's next reply
         if self._stage >= CONTENT and (done < count or (self._stage == CHUNK and not self._chunk_left)):
             done += self._take(at + done, count - done)
         return done
 
     cdef bint _mail(self, const char *line, Py_ssize_t size) except -1:
-        """Begin a transaction; False: it is for the rules."""
+        """Begin a transaction. Return False to leave the command to Python."""
         cdef size_t at_sign = 0
         cdef Py_ssize_t path
         cdef Front front = self._front
@@ -324,10 +391,9 @@ cdef class FrontSession(CommandSession):
         self._declared_bytes = 0
         if not read_options(line + 10 + path, size - 10 - path, &self._declared_bytes, &self._flags):
             return False
-        if self._declared_bytes > front._size_max or not (self._knows_client or self._look_at_client()):
+        if not (self._knows_client or self._load_grant()) or self._declared_bytes > self._size_max:
             return False
-        front.look(self.loop.time())
-        if not front._ready:
+        if not front.accepts_mail(self.loop.time()):
             return False
         self._sender = line[11 : 10 + path - 1]
         self._mail_argument = line[5:size]
@@ -335,48 +401,54 @@ cdef class FrontSession(CommandSession):
         self._stage = MAIL
         return True
 
-    cdef bint _look_at_client(self) except -1:
-        """True if a transaction can begin, of a client who need not log in."""
-        session, envelope = self.session, self.envelope
-        if not session.host_name or session.needs_login or session.user:
+    cdef bint _load_grant(self) except -1:
+        """Copy the client's grant into C fields. Return False if it has none, or if MAIL would be out of sequence."""
+        client, envelope, grant = self.session, self.envelope, self._chain.grant
+        if grant is None or not client.host_name or envelope.mail_from is not None or envelope.chunks is not None:
             return False
-        if envelope.mail_from is not None or envelope.chunks is not None:
-            return False
-        rights = session.rights
-        self._relay = rights.relay and rights.name_routes
-        self._origin = self._front.origin(session)
+        if grant is not self._grant:
+            self._domains = grant.domains
+            self._size_max = grant.size_bytes_max
+            self._recipients_max = min(grant.recipients_max, RECIPIENTS_MAX)
+            self._received_max = grant.received_max
+            self._may_commit = grant.may_commit
+            self._grant = grant
+        self._origin = self._front.origin(client)
         self._knows_client = True
         return True
 
     cdef bint _rcpt(self, const char *line, Py_ssize_t size) except -1:
-        """Take a recipient; False: it is for the rules."""
+        """Accept a recipient. Return False to leave the command to Python."""
         cdef size_t at_sign = 0
         cdef Py_ssize_t path, place
         cdef const char *address
-        cdef bytes other
-        cdef Front front = self._front
+        cdef bytes other, domain
         if size < 12 or strncasecmp(line, "RCPT TO:<", 9) != 0:
             return False
         path = <Py_ssize_t>plain_path_bytes(<const uint8_t *>line + 8, size - 8, &at_sign)
         if path == 0 or path != size - 8:
             return False
         address = line + 9
-        if not self._relay and (memchr(address, 37, at_sign - 1) != NULL or memchr(address, 33, at_sign - 1) != NULL):
-            return False  # it may name a route
-        if len(self._recipients) == RECIPIENTS_MAX or len(self._recipients) >= self._settings.max_recipients:
+        if memchr(address, c"%", at_sign - 1) != NULL or memchr(address, c"!", at_sign - 1) != NULL:
+            return False  # not a plain address, so the verdict on its domain does not cover it
+        if len(self._recipients) >= self._recipients_max:
             return False
         for other in self._recipients:
             if PyBytes_GET_SIZE(other) == path - 2 and strncasecmp(PyBytes_AS_STRING(other), address, path - 2) == 0:
-                return False  # the same again, perhaps
+                return False  # possibly a repeated recipient
         other = address[: path - 2]
-        if not front.takes(other, line[8 + at_sign + 1 : 8 + path - 1], self._relay):
+        domain = line[8 + at_sign + 1 : 8 + path - 1]
+        verdict = self._domains.get(domain)
+        if verdict is None:
+            verdict = self._grant.verdict_on(domain)
+        if verdict is not True and (verdict is False or not verdict(other.decode("ascii"))):
             return False
         self._recipients.append(other)
         self._stage = RCPT
         return True
 
     cdef bint _expect_content(self, Stage stage) except -1:
-        """Let the content begin; False: there is no memory for it."""
+        """Prepare to receive content. Return False if no memory is available."""
         self._loan.expected_bytes = self._declared_bytes
         if not self._memory.try_take(self._loan, RESERVE_BYTES):
             return False
@@ -387,7 +459,7 @@ cdef class FrontSession(CommandSession):
         return True
 
     cdef bint _bdat(self, const char *line, Py_ssize_t size) except -1:
-        """Expect a chunk (RFC 3030); False: it is for the rules."""
+        """Prepare to receive a chunk (RFC 3030). Return False to leave the command to Python."""
         cdef Py_ssize_t length = read_chunk_line(line, size, &self._is_last)
         if length < 0 or (length == 0 and not self._is_last) or not self._has_room(length):
             return False
@@ -400,10 +472,10 @@ cdef class FrontSession(CommandSession):
     # The content.
 
     cdef inline bint _has_room(self, Py_ssize_t count) noexcept:
-        return self._text.size() + count <= min(CONTENT_BYTES_MAX, self._front._size_max)
+        return self._text.size() + count <= min(CONTENT_BYTES_MAX, self._size_max)
 
     cdef Py_ssize_t _take(self, const uint8_t *at, Py_ssize_t count) except -1:
-        """Take what came of the content; return how much of it is done with. The rest is for the rules."""
+        """Receive content, and return the bytes consumed. The rest goes to Python."""
         cdef Content text = self._text
         cdef bint is_chunk = self._stage == CHUNK, is_whole
         cdef Py_ssize_t done, missing, step, wanted = min(count, self._chunk_left) if is_chunk else count
@@ -423,10 +495,10 @@ cdef class FrontSession(CommandSession):
         if done < wanted and not is_whole:
             return done
         missing = text.size() - self._loan.size_bytes
-        step = max(missing, min(RESERVE_BYTES, self._front._size_max - self._loan.size_bytes)) if missing > 0 else 0
+        step = max(missing, min(RESERVE_BYTES, self._size_max - self._loan.size_bytes)) if missing > 0 else 0
         lacks_line_end = is_chunk and is_whole and self._is_last and not (text.size() and text.line)
         if lacks_line_end or (step and not self._memory.try_take(self._loan, step)):
-            self._leave_to_rules((<const char *>at)[done:count])  # they end the line, or wait for memory
+            self._fall_back((<const char *>at)[done:count])  # Python adds the line end, or waits for memory
             return count
         if not is_whole:
             self._start_wait(self._settings.data_timeout_s)
@@ -448,87 +520,87 @@ cdef class FrontSession(CommandSession):
     # The message.
 
     cdef int _hand_over(self) except -1:
-        """Have the message committed: in the lane, or as the rules do it."""
+        """Propose the complete message in the lane, or let Python check and submit it."""
         cdef Front front = self._front
-        cdef bint joins_later = front._lane is None or (front._signs and self._relay)  # at `Node.propose`
-        front.look_at_date()
+        cdef bint needs_python = front._lane is None or not self._may_commit
+        front.update_date()
         self._stage = IDLE
-        if not joins_later and (front.holds(self.loop.time()) or not front._is_full()) and self._to_lane():
+        if not needs_python and (front.was_ready(self.loop.time()) or not front._is_full()) and self._to_lane():
             return 0
         content = self._text.give_text()
         self._give_transaction()
         envelope = self.envelope
         envelope.content_blocks = [content] if content else []
-        envelope.content_ascii, envelope.in_lane = not self._text.high, joins_later
+        envelope.content_ascii, envelope.in_lane = not self._text.high, needs_python
         envelope.size_bytes = PyBytes_GET_SIZE(content)
-        self._run(-1, self._commit, envelope)
+        self._run(self._commit, envelope)
         return 0
 
     cdef bint _to_lane(self) except -1:
-        """Propose the message in the lane; False: it is not for the lane, or the lane does not take it."""
+        """Propose the message in the lane. Return False if it is outside the grant, or the lane declines it."""
         cdef Front front = self._front
         cdef Content text = self._text
         cdef Py_ssize_t size = text.size()
         cdef uint8_t *content = text.at(text.start)
         cdef bytes trace
-        cdef Letter letter
+        cdef ProposedMessage message
         if size and (content[0] == 32 or content[0] == 9):
-            return False  # the first line would be read as the continuation of ours
-        if count_received(content, size) > front._hops_max:
+            return False  # the first line would continue our `Received:` line
+        if count_received(content, size) > self._received_max:
             return False
         if self._head_bytes(front._trace_bytes) + size > front._entry_bytes_max:
-            return False  # it may have to travel in parts
-        letter = Letter.__new__(Letter)
-        letter._trace = front._handler.next_trace()
-        trace = letter._trace.encode()
+            return False  # it may need several entries
+        message = ProposedMessage.__new__(ProposedMessage)
+        message._trace = front._handler.next_trace()
+        trace = message._trace.encode()
         front._trace_bytes = PyBytes_GET_SIZE(trace)
-        letter.payload = text.with_head(self._head_bytes(front._trace_bytes))  # the id may be longer than the last
-        letter._flags = self._flags | (FLAG_8BITMIME if text.high else 0)
-        self._origin.put_head(text.at(0), self._sender, self._recipients, letter._flags, trace, front._date)
-        letter.deadline_s = front._deadline_s
-        letter._session = self
-        letter._origin = self._origin
-        letter._queue = front._queue
-        letter._sender = self._sender
-        letter._recipients = self._recipients
-        letter._size_bytes = size
-        letter._body_offset = PREFIX_BYTES + header_bytes(letter.payload)
-        self._busy = self._handed_over = True
-        if not front._lane.propose(letter):
-            self._busy = self._handed_over = False
+        message.payload = text.with_head(self._head_bytes(front._trace_bytes))  # the id may be longer than the last
+        message._flags = self._flags | (fmt.FLAG_8BITMIME if text.high else 0)
+        self._origin.put_head(text.at(0), self._sender, self._recipients, message._flags, trace, front._date)
+        message.deadline_s = front._deadline_s
+        message._session = self
+        message._origin = self._origin
+        message._queue = front._queue
+        message._sender = self._sender
+        message._recipients = self._recipients
+        message._size_bytes = size
+        message._body_offset = fmt.PREFIX_BYTES + header_bytes(message.payload)
+        self._state = COMMITTING  # through SUBMITTING, without the cost of `_enter`
+        if not front._lane.propose(message):
+            self._state = COMMAND
             return False
         text.drop()
         self._dot_at = monotonic()
         self._start_wait(front._deadline_s + OVERDUE_COMMIT)
         return True
 
-    cdef int answer_letter(self, Letter letter, const char *reply, double waited_s) except -1:
-        """Answer the final dot of a message that the lane has brought into the log. As `answer_message`."""
-        if not self._handed_over:
+    cdef int answer_committed(self, ProposedMessage message, const char *reply, double waited_s) except -1:
+        """Send the 250 for a message that the lane has committed. The counterpart of `answer_message`."""
+        if self._state is not COMMITTING:
             return 0  # the session was abandoned meanwhile
-        self._busy = self._handed_over = False
+        self._state = COMMAND
         self._release()
-        rules_go_on = self._lines.waiting_bytes or self._reading_paused or self._eof or self._host.draining or self._lost
-        if rules_go_on:
+        has_more = self._lines.waiting_bytes or self._reading_paused or self._eof or self._host.draining or self._lost
+        if has_more:
             self._replies.append(reply[:38])
-            self._busy = True
-            self.loop.call_soon(self._after_others)
+            self._suspend()
+            self.loop.call_soon(self._next_turn)
         else:
             self._say(reply, 38)
             self._wait_for_command()
-        self._count(letter, waited_s)
-        self._has_errors = rules_go_on
+        self._count(message, waited_s)
+        self._has_errors = has_more
         return 0
 
-    cdef int _count(self, Letter letter, double waited_s) except -1:
-        """As `SessionRules._answer`."""
+    cdef int _count(self, ProposedMessage message, double waited_s) except -1:
+        """Count an accepted message, as `SmtpSession._answer_dot` does."""
         statistics = self._statistics
         statistics.messages_received += 1
         statistics.messages_in_lane += 1
         statistics.received_by_listener[self.listener] += 1
-        statistics.recipients_received += len(letter._recipients)
-        statistics.bytes_received += letter._size_bytes
-        observe(statistics.message_bytes, letter._size_bytes)
+        statistics.recipients_received += len(message._recipients)
+        statistics.bytes_received += message._size_bytes
+        observe(statistics.message_bytes, message._size_bytes)
         observe(statistics.ack_seconds, waited_s)
         if self._lost:
             statistics.clients_gone += 1
@@ -536,27 +608,27 @@ cdef class FrontSession(CommandSession):
             self._errors = self._junk_commands = self._recipients_refused = 0
         return 0
 
-    cdef object reception_of(self, Letter letter):
-        """Return who waits for a message that the lane gives back."""
+    cdef object reception_of(self, ProposedMessage message):
+        """Return a `Reception` that waits for a message that the lane has given back."""
         cdef Front front = self._front
         self._give_transaction()
         envelope = self.envelope
-        envelope.size_bytes = letter._size_bytes
+        envelope.size_bytes = message._size_bytes
         envelope.handed_over = True
         mail = Envelope(
             sender=envelope.mail_from,
             recipients=tuple(envelope.rcpt_tos),
-            body_8bitmime=letter._flags & FLAG_8BITMIME != 0,
-            client_host=letter._origin.client_host,
-            helo=letter._origin.helo,
+            body_8bitmime=message._flags & fmt.FLAG_8BITMIME != 0,
+            client_host=message._origin.client_host,
+            helo=message._origin.helo,
         )
-        reception = Reception(front._handler, self, envelope, letter._trace, mail, (), letter.deadline_s)
-        reception.began = monotonic() - (front._lane.now() - letter.began)
-        reception.take_encoded(letter._queue, letter.command)
+        reception = Reception(front._handler, self, envelope, message._trace, mail, (), message.deadline_s)
+        reception.began = monotonic() - (front._lane.now() - message.began)
+        reception.take_encoded(message._queue, message.command)
         return reception
 
     cdef int _say(self, const char *reply, Py_ssize_t size) except -1:
-        """Write to the client at once; what the kernel does not take is left to the transport."""
+        """Write directly to the socket. The transport buffers any part that the kernel does not take."""
         cdef Py_ssize_t sent = 0
         transport = self.transport
         if transport is None or self._lost or transport.is_closing():
@@ -566,13 +638,13 @@ cdef class FrontSession(CommandSession):
             if sent == size:
                 return 0
             if sent < 0:
-                sent = 0  # full, or broken: the transport finds that out, and tells its protocol
+                sent = 0  # the socket is full or broken; the transport handles both
         transport.write(reply[sent:size])
         return 0
 
 
-class FastFrontSession(FrontSession, asyncio.BufferedProtocol):
-    """The session as a protocol, as `fast.FastSession`."""
+class FrontProtocol(FrontSession, asyncio.BufferedProtocol):
+    """The front as an asyncio protocol, like `session.SessionProtocol`."""
 
 
-FastFrontSession._methods = methods_of(Rules, FastFrontSession)
+FrontProtocol._methods = command_methods(FrontProtocol)

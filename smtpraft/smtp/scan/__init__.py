@@ -6,23 +6,15 @@ error.
 
 from __future__ import annotations
 
-import os
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
-if TYPE_CHECKING or os.environ.get("SMTPRAFT_PURE", "0") not in ("", "0"):
+from smtpraft import compiled
+
+COMPILED: Final = compiled.load("smtpraft.smtp.scan._fastscan") is not None
+
+if TYPE_CHECKING or not COMPILED:
     from smtpraft.smtp.scan._purescan import CommandLines, ContentReader, plain_path
-
-    COMPILED: bool = False
 else:
-    try:
-        from smtpraft.smtp.scan._fastscan import CommandLines, ContentReader, plain_path
-
-        COMPILED = True
-    except ModuleNotFoundError as error:
-        if error.name != "smtpraft.smtp.scan._fastscan":
-            raise
-        from smtpraft.smtp.scan._purescan import CommandLines, ContentReader, plain_path
-
-        COMPILED = False
+    from smtpraft.smtp.scan._fastscan import CommandLines, ContentReader, plain_path
 
 __all__ = ["COMPILED", "CommandLines", "ContentReader", "plain_path"]

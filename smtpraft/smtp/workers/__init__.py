@@ -1,1 +1,1 @@
-"""SMTP in processes of its own (`smtp.workers`): the processes, and what they and their node say to each other."""
+"""SMTP in separate processes (`smtp.workers`): the workers, their supervisor, and the protocol between them."""

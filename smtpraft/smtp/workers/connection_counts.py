@@ -1,12 +1,12 @@
-"""How many connections all SMTP workers of a node have, in all and of one client: numbers in memory that they share.
+"""The connection counts of all SMTP workers of a node, in total and per client, in shared memory.
 
-A region for each worker, which alone writes to it; everybody adds them up. The regions are the same:
+Each worker writes only its own region, and reads the sum over all regions. A region is:
 
-    connections u32 | 60 bytes of nothing | 3 rows of 4096 u32
+    connections u32 | 60 bytes of padding | 3 rows of 4096 u32
 
-A client counts in one place of each row, which a keyed hash chooses; the least of the three is how many it has, or a
-few more if others fall into all three places, never less. So limits hold over all workers without asking anybody. Two
-workers that admit in the same microsecond may exceed one by one.
+The rows form a count-min sketch. A keyed hash maps a client to one cell in each row, and the smallest of the three
+cells is its count. Collisions can make that too high, but never too low. The limits thus hold across workers without
+any messages. Two workers that admit a client in the same microsecond may exceed a limit by one.
 """
 
 from __future__ import annotations
@@ -21,16 +21,16 @@ from typing import Final, Self
 ROWS: Final = 3
 ROW_PLACES: Final = 4096
 KEY_BYTES: Final = 16
-_REGION_NUMBERS: Final = 16 + ROWS * ROW_PLACES  # the first number has a cache line of its own
+_REGION_NUMBERS: Final = 16 + ROWS * ROW_PLACES  # the total has its own cache line
 _REGION_BYTES: Final = 4 * _REGION_NUMBERS
 _HASH: Final = struct.Struct("<3H")
 
 
 class ConnectionCounts:
-    """The shared numbers, seen from the node or from worker `number`."""
+    """The shared `admission.Counts`, as mapped by the node or by worker `number`."""
 
     def __init__(self, fd: int, workers: int, key: bytes, number: int = 0) -> None:
-        """`fd`: of `create`. `key`: the same for all; clients must not know it, or one could fill another's places."""
+        """`fd` and `key` come from `create`. The key is secret, or a client could fill another client's cells."""
         self.fd = fd
         self.key = key
         self._workers = workers
@@ -39,36 +39,36 @@ class ConnectionCounts:
 
     @classmethod
     def create(cls, workers: int) -> Self:
-        """Return one with nobody in it. Its `fd` is to be inherited by the workers.
+        """Return new, zeroed counts. The workers must inherit their `fd`.
 
         Raises:
-            OSError: the system has no memory for it.
+            OSError: the shared memory cannot be allocated.
         """
         fd = os.memfd_create("smtpraft-census")
         os.ftruncate(fd, workers * _REGION_BYTES)
         return cls(fd, workers, secrets.token_bytes(KEY_BYTES))
 
-    def come(self, client: int) -> None:
-        """Count a connection of this worker's."""
+    def add(self, client: int) -> None:
+        """Count a new connection of this worker."""
         self._count(client, 1)
 
-    def go(self, client: int) -> None:
-        """Count it no more."""
+    def remove(self, client: int) -> None:
+        """Stop counting a connection of this worker."""
         self._count(client, -1)
 
     def total(self) -> int:
-        """Return how many connections all workers have."""
+        """Return the number of connections of all workers."""
         numbers = self._numbers
         return sum(numbers[worker * _REGION_NUMBERS] for worker in range(self._workers))
 
     def of(self, client: int) -> int:
-        """Return how many of them are this client's."""
+        """Return the number of one client's connections to all workers."""
         numbers = self._numbers
         starts = range(0, self._workers * _REGION_NUMBERS, _REGION_NUMBERS)
         return min(sum(numbers[start + place] for start in starts) for place in self._places(client))
 
     def clear(self, number: int) -> None:
-        """Forget the connections of worker `number`, which has ended."""
+        """Reset the counts of worker `number`, which has exited."""
         start = number * _REGION_NUMBERS
         self._numbers[start : start + _REGION_NUMBERS] = memoryview(bytes(_REGION_BYTES)).cast("I")
 

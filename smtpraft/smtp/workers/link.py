@@ -1,4 +1,4 @@
-"""One end of the line between a node and an SMTP worker: frames in, frames out, one write for each turn of the loop."""
+"""One end of the link between a node and an SMTP worker: reads frames, and writes them once per pass of the loop."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from smtpraft.smtp.workers.frames import FrameReader
 
 log = logging.getLogger("smtpraft.smtp.worker_link")
 
-_JOIN_BYTES: Final = 64 * 1024  # below this a copy costs less than a vector of pieces
+_JOIN_BYTES: Final = 64 * 1024  # below this size, joining the pieces is cheaper than a vectored write
 
 
-class WorkerLine(asyncio.BufferedProtocol):
-    """What both ends do alike; a subclass takes frames and hears when the line is gone."""
+class WorkerLink(asyncio.BufferedProtocol):
+    """The common part of both ends. A subclass handles the frames and the loss of the link."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
@@ -29,26 +29,26 @@ class WorkerLine(asyncio.BufferedProtocol):
         self.lost = False
 
     def take_frame(self, kind: int, body: memoryview) -> None:
-        """Act on a frame. `body` is valid until this returns. What it raises ends the line."""
+        """Handle a frame. `body` is valid only during the call. An exception closes the link."""
         raise NotImplementedError
 
-    def line_lost(self) -> None:
-        """The other end is gone, for good. Called once."""
+    def link_lost(self) -> None:
+        """Called once, when the link has been closed or lost."""
         raise NotImplementedError
 
     def more_to_send(self) -> bytes:
-        """Return pieces of a frame that can wait for others; called while there is room, until it returns nothing."""
+        """Return the next low-priority frame, or b"" if there is none. Called while the transport has room."""
         return b""
 
     def send(self, *pieces: bytes) -> None:
-        """Send a frame, or the pieces of one, with all others of this turn of the loop."""
+        """Queue a frame, or its pieces, to be written with all other frames of this pass of the loop."""
         self._outgoing += pieces
         if not self._flushes:
             self._flushes = True
             self._loop.call_soon(self.flush)
 
     def flush(self) -> None:
-        """Write what is to be sent."""
+        """Write the queued frames."""
         self._flushes = False
         transport = self._transport
         if transport is None or self.lost:
@@ -63,21 +63,21 @@ class WorkerLine(asyncio.BufferedProtocol):
                 sockets.write_parts(transport, self._fd, outgoing, size_bytes)
         if not self._writing_paused and (more := self.more_to_send()):
             transport.write(more)
-            self.send()  # the next piece in the next turn: short messages pass in between
+            self.send()  # continue in the next pass, so that short messages can go in between
 
-    def end(self) -> None:
-        """Send what is left, then hang up."""
+    def close(self) -> None:
+        """Write the queued frames, then close the link."""
         self.flush()
         if self._transport is not None:
             self._transport.close()
 
-    def cut(self) -> None:
-        """Hang up at once."""
+    def abort(self) -> None:
+        """Close the link without writing the queued frames."""
         if self._transport is not None:
             self._transport.abort()
 
-    def read(self, wanted: bool) -> None:
-        """Read from the other end, or let it wait."""
+    def set_reading(self, wanted: bool) -> None:
+        """Resume reading if `wanted` is true, or else pause it."""
         transport = self._transport
         if transport is None or self.lost or wanted is not self._reading_paused or transport.is_closing():
             return
@@ -87,7 +87,7 @@ class WorkerLine(asyncio.BufferedProtocol):
         else:
             transport.pause_reading()
 
-    # What the transport calls.
+    # Called by the transport.
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
@@ -105,7 +105,7 @@ class WorkerLine(asyncio.BufferedProtocol):
                 self.take_frame(kind, body)
         except Exception:
             log.exception("the line between node and worker is broken; please report it")
-            self.cut()
+            self.abort()
 
     def pause_writing(self) -> None:
         self._writing_paused = True
@@ -118,4 +118,4 @@ class WorkerLine(asyncio.BufferedProtocol):
         if not self.lost:
             self.lost = True
             self._outgoing.clear()
-            self.line_lost()
+            self.link_lost()

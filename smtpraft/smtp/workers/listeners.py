@@ -1,9 +1,11 @@
-"""Listening sockets for several SMTP workers: one each, on the same address (SO_REUSEPORT).
+"""Listening sockets for several SMTP workers: one per worker, all on the same address (SO_REUSEPORT).
 
-The node binds them all before a worker starts and keeps them: ports below 1024 and errors are the node's business, and
-who comes while a worker starts waits in the kernel instead of being refused. SO_REUSEPORT would also let a second node
-of the same user take half of the clients unnoticed: so the address is bound once without it first. That fails where
-somebody listens; so they listen from the beginning, and not only when a worker is there: two nodes may start together.
+The node binds them before any worker starts, and keeps them open. It therefore needs the right to low ports and
+reports bind errors itself, and a client that connects while a worker restarts waits in the backlog.
+
+SO_REUSEPORT would also let a second node of the same user silently take half of the clients. To detect that, each
+address is first bound without it, which fails if another socket is listening there. For the same reason the sockets
+listen at once, before their workers run: two nodes may start at the same time.
 """
 
 from __future__ import annotations
@@ -17,18 +19,18 @@ from typing import Any, Final
 from smtpraft.config import parse_listener
 from smtpraft.smtp.server import BACKLOG
 
-BUSY_S: Final = 1.0  # the workers of a node that was killed a moment ago may not be gone yet
+BUSY_S: Final = 1.0  # the workers of a node that was just killed may still hold the address
 _BUSY_STEP_S: Final = 0.05
 
 Listeners = list[tuple[str, socket.socket]]
-"""Names, as metrics have them, and sockets."""
+"""One worker's listening sockets, each with its name for metrics."""
 
 
 async def open_listeners(addresses: Sequence[str], workers: int) -> list[Listeners]:
-    """Return sockets that listen, for each worker, in the order of `addresses`; a worker accepts from its own.
+    """Return the listening sockets of each worker, in the order of `addresses`.
 
     Raises:
-        OSError: an address cannot be bound; none is then.
+        OSError: an address cannot be bound. No socket stays open.
     """
     loop = asyncio.get_running_loop()
     found: list[Listeners] = [[] for _ in range(workers)]
@@ -50,14 +52,14 @@ async def open_listeners(addresses: Sequence[str], workers: int) -> list[Listene
 
 
 def close_listeners(listeners: Sequence[Listeners]) -> None:
-    """Close them all, here."""
+    """Close this process's copies of all the sockets."""
     for each in listeners:
         for _, listening in each:
             listening.close()
 
 
 async def _reserve(family: int, protocol: int, name: Any) -> Any:
-    """Return the address, with the port that it got, once it is certain that nobody else listens there."""
+    """Verify that no other socket listens on the address. Return the address with its assigned port."""
     loop = asyncio.get_running_loop()
     deadline = loop.time() + BUSY_S
     while True:

@@ -1,10 +1,10 @@
-"""What a worker asks its node: who may log in, whom mail is for. The node knows; a worker keeps nothing of it.
+"""Lookups that a worker makes in its node: logins and recipients. The worker caches none of the results.
 
-`NodePeople` is what a worker's sessions ask, `Answering` what answers at the node's end of the line.
+`NodePeople` is the client, which a worker's sessions call. `Responder` is the server, in the node.
 
-    ASK    number u64 | question       TOLD    number u64 | answer
+    REQUEST    number u64 | request       RESPONSE    number u64 | result
 
-A conversation (`logins.conversation`) lives in the node, under the number of its first question.
+A SASL exchange (`logins.conversation`) runs in the node, and is identified by the number of its first request.
 """
 
 from __future__ import annotations
@@ -16,15 +16,16 @@ from typing import Any, Final, Protocol
 import msgspec
 
 from smtpraft.logins.bans import network_of
-from smtpraft.logins.conversation import Conversation, LoginResult, Logins, Step
-from smtpraft.recipients.result import RecipientAnswer, Recipients
+from smtpraft.logins.conversation import Conversation, LoginResult, Step
+from smtpraft.recipients.result import RecipientAnswer
+from smtpraft.smtp.services import People as People
 from smtpraft.smtp.workers.frames import NUMBER, FrameKind, NodeState, encode, frame
 
 log = logging.getLogger("smtpraft.smtp.workers.questions")
 
 
-class Hear(msgspec.Struct, array_like=True, frozen=True, tag=1):
-    """What a client says to log in. The first of a conversation has its own number, and says how it is led."""
+class SaslResponse(msgspec.Struct, array_like=True, frozen=True, tag=1):
+    """A client's SASL response. The first request of an exchange also names the mechanism and the client."""
 
     conversation: int
     response: bytes | None
@@ -32,36 +33,36 @@ class Hear(msgspec.Struct, array_like=True, frozen=True, tag=1):
     client: str = ""
 
 
-class Leave(msgspec.Struct, array_like=True, frozen=True, tag=2):
-    """The client has left a conversation. There is no answer."""
+class SaslAbort(msgspec.Struct, array_like=True, frozen=True, tag=2):
+    """Ends a SASL exchange that the client has abandoned. This request has no response."""
 
     conversation: int
 
 
 class Find(msgspec.Struct, array_like=True, frozen=True, tag=3):
-    """`Recipients.find`."""
+    """A call of `Recipients.find`."""
 
     address: str
     sender: str
 
 
 class MaySendAs(msgspec.Struct, array_like=True, frozen=True, tag=4):
-    """`Recipients.may_send_as`."""
+    """A call of `Recipients.may_send_as`."""
 
     user: str
     address: str
 
 
 class IsValid(msgspec.Struct, array_like=True, frozen=True, tag=5):
-    """`Logins.is_valid`."""
+    """A call of `Logins.is_valid`."""
 
     user: str
     credential: bytes
 
 
-Question = Hear | Leave | Find | MaySendAs | IsValid
+Request = SaslResponse | SaslAbort | Find | MaySendAs | IsValid
 
-_decode_question: Final = msgspec.msgpack.Decoder(Question).decode
+_decode_request: Final = msgspec.msgpack.Decoder(Request).decode
 _decode_step: Final = msgspec.msgpack.Decoder(Step).decode
 _decode_found: Final = msgspec.msgpack.Decoder(RecipientAnswer).decode
 _decode_verdict: Final = msgspec.msgpack.Decoder(bool | None).decode
@@ -70,19 +71,8 @@ GONE_STEP: Final = Step(LoginResult.UNAVAILABLE)
 GONE_FOUND: Final = RecipientAnswer("451 4.3.0 Error: the address cannot be looked up, try again later")
 
 
-class People(msgspec.Struct, frozen=True):
-    """What a node knows, and its workers ask; as `SmtpServer` is told."""
-
-    logins: Logins | None = None
-    recipients: Recipients | None = None
-    is_banned: Callable[[str], bool] = lambda client: False
-
-
-NOBODY: Final = People()
-
-
-class Line(Protocol):
-    """What is needed of either end of the line."""
+class Sender(Protocol):
+    """The parts of a `WorkerLink` that both ends of the lookups use."""
 
     @property
     def lost(self) -> bool: ...
@@ -92,32 +82,32 @@ class Line(Protocol):
     def flush(self) -> None: ...
 
 
-class Answering:
-    """The node's end, for one worker."""
+class Responder:
+    """Answers the requests of one worker, in the node."""
 
-    def __init__(self, people: People, line: Line) -> None:
+    def __init__(self, people: People, link: Sender) -> None:
         self._people = people
-        self._line = line
+        self._link = link
         self._conversations: dict[int, Conversation] = {}
 
     def take(self, body: memoryview) -> None:
-        """Answer a question, now or later.
+        """Handle a REQUEST frame. The response is sent now or later.
 
         Raises:
-            ValueError: it is none.
+            ValueError: the body is not a valid request.
         """
         (number,) = NUMBER.unpack_from(body)
-        question = _decode_question(body[NUMBER.size :])
+        request = _decode_request(body[NUMBER.size :])
 
-        def answer(what: Any) -> None:
-            if not self._line.lost:
-                self._line.send(frame(FrameKind.TOLD, NUMBER.pack(number) + encode(what)))
-                self._line.flush()
+        def answer(result: Any) -> None:
+            if not self._link.lost:
+                self._link.send(frame(FrameKind.RESPONSE, NUMBER.pack(number) + encode(result)))
+                self._link.flush()
 
-        match question:
-            case Hear(conversation=of):
-                self._hear(of, question, answer)
-            case Leave(conversation=of):
+        match request:
+            case SaslResponse(conversation=of):
+                self._sasl_step(of, request, answer)
+            case SaslAbort(conversation=of):
                 if (conversation := self._conversations.pop(of, None)) is not None:
                     conversation.end()
             case Find(address=address, sender=sender):
@@ -139,31 +129,31 @@ class Answering:
                 else:
                     logins.is_valid(user, credential, answer)
 
-    def _hear(self, number: int, question: Hear, answer: Callable[[Step], None]) -> None:
+    def _sasl_step(self, number: int, request: SaslResponse, answer: Callable[[Step], None]) -> None:
         conversation = self._conversations.get(number)
         if conversation is None:
             logins = self._people.logins
-            if not question.mechanism or logins is None or question.mechanism not in logins.mechanisms:
+            if not request.mechanism or logins is None or request.mechanism not in logins.mechanisms:
                 answer(GONE_STEP)
                 return
-            conversation = self._conversations[number] = logins.converse(question.mechanism, question.client)
+            conversation = self._conversations[number] = logins.converse(request.mechanism, request.client)
 
-        def heard(step: Step) -> None:
+        def done(step: Step) -> None:
             if step.outcome is not LoginResult.CHALLENGE:
                 self._conversations.pop(number, None)
             answer(step)
 
-        conversation.hear(question.response, heard)
+        conversation.hear(request.response, done)
 
     def close(self) -> None:
-        """The worker is gone, and its clients with it."""
+        """End all SASL exchanges, because the worker has exited."""
         conversations, self._conversations = self._conversations, {}
         for conversation in conversations.values():
             conversation.end()
 
 
-class _Talk:
-    """A conversation, as a worker's session sees it."""
+class _RemoteConversation:
+    """A worker's proxy for a SASL exchange that runs in the node."""
 
     def __init__(self, people: NodePeople, mechanism: str, client: str) -> None:
         self._people = people
@@ -171,95 +161,95 @@ class _Talk:
         self._client = client
         self._number = 0
 
-    def hear(self, response: bytes | None, heard: Callable[[Step], None]) -> None:
+    def hear(self, response: bytes | None, done: Callable[[Step], None]) -> None:
         if self._number:
-            question = Hear(self._number, response)
+            request = SaslResponse(self._number, response)
         else:
             self._number = self._people.next_number
-            question = Hear(self._number, response, self._mechanism, self._client)
-        self._people.ask(question, _decode_step, heard, GONE_STEP)
+            request = SaslResponse(self._number, response, self._mechanism, self._client)
+        self._people.ask(request, _decode_step, done, GONE_STEP)
 
     def end(self) -> None:
         if self._number:
-            self._people.ask(Leave(self._number), _decode_step, None, GONE_STEP)
+            self._people.ask(SaslAbort(self._number), _decode_step, None, GONE_STEP)
 
 
 class NodePeople:
-    """The worker's end: `Logins` and `Recipients`, by way of the node."""
+    """Implements `Logins` and `Recipients` in a worker by sending requests to the node."""
 
-    def __init__(self, line: Line, state: Callable[[], NodeState]) -> None:
-        """`state` returns what the node told last."""
-        self._line = line
+    def __init__(self, link: Sender, state: Callable[[], NodeState]) -> None:
+        """`state` returns the latest state that the node has sent."""
+        self._link = link
         self._state = state
         self._last = 0
         self._waiting: dict[int, tuple[Callable[[Any], Any], Callable[[Any], None], Any]] = {}
 
     @property
     def mechanisms(self) -> tuple[str, ...]:
-        """See `Logins`."""
+        """The SASL mechanisms that the node offers now."""
         return self._state().mechanisms
 
     @property
     def is_needed(self) -> bool:
-        """See `Recipients`."""
+        """True if local recipients must be looked up."""
         return self._state().asks_recipients
 
     def is_banned(self, client: str) -> bool:
-        """True if nobody at this address may log in now."""
+        """True if logins from this IP address are banned."""
         banned = self._state().banned
         return bool(banned) and network_of(client) in banned
 
     @property
     def next_number(self) -> int:
-        """The number of the next question."""
+        """The number that the next request will get."""
         return self._last + 1
 
     def converse(self, mechanism: str, client: str) -> Conversation:
-        """See `Logins`."""
-        return _Talk(self, mechanism, client)
+        """Begin a SASL exchange. Nothing is sent before its first response."""
+        return _RemoteConversation(self, mechanism, client)
 
     def is_plain_mailbox(self, address: str) -> bool:
-        """See `Recipients`. Only the node knows."""
+        """Always False: a worker cannot tell without a request to the node."""
         return False
 
     def find(self, address: str, sender: str, found: Callable[[RecipientAnswer], None]) -> None:
-        """See `Recipients`."""
+        """Call `Recipients.find` in the node."""
         self.ask(Find(address, sender), _decode_found, found, GONE_FOUND)
 
     def may_send_as(self, user: str, address: str, found: Callable[[bool | None], None]) -> None:
-        """See `Recipients`."""
+        """Call `Recipients.may_send_as` in the node."""
         self.ask(MaySendAs(user, address), _decode_verdict, found, None)
 
     def is_valid(self, user: str, credential: bytes, found: Callable[[bool | None], None]) -> None:
-        """See `Logins`."""
+        """Call `Logins.is_valid` in the node."""
         self.ask(IsValid(user, credential), _decode_verdict, found, None)
 
     def ask(
-        self, question: Question, decode: Callable[[Any], Any], told: Callable[[Any], None] | None, gone: object
+        self, request: Request, decode: Callable[[Any], Any], done: Callable[[Any], None] | None, gone: object
     ) -> None:
-        """Ask the node; `told` hears the answer, or `gone` if the node is. None: there is no answer."""
-        if self._line.lost:
-            if told is not None:
-                told(gone)
+        """Send a request. Calls `done`, if given, with the result, or with `gone` if the link is lost."""
+        if self._link.lost:
+            if done is not None:
+                done(gone)
             return
         self._last = number = self._last + 1
-        if told is not None:
-            self._waiting[number] = (decode, told, gone)
-        self._line.send(frame(FrameKind.ASK, NUMBER.pack(number) + encode(question)))
-        self._line.flush()  # a client waits
+        if done is not None:
+            self._waiting[number] = (decode, done, gone)
+        self._link.send(frame(FrameKind.REQUEST, NUMBER.pack(number) + encode(request)))
+        self._link.flush()  # a client is waiting
 
     def take(self, body: memoryview) -> None:
-        """Take an answer.
+        """Handle a RESPONSE frame.
 
         Raises:
-            KeyError, ValueError: it is none.
+            KeyError, ValueError: the body is not a valid response to a pending request.
         """
         (number,) = NUMBER.unpack_from(body)
-        decode, told, _ = self._waiting.pop(number)
-        told(decode(body[NUMBER.size :]))
+        decode, done, _ = self._waiting.pop(number)
+        done(decode(body[NUMBER.size :]))
 
-    def line_lost(self) -> None:
-        """Nobody answers any more."""
+    def link_lost(self) -> None:
+        """Fail all pending requests, because the link to the node is lost."""
         waiting, self._waiting = self._waiting, {}
-        for _, told, gone in waiting.values():
-            told(gone)
+        for _, done, gone in waiting.values():
+            done(gone)

@@ -1,9 +1,10 @@
-"""An SMTP worker: a process that accepts, reads and answers SMTP, and has its node commit the messages.
+"""An SMTP worker: a process that runs SMTP sessions and sends their messages to its node to be committed.
 
-The server, the sessions and their rules are those of a node without workers (`server`, `handler`); `submit`, `ready`
-and `full` go through `NodeLine`. What a worker holds is never the only copy of anything that was promised: a `250` is
-said when the node has said so, and of a message that was handed over when the line was lost nothing is said (RFC 5321
-§4.2.5: a 4yz would promise that it is not delivered, and nobody knows). All others hear 421.
+It runs the same server, sessions and checks as a node without workers; only its `Services` go through `LinkToNode`. A
+worker sends a 250 only after the node has reported the commit, so it never holds the only copy of acknowledged mail.
+
+If the link is lost, a client whose message was already submitted gets no reply: the outcome is unknown, and a 4yz
+would promise that the message is not delivered (RFC 5321 §4.2.5). All other clients get a 421.
 """
 
 from __future__ import annotations
@@ -13,16 +14,15 @@ import logging
 import socket
 from collections import deque
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
 from smtpraft.config import SmtpSettings
 from smtpraft.errors import OutcomeUnknown, Stopped
-from smtpraft.smtp.host import AnySession
 from smtpraft.smtp.server import SmtpServer
+from smtpraft.smtp.services import People, Services
 from smtpraft.smtp.signing import SignerOf, without_keys
-from smtpraft.smtp.state import Client
 from smtpraft.smtp.workers.connection_counts import ConnectionCounts
 from smtpraft.smtp.workers.frames import (
     HEAD,
@@ -31,9 +31,9 @@ from smtpraft.smtp.workers.frames import (
     PART_BYTES,
     Begin,
     CommitOutcome,
+    Configuration,
     FrameError,
     FrameKind,
-    Given,
     NodeState,
     decode_answers,
     decode_drain,
@@ -42,9 +42,9 @@ from smtpraft.smtp.workers.frames import (
     encode,
     error_of,
     frame,
-    report_of,
+    report_frame,
 )
-from smtpraft.smtp.workers.link import WorkerLine
+from smtpraft.smtp.workers.link import WorkerLink
 from smtpraft.smtp.workers.rpc import NodePeople
 from smtpraft.spool.client import Submission, encode_message
 from smtpraft.spool.types import MessageId
@@ -52,11 +52,11 @@ from smtpraft.spool.types import MessageId
 log = logging.getLogger("smtpraft.smtp.worker")
 
 REPORT_S: Final = 0.25
-GOODBYE_S: Final = 1.0  # for sessions to hear 421 when the node is gone
+GOODBYE_S: Final = 1.0  # for sending 421 to the clients after the link to the node is lost
 
 
-class NodeLine(WorkerLine):
-    """The line to the node, as the sessions' handler sees it."""
+class LinkToNode(WorkerLink):
+    """A worker's end of the link: submits messages to the node, and tracks the node's state."""
 
     def __init__(
         self,
@@ -64,7 +64,7 @@ class NodeLine(WorkerLine):
         state: NodeState,
         *,
         on_state: Callable[[NodeState], None],
-        on_settings: Callable[[Given], None],
+        on_settings: Callable[[Configuration], None],
         on_drain: Callable[[float], None],
         on_lost: Callable[[], None],
     ) -> None:
@@ -80,7 +80,7 @@ class NodeLine(WorkerLine):
         self._long: deque[bytes] = deque()
 
     def submit(self, mail: Submission) -> None:
-        """`SubmitMail`, through the node."""
+        """Send a message to the node. `mail.done` is called with the result."""
         if self.lost:
             mail.done(None, Stopped("the node is gone"))
             return
@@ -95,7 +95,7 @@ class NodeLine(WorkerLine):
         if command is not None:
             self.send(HEAD.pack(1 + len(head) + len(command), FrameKind.SUBMIT) + head, command)
             if len(self._waiting) == 1:
-                self.flush()  # nobody else's is likely to come in this turn
+                self.flush()  # no other message is likely to follow in this pass of the loop
             return
         self._long.append(frame(FrameKind.LONG, head + encode(mail.envelope)))
         own = NUMBER.pack(number)
@@ -111,7 +111,7 @@ class NodeLine(WorkerLine):
         return self.state.ready
 
     def full(self) -> bool:
-        """True if the disk has too little room for a message."""
+        """True if the disk has too little space for a message."""
         return self.state.full
 
     def takes_dsn(self) -> bool:
@@ -133,7 +133,7 @@ class NodeLine(WorkerLine):
                         mail.done(MessageId(text), None)
                     else:
                         mail.done(None, error_of(outcome, text))
-            case FrameKind.TOLD:
+            case FrameKind.RESPONSE:
                 self.people.take(body)
             case FrameKind.STATE:
                 self.state = decode_state(body)
@@ -145,64 +145,40 @@ class NodeLine(WorkerLine):
             case _:
                 raise FrameError(f"a frame of kind {kind} from the node")
 
-    def line_lost(self) -> None:
+    def link_lost(self) -> None:
         waiting, self._waiting = self._waiting, {}
         self._long.clear()
-        self.people.line_lost()
+        self.people.link_lost()
         for mail in waiting.values():
-            mail.done(None, OutcomeUnknown("the line to the node was lost"))
+            mail.done(None, OutcomeUnknown("the link to the node was lost"))
         self._on_lost()
 
 
-class WorkerServer(SmtpServer):
-    """The server of one worker: its limits on connections hold over all of them."""
-
-    def __init__(self, settings: SmtpSettings, connection_counts: ConnectionCounts, **rest: Any) -> None:
-        self._connection_counts = connection_counts
-        super().__init__(settings, **rest)
-
-    def admit(self, session: AnySession, peer: Any) -> Client | str:
-        admitted = super().admit(session, peer)
-        if not isinstance(admitted, str):
-            self._connection_counts.come(self._sessions[session])
-        return admitted
-
-    def forget(self, session: AnySession) -> None:
-        self._connection_counts.go(self._sessions[session])
-        super().forget(session)
-
-    def _connections(self) -> int:
-        return self._connection_counts.total()
-
-    def _connections_of(self, client: int) -> int:
-        return self._connection_counts.of(client)
-
-
 def share(settings: SmtpSettings, workers: int) -> SmtpSettings:
-    """Return the settings of one worker: its part of the memory, but enough for the largest message."""
+    """Return the settings for one worker: its share of the memory budget, but at least the largest message."""
     memory_bytes = max(settings.max_inflight_bytes // workers, settings.max_message_bytes)
     return msgspec.structs.replace(settings, max_inflight_bytes=memory_bytes)
 
 
 class Worker:
-    """The life of a worker: begun by its node, ended by it, or by its end."""
+    """The main task of a worker process."""
 
     def __init__(
         self,
         begin: Begin,
-        line: socket.socket,
+        link: socket.socket,
         on_state: Callable[[NodeState], None],
         signer_of: SignerOf = without_keys,
     ) -> None:
-        """`on_state` hears of every change of the node's state."""
+        """`on_state` is called whenever the node's state changes."""
         self._begin = begin
-        self._socket = line
+        self._socket = link
         self._on_state = on_state
         self._signer_of = signer_of
         self._drain_s: asyncio.Future[float]
 
     async def run(self) -> None:
-        """Serve until the node wants no more, or is gone.
+        """Serve clients until the node sends DRAIN or the link is lost.
 
         Raises:
             OSError: a listener cannot be used.
@@ -210,7 +186,7 @@ class Worker:
         loop = asyncio.get_running_loop()
         begin = self._begin
         self._drain_s = loop.create_future()
-        line = NodeLine(
+        link = LinkToNode(
             loop,
             begin.state,
             on_state=self._on_state,
@@ -219,41 +195,43 @@ class Worker:
             on_lost=self._lost,
         )
         listeners = [(name, socket.socket(fileno=fd)) for name, fd in begin.listeners]
-        self._server = server = WorkerServer(
-            share(begin.given.settings, begin.workers),
-            ConnectionCounts(begin.connection_counts, begin.workers, begin.connection_counts_key, begin.number),
-            submit=line.submit,
-            ready=line.ready,
-            full=line.full,
-            takes_dsn=line.takes_dsn,
+        people = People(link.people, link.people, link.people.is_banned)
+        self._server = server = SmtpServer(
+            share(begin.configuration.settings, begin.workers),
+            Services(
+                submit=link.submit,
+                ready=link.ready,
+                full=link.full,
+                takes_dsn=link.takes_dsn,
+                people=people,
+                signer_of=self._signer_of,
+            ),
+            keys=begin.configuration.keys,
+            certificates=begin.configuration.certificates,
             sockets=[listening for _, listening in listeners],
             names=[name for name, _ in listeners],
-            keys=begin.given.keys,
-            certificates=begin.given.certificates,
-            signer_of=self._signer_of,
-            logins=line.people,
-            recipients=line.people,
-            is_banned=line.people.is_banned,
+            counts=ConnectionCounts(begin.connection_counts, begin.workers, begin.connection_counts_key, begin.number),
         )
-        await loop.create_unix_connection(lambda: line, sock=self._socket)
+        await loop.create_unix_connection(lambda: link, sock=self._socket)
         await server.start()
-        line.send(frame(FrameKind.READY))
-        reports = loop.create_task(self._report(line), name="worker-reports")
+        link.send(frame(FrameKind.READY))
+        reports = loop.create_task(self._report(link), name="worker-reports")
         reports.add_done_callback(self._reports_ended)
         try:
             drain_s = await self._drain_s
-            if line.lost:
+            if link.lost:
                 log.warning("the node is gone: ending worker=%d", begin.number)
             await server.drain(drain_s)
         finally:
             reports.cancel()
             await server.close()
-            line.send(frame(FrameKind.REPORT, encode(report_of(server.statistics))))
-            line.end()
+            link.send(report_frame(server.statistics))
+            link.close()
         await asyncio.sleep(0)
 
-    def _configure(self, given: Given) -> None:
-        self._server.configure(share(given.settings, self._begin.workers), given.keys, given.certificates)
+    def _configure(self, configuration: Configuration) -> None:
+        settings = share(configuration.settings, self._begin.workers)
+        self._server.configure(settings, configuration.keys, configuration.certificates)
 
     def _end(self, drain_s: float) -> None:
         if not self._drain_s.done():
@@ -262,10 +240,10 @@ class Worker:
     def _lost(self) -> None:
         self._end(GOODBYE_S)
 
-    async def _report(self, line: NodeLine) -> None:
-        """Tell what is counted, at least to tell that this worker lives."""
+    async def _report(self, link: LinkToNode) -> None:
+        """Send the statistics periodically. They also serve as the worker's heartbeat."""
         while True:
-            line.send(frame(FrameKind.REPORT, encode(report_of(self._server.statistics))))
+            link.send(report_frame(self._server.statistics))
             await asyncio.sleep(REPORT_S)
 
     def _reports_ended(self, task: asyncio.Task[None]) -> None:

@@ -1,130 +1,77 @@
-"""What aiosmtpd's tests get for `aiosmtpd.smtp.SMTP`: a session of ours, with a server around it and their handler.
+"""The class that aiosmtpd's tests get as `aiosmtpd.smtp.SMTP`: our session and server, with the test's handler.
 
-Everything from the bytes of the client to the call of a hook, and from its reply to the client, is ours. What is done
-here instead of by a node: a message is given to the hook `handle_DATA`, as bytes (or, with `decode_data`, as text), in
-the place of the cluster; `handle_RCPT` is asked in the place of the relay policy. The fast engine has plain methods
-where aiosmtpd has hooks: RCPT's is run to its end at once, DATA's in a task, and what it replies is called back.
+The handler's hooks are called by `HookFilter`. The engine "aiosmtpd" installs that filter itself; for the default
+engine it is added as any other check would be. There is no cluster: a message that passes the hooks is committed.
 """
 
 from __future__ import annotations
 
 import asyncio
 import socket
-from collections.abc import Coroutine
 from functools import cache
 from typing import Any
 
-from smtpraft.config import ENGINE_AIOSMTPD, ENGINE_FAST, SmtpSettings
-from smtpraft.smtp.fast import CommandSession, FastSession
-from smtpraft.smtp.handler import MailHandler
-from smtpraft.smtp.host import AnySession
-from smtpraft.smtp.rules import SessionRules, methods_of
-from smtpraft.smtp.server import SmtpServer
-from smtpraft.smtp.session import SmtpSession
-from smtpraft.smtp.state import Client, Transaction
+from aiosmtpd.smtp import Envelope
+
+from smtpraft.config import ENGINE_AIOSMTPD, SmtpSettings
+from smtpraft.smtp import Services, SmtpServer, checks
+from smtpraft.smtp.admission import OpenSession
+from smtpraft.smtp.fastpath import Front, FrontProtocol
+from smtpraft.smtp.hooks import HookFilter
+from smtpraft.smtp.session import SessionProtocol, command_methods
+from smtpraft.spool.types import MessageId
 
 SIZE_BYTES_MAX = 2**25  # aiosmtpd: DATA_SIZE_DEFAULT
-LOOK_EVERY_S = 0.05
+SWEEP_S = 0.05
 SERVERS: list[Server] = []
-"""Of the controller that runs; one for each session."""
+"""The servers of the running controller, one per session."""
 
 
-def nobody_submits(*arguments: object, **more: object) -> None:
-    raise AssertionError("the hooks take what is accepted")
+class Decoding:
+    """Gives a handler the content as text, as aiosmtpd's `decode_data` does."""
 
+    def __init__(self, handler: Any) -> None:
+        self._handler = handler
 
-class Hooks(MailHandler):
-    """Their handler, asked as the engines ask ours."""
+    def __getattr__(self, name: str) -> Any:
+        hook = getattr(self._handler, name)
+        if name != "handle_DATA":
+            return hook
 
-    def __init__(self, server: SmtpServer, handler: Any, *, decode_data: bool) -> None:
-        super().__init__(
-            server.settings,
-            policy=server._policy,
-            submit=nobody_submits,
-            ready=lambda: True,
-            full=lambda: False,
-            statistics=server.statistics,
-            clock=lambda: 0.0,
-            instance="",
-        )
-        self._theirs = handler
-        self._decode_data = decode_data
-        self._tasks: set[asyncio.Task[None]] = set()
-        self.hooks = {
-            name: getattr(handler, f"handle_{name}") for name in ("MAIL", "RCPT") if hasattr(handler, f"handle_{name}")
-        }
-        self.hooks["DATA"] = self._data
+        def with_text(server: object, session: object, envelope: Envelope) -> Any:
+            assert envelope.original_content is not None
+            envelope.content = envelope.original_content.decode("utf-8", "surrogateescape")
+            return hook(server, session, envelope)
 
-    def take_recipient(self, session: Client, envelope: Transaction, address: str) -> str:
-        hook = self.hooks.get("RCPT")
-        if hook is None:
-            return super().take_recipient(session, envelope, address)
-        reply = at_once(hook(None, session, envelope, address, []))
-        return "" if reply.startswith("2") else reply
-
-    def commit(self, server: Any, session: Client, envelope: Transaction) -> None:
-        async def ask() -> None:
-            try:
-                reply = await self._data(server, session, envelope)
-            except Exception:
-                reply = "451 4.3.0 Error: internal error, try again later"
-            server.answer_message(envelope, reply)
-
-        task = server.loop.create_task(ask())
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-
-    async def _data(self, server: Any, session: Client, envelope: Transaction) -> str:
-        content = envelope.original_content = b"".join(envelope.content_blocks)
-        envelope.content = content.decode("utf-8", "surrogateescape") if self._decode_data else content
-        hook = getattr(self._theirs, "handle_DATA", None)
-        return "250 2.0.0 Ok" if hook is None else await hook(server, session, envelope)
-
-
-def at_once(hook: Coroutine[Any, Any, str]) -> str:
-    """Return what a hook replies that waits for nothing."""
-    try:
-        hook.send(None)
-    except StopIteration as done:
-        return str(done.value)
-    raise AssertionError("the fast engine does not wait for a recipient")
+        return with_text
 
 
 class Server(SmtpServer):
-    """Our server around one session; it listens nowhere."""
+    """A server without listeners, for one session."""
 
-    def __init__(self, settings: SmtpSettings, handler: Any, *, decode_data: bool) -> None:
-        super().__init__(settings, submit=nobody_submits, ready=lambda: True)
-        self.handler = theirs = Hooks(self, handler, decode_data=decode_data)
-        self.hooks = theirs.hooks
+    def __init__(self, settings: SmtpSettings, handler: Any) -> None:
+        services = Services(submit=lambda mail: mail.done(MessageId("ID"), None), ready=lambda: True, hooks=handler)
+        super().__init__(settings, services)
 
     def abandon(self) -> None:
-        """End what is open."""
-        for session in list(self._sessions):
+        """End the open sessions."""
+        for session in list(self.host.admission.sessions):
             session.abandon()
 
-    def look_after(self, session: AnySession) -> None:
-        """Do for this session what the server's sweep does for all."""
-        if session in self._sessions:
+    def sweep(self, session: OpenSession) -> None:
+        """Check the session's time limits periodically, as a started server does."""
+        if session in self.host.admission.sessions:
             session.check_time(session.loop.time(), False)
-            session.loop.call_later(LOOK_EVERY_S, self.look_after, session)
-
-
-def _settings(engine: str, size_limit: int | None, hostname: str | None, timeout_s: float) -> SmtpSettings:
-    return SmtpSettings(
-        listen=[],
-        hostname=hostname or socket.getfqdn(),
-        engine=engine,
-        max_message_bytes=SIZE_BYTES_MAX if size_limit is None else size_limit,
-        command_timeout_s=timeout_s,
-    )
+            session.loop.call_later(SWEEP_S, self.sweep, session)
 
 
 @cache
 def engine_class(engine: str) -> type:
-    """Return the class that stands in for aiosmtpd's, on one of our engines. It can be subclassed as theirs."""
-    parents: Any = {ENGINE_FAST: (CommandSession, FastSession), ENGINE_AIOSMTPD: (SmtpSession,)}[engine]
-    base: Any = parents[-1]
+    """Return the stand-in for aiosmtpd's `SMTP` under a value of `smtp.engine`. Tests can subclass it."""
+    has_front = engine != ENGINE_AIOSMTPD and Front is not None
+    base: Any = FrontProtocol if has_front else SessionProtocol
+    if engine != ENGINE_AIOSMTPD:
+        checks.FILTERS.append(HookFilter)
 
     class SMTP(base):  # type: ignore[misc]
         def __init__(
@@ -137,21 +84,26 @@ def engine_class(engine: str) -> type:
             hostname: str | None = None,
             timeout: float = 300.0,
             loop: asyncio.AbstractEventLoop | None = None,
-            **without: object,  # what neither engine has: AUTH, STARTTLS, limits by command
+            **ignored: object,  # aiosmtpd's options for AUTH, STARTTLS and limits per command
         ) -> None:
-            settings = _settings(engine, data_size_limit, hostname, timeout)
-            self.server = Server(settings, handler, decode_data=decode_data)
+            settings = SmtpSettings(
+                listen=[],
+                hostname=hostname or socket.getfqdn(),
+                engine=engine,
+                max_message_bytes=SIZE_BYTES_MAX if data_size_limit is None else data_size_limit,
+                command_timeout_s=timeout,
+            )
+            self.server = Server(settings, Decoding(handler) if decode_data else handler)
             SERVERS.append(self.server)
-            super().__init__(self.server, loop or asyncio.get_running_loop())
+            front = (self.server._front,) if has_front else ()
+            super().__init__(self.server.host, loop or asyncio.get_running_loop(), *front)
             self.event_handler = handler
 
         def __init_subclass__(cls) -> None:
-            cls._methods = methods_of(SessionRules, *parents, cls)
+            cls._methods = command_methods(cls)
 
         def connection_made(self, transport: asyncio.BaseTransport) -> None:
-            # The listener has no name here.
-            self.server.statistics.received_by_listener[self.listener] = 0
             super().connection_made(transport)
-            self.server.look_after(self)
+            self.server.sweep(self)
 
     return SMTP

@@ -52,4 +52,4 @@ async def start_room() -> AsyncIterator[StartRoom]:
     yield start
     for room in rooms:
         await room.close()
-        assert room.server.memory.used_bytes == 0
+        assert room.server.host.memory.used_bytes == 0

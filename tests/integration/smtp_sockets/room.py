@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Any, Protocol
 
 from smtpraft.config import SmtpSettings
-from smtpraft.smtp import SmtpServer
+from smtpraft.smtp import Services, SmtpServer, services
 from smtpraft.spool.client import Submission
 from smtpraft.spool.types import Envelope, MessageId
 from smtpraft.tls.certificates import Certificates
@@ -102,11 +102,8 @@ class Room:
         self._gate.set()
         self.server = SmtpServer(
             self.settings,
-            submit=self.submit,
-            ready=lambda: self.is_ready,
+            Services(submit=self.submit, ready=lambda: self.is_ready, people=services.People(people, people)),
             certificates=certificates,
-            logins=people,
-            recipients=people,
         )
 
     def shut_gate(self) -> None:

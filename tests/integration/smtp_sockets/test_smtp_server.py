@@ -102,7 +102,7 @@ async def test_ipv6(start_room: StartRoom) -> None:
     finally:
         listener.close()
     room6 = type(room)()
-    room6.server.settings = room6.settings = type(room.settings)(listen=["[::1]:0"], hostname="mx.test")
+    room6.server.host.settings = room6.settings = type(room.settings)(listen=["[::1]:0"], hostname="mx.test")
     await room6.server.start()
     try:
         client = await room6.connect()
@@ -119,7 +119,7 @@ async def test_two_listeners_and_a_failed_start(start_room: StartRoom) -> None:
     room = await start_room()
     port = room.server.addresses[0][1]
     other = type(room)()
-    other.server.settings = type(room.settings)(listen=["127.0.0.1:0", f"127.0.0.1:{port}"], hostname="mx.test")
+    other.server.host.settings = type(room.settings)(listen=["127.0.0.1:0", f"127.0.0.1:{port}"], hostname="mx.test")
     with pytest.raises(OSError):
         await other.server.start()
     await asyncio.sleep(0)
@@ -131,7 +131,10 @@ async def test_two_listeners_and_a_failed_start(start_room: StartRoom) -> None:
 
 async def test_the_250_waits_for_the_commit(start_room: StartRoom, monkeypatch: pytest.MonkeyPatch) -> None:
     clock = Clock()
-    for name in sys.modules.keys() & {"smtpraft.smtp.fast", "smtpraft.smtp.fastpath._front"}:  # these measure the wait
+    for name in sys.modules.keys() & {
+        "smtpraft.smtp.session",
+        "smtpraft.smtp.fastpath._front",
+    }:  # they time the wait
         monkeypatch.setattr(sys.modules[name], "monotonic", clock.time)
     room = await start_room()
     room.shut_gate()
@@ -201,7 +204,7 @@ async def test_a_client_may_vanish_at_any_stage(start_room: StartRoom, stage: st
         room.open_gate()
     await until(lambda: room.server.statistics.connections == 0)
     assert len(room.accepted) == (stage == "commit")
-    assert room.server.memory.used_bytes == 0
+    assert room.server.host.memory.used_bytes == 0
 
 
 # Time, on the server's own clock.
@@ -229,7 +232,7 @@ async def test_content_that_stalls_is_cut(start_room: StartRoom, clock: Clock) -
     client = await room.connect()
     await client.begin_data()
     await client.say(b"x: y\r\n")
-    await until(lambda: room.server.memory.used_bytes, "the content is there")
+    await until(lambda: room.server.host.memory.used_bytes, "the content is there")
     await turns()
     clock.skip(181.0)
     assert (await client.hear_all()).startswith(b"421 4.4.2 ")
@@ -249,7 +252,9 @@ async def test_a_client_that_never_reads_is_cut(start_room: StartRoom, clock: Cl
             await client.say(content * 20)
 
     talking = asyncio.create_task(talk_on())
-    await until(lambda: any(session._writing_paused for session in room.server._sessions), "the kernel is full")
+    await until(
+        lambda: any(session._writing_paused for session in room.server.host.admission.sessions), "the kernel is full"
+    )
     await clock.skip_until(lambda: room.server.statistics.connections == 0, 30.0)
     assert room.accepted  # it was not cut for what it said
     talking.cancel()
@@ -387,19 +392,19 @@ async def test_a_large_message_uses_its_own_size_of_memory(start_room: StartRoom
     await client.begin_data()
     for _ in range(size // len(block)):
         await client.say(block)
-        assert room.server.memory.used_bytes <= size
-    await until(lambda: room.server.memory.used_bytes > size * 0.99)
+        assert room.server.host.memory.used_bytes <= size
+    await until(lambda: room.server.host.memory.used_bytes > size * 0.99)
     assert await client.ask(b".") == 250
-    assert room.server.memory.used_bytes == 0
+    assert room.server.host.memory.used_bytes == 0
     assert room.server.statistics.bytes_received == size // len(block) * len(block)
     assert room.contents()[0] == block * (size // len(block))
 
     assert await client.ask(b"MAIL FROM:<a@b>", b"RCPT TO:<c@d>", b"DATA") == 354
     for _ in range(size // len(block) + 20):
         await client.say(block)
-        assert room.server.memory.used_bytes <= size
+        assert room.server.host.memory.used_bytes <= size
     assert await client.ask(b".") == 552
-    assert room.server.memory.used_bytes == 0
+    assert room.server.host.memory.used_bytes == 0
 
 
 async def test_log_lines_tell_the_story_and_keep_the_secrets(

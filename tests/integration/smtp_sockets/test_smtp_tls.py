@@ -42,7 +42,7 @@ def shop(tmp_path: Path) -> Shop:
 @pytest.fixture(params=[*ENGINES, *([PLAIN] if COMPILED else [])])
 def engine(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
     if request.param == PLAIN:
-        monkeypatch.setattr(server, "FastSession", plain_modules()["fast"].FastSession)
+        monkeypatch.setattr(server, "SessionProtocol", plain_modules()["session"].SessionProtocol)
         return "fast"
     return str(request.param)
 
@@ -248,13 +248,13 @@ async def test_no_step_of_a_handshake_runs_on_the_loop(start_room: StartRoom, sh
             threads.append(threading.current_thread())
             super().do_handshake()
 
-    assert room.server._tls is not None
-    room.server._tls._context.sslobject_class = Watched
+    assert room.server.host.tls is not None
+    room.server.host.tls._context.sslobject_class = Watched
     context = shop.client()
     if kind == "TLS 1.2":
         context.maximum_version = ssl.TLSVersion.TLSv1_2
     elif kind == "a second hello":
-        room.server._tls._context.set_ecdh_curve("secp521r1")
+        room.server.host.tls._context.set_ecdh_curve("secp521r1")
     incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
     tls = context.wrap_bio(incoming, outgoing, server_hostname=NAME)
     client = await room.connect()
@@ -276,7 +276,7 @@ async def test_no_step_of_a_handshake_runs_on_the_loop(start_room: StartRoom, sh
 
 async def test_mail_over_tls_is_whole_when_every_step_uses_up_the_pass(room: Room, shop: Shop) -> None:
     ticks = itertools.count()
-    room.server.turns.start(asyncio.get_running_loop(), lambda: next(ticks) * PASS_S)
+    room.server.host.turns.start(asyncio.get_running_loop(), lambda: next(ticks) * PASS_S)
     client = await room.connect()
     await client.greet()
     await client.say(b"NOOP\r\nSTARTTLS\r\nEHLO evil.example\r\n")

@@ -47,16 +47,16 @@ LANE: Final = (
     Bug(
         "a client that hangs up has ended its letter",
         _FRONT,
-        '        if self._stage != IDLE:\n            self._leave_to_rules(b"")\n        return',
+        '        if self._stage != IDLE:\n            self._fall_back(b"")\n        return',
         "        if self._stage == CONTENT and self._text.size() and self._text.line:\n            self._hand_over()\n"
-        '        if self._stage != IDLE:\n            self._leave_to_rules(b"")\n        return',
+        '        if self._stage != IDLE:\n            self._fall_back(b"")\n        return',
         needs="mail",
     ),
     Bug(
         "a letter that the lane declines loses its content",
         _FRONT,
-        "        if not front._lane.propose(letter):\n",
-        "        text.drop()\n        if not front._lane.propose(letter):\n",
+        "        if not front._lane.propose(message):\n",
+        "        text.drop()\n        if not front._lane.propose(message):\n",
         needs="mail",
     ),
     Bug(
@@ -83,8 +83,8 @@ LANE: Final = (
     Bug(
         "delivery from the commit on skips the first octet of the body",
         _LETTERS,
-        "BodyPart(self._index << 12, self._body_offset, self._body_bytes)",
-        "BodyPart(self._index << 12, self._body_offset + 1, self._body_bytes - 1)",
+        "BodyPart(self._index << fmt.ORDINAL_BITS, self._body_offset, self._body_bytes)",
+        "BodyPart(self._index << fmt.ORDINAL_BITS, self._body_offset + 1, self._body_bytes - 1)",
         needs="mail",
     ),
     # The lane.

@@ -1,4 +1,4 @@
-"""Each test of a conversation runs once on each engine, each test of the scanners on each half."""
+"""Fixtures that run a session test on every variant of the session, and a scanner test on both implementations."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ NO_FRONT = f"{ENGINE_FAST}, without its front"
 
 @pytest.fixture(params=[*ENGINES, *([PLAIN] if COMPILED else []), *([NO_FRONT] if server.Front is not None else [])])
 def engine(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
-    """The engine that every `Peer` of the test talks to: each of them, and the compiled one in its parts."""
+    """Select the session for every `Peer` of the test: each engine, and the default one uncompiled and frontless."""
     name = str(request.param)
     if name in (PLAIN, NO_FRONT):
         monkeypatch.setattr(server, "Front", None)
@@ -29,14 +29,14 @@ def engine(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> s
         name = ENGINE_FAST
     if name == PLAIN:
         name = ENGINE_FAST
-        monkeypatch.setattr(server, "FastSession", plain_modules()["fast"].FastSession)
+        monkeypatch.setattr(server, "SessionProtocol", plain_modules()["session"].SessionProtocol)
     monkeypatch.setattr(Peer, "engine", name)
     return name
 
 
 @pytest.fixture(params=["_purescan", "_fastscan"], scope="session")
 def scan(request: pytest.FixtureRequest) -> ModuleType:
-    """Each half of the scanners."""
+    """Each implementation of the scanners."""
     name = f"smtpraft.smtp.scan.{request.param}"
     if find_spec(name) is None and os.environ.get("SMTPRAFT_REQUIRE_EXTENSIONS", "0") in ("", "0"):
         pytest.skip("the compiled half is not built")

@@ -1,4 +1,4 @@
-"""What the compiled session is made of, loaded beside it."""
+"""Loads the session's Python sources beside the compiled modules."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from types import ModuleType
 
 from smtpraft.smtp import server
 
-NAMES = ("memory", "protocol", "fast")
+NAMES = ("memory", "connection", "session")
 
 
 @cache

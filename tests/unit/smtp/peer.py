@@ -8,6 +8,7 @@ from typing import Any
 
 from smtpraft.config import SmtpSettings
 from smtpraft.dkim.keys import DkimKey
+from smtpraft.smtp import Services, services
 from smtpraft.smtp.policy import STRANGER
 from smtpraft.smtp.server import SmtpServer
 from smtpraft.smtp.signing import SignerOf, without_keys
@@ -74,6 +75,7 @@ class Peer:
         takes_dsn: bool = False,
         people: People | None = None,
         submission: bool = False,
+        hooks: object = None,
         **settings: Any,
     ) -> None:
         self.settings = SmtpSettings(hostname="mx.test", engine=self.engine, **settings)
@@ -84,16 +86,18 @@ class Peer:
         self.full = False
         self.server = SmtpServer(
             self.settings,
-            submit=self.submit,
-            ready=lambda: self.ready,
-            full=lambda: self.full,
-            clock=lambda: 0.0,
-            instance="t",
+            Services(
+                submit=self.submit,
+                ready=lambda: self.ready,
+                full=lambda: self.full,
+                clock=lambda: 0.0,
+                instance="t",
+                signer_of=signer_of,
+                takes_dsn=lambda: takes_dsn,
+                people=services.People(people, people),
+                hooks=hooks,
+            ),
             keys=keys,
-            signer_of=signer_of,
-            takes_dsn=lambda: takes_dsn,
-            logins=people,
-            recipients=people,
         )
         self.loop = asyncio.get_running_loop()
         self.transport = FakeTransport((host, 1025))
@@ -103,6 +107,7 @@ class Peer:
             self.session.session.needs_login = True
             self.session.session.tls = "TLSv1.3 some cipher"
             self.session.session.rights = STRANGER
+            self.session._chain = self.server.host.handler.chain_for(self.session.session)
 
     def submit(self, mail: Submission) -> None:
         assert mail.deadline_s == self.settings.commit_timeout_s + sum(map(len, mail.content)) // COMMIT_BYTES_PER_S
@@ -123,15 +128,12 @@ class Peer:
 
     def hear(self, data: bytes) -> None:
         """The transport has received `data`."""
-        if isinstance(self.session, asyncio.BufferedProtocol):
-            while data:
-                room = self.session.get_buffer(-1)
-                part = data[: len(room)]
-                room[: len(part)] = part
-                self.session.buffer_updated(len(part))
-                data = data[len(part) :]
-        else:
-            self.session.data_received(data)
+        while data:
+            room = self.session.get_buffer(-1)
+            part = data[: len(room)]
+            room[: len(part)] = part
+            self.session.buffer_updated(len(part))
+            data = data[len(part) :]
 
     async def settle(self) -> None:
         """Let the session go on until it waits for its client, or for the cluster."""
@@ -163,7 +165,7 @@ class Peer:
             await self.settle()
         self.session.connection_lost(None)
         assert self.server.statistics.connections == 0
-        assert self.server.memory.used_bytes == 0
+        assert self.server.host.memory.used_bytes == 0
 
     @property
     def output(self) -> bytes:

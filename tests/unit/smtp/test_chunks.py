@@ -88,7 +88,7 @@ async def test_a_message_that_is_too_large_is_refused_once_and_its_other_chunks_
     chunk = b"BDAT 1500\r\n" + b"x" * 1498 + b"\r\n"
     assert codes(await peer.say(chunk)) == [250]
     assert codes(await peer.say(chunk + chunk)) == [552, 503]
-    assert peer.server.memory.used_bytes == 0
+    assert peer.server.host.memory.used_bytes == 0
     assert codes(await peer.say(MAIL + RCPT + b"BDAT 3 LAST\r\na:b")) == [250, 250, 250]
     await peer.finish()
 
@@ -112,9 +112,9 @@ async def test_memory_is_given_back_where_a_message_is_not_finished() -> None:
     for end in (b"RSET\r\n", b"EHLO again\r\n", b"QUIT\r\n"):
         peer = await begun()
         await peer.say(b"BDAT 5\r\nabcde")
-        assert peer.server.memory.used_bytes > 0
+        assert peer.server.host.memory.used_bytes > 0
         await peer.say(end)
-        assert peer.server.memory.used_bytes == 0
+        assert peer.server.host.memory.used_bytes == 0
         await peer.finish()
     peer = await begun()
     await peer.say(b"BDAT 5\r\nabcde")

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import assume, example, given
 from hypothesis import strategies as st
 
-from smtpraft.smtp.rules import ERRORS_MAX
+from smtpraft.smtp.session import ERRORS_MAX
 
 from .peer import MAIL, RCPT, Peer, codes
 from .test_content import loose_reference
@@ -132,11 +132,11 @@ async def converse(
     peer = Peer(max_message_bytes=size_max_bytes, relay_networks=networks, local_domains=["d", "f"])
     for chunk in chunks:
         await peer.settle()
-        if peer.session._closing:
+        if peer.session.over:
             break
         peer.hear(chunk)
     await peer.settle()
-    if not peer.session._closing:
+    if not peer.session.over:
         peer.session.eof_received()
         await peer.settle()
     await peer.finish()

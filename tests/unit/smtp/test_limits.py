@@ -8,20 +8,20 @@ from typing import Any
 
 import pytest
 
-from smtpraft.smtp.memory import Loan
-from smtpraft.smtp.rules import (
-    ERRORS_MAX,
-    JUNK_COMMANDS_MAX,
-    OVERDUE_COMMIT_S,
-    RECIPIENTS_REFUSED_MAX,
-)
-from smtpraft.smtp.state import (
+from smtpraft.smtp.connection import (
     CONTENT_WAIT_S,
     DATA_BYTES_PER_S_MIN,
     DATA_GRACE_S,
     LINGER_S,
     MEMORY_WAIT_S,
     STRESS_TIMEOUT_S,
+)
+from smtpraft.smtp.memory import Loan
+from smtpraft.smtp.session import (
+    ERRORS_MAX,
+    JUNK_COMMANDS_MAX,
+    OVERDUE_COMMIT_S,
+    RECIPIENTS_REFUSED_MAX,
 )
 
 from .peer import MAIL, RCPT, Peer, codes
@@ -91,7 +91,7 @@ async def test_a_stranger_may_only_send_here() -> None:
 def others_hold(peer: Peer, size_bytes: int) -> Loan:
     """Memory that other sessions have."""
     loan = Loan()
-    assert peer.server.memory.try_take(loan, size_bytes)
+    assert peer.server.host.memory.try_take(loan, size_bytes)
     return loan
 
 
@@ -104,19 +104,19 @@ async def test_a_message_for_which_there_is_no_memory_is_refused() -> None:
     assert codes(peer.output)[-1] == 250
     await asyncio.sleep(2)
     assert peer.transport.writes[-1].startswith(b"452 4.3.1 ")
-    peer.server.memory.release(others)
+    peer.server.host.memory.release(others)
     assert codes(await peer.say(b"DATA\r\n")) == [354]  # the transaction is as it was
     finishing, more = others_hold(peer, 60_000), others_hold(peer, 60_000)
-    assert peer.server.memory.try_take(finishing, 120_000)  # that one may go beyond the budget
-    assert peer.server.memory.try_take(more, 40_000)
+    assert peer.server.host.memory.try_take(finishing, 120_000)  # that one may go beyond the budget
+    assert peer.server.host.memory.try_take(more, 40_000)
     peer.hear(b"x" * 185_000)  # begun, and there is no more
     await asyncio.sleep(CONTENT_WAIT_S - 1)
-    assert peer.server.memory.used_bytes > 280_000
+    assert peer.server.host.memory.used_bytes > 280_000
     await asyncio.sleep(2)
-    assert peer.server.memory.used_bytes == 280_000
+    assert peer.server.host.memory.used_bytes == 280_000
     assert (await peer.say(b"\r\n.\r\n")).startswith(b"452 4.3.1 ")
     for loan in (finishing, more):
-        peer.server.memory.release(loan)
+        peer.server.host.memory.release(loan)
     assert codes(await peer.say(MAIL + RCPT + b"DATA\r\n")) == [250, 250, 354]
     assert codes(await peer.say(b"x" * 185_000 + b"\r\n.\r\n")) == [250]
     await peer.finish()
@@ -131,7 +131,7 @@ async def test_a_session_without_memory_waits_and_does_not_read() -> None:
     assert codes(peer.output) == [220, 250, 250, 250]
     peer.hear(b"early content\r\n.\r\n")
     assert not peer.transport.is_reading()
-    peer.server.memory.release(others)
+    peer.server.host.memory.release(others)
     await peer.settle()
     assert codes(peer.output)[-2:] == [354, 250]
     assert peer.transport.is_reading()
@@ -145,14 +145,14 @@ async def test_a_large_message_that_stands_still_makes_room_for_others() -> None
     now = peer.loop.time()
     for second in range(10):
         peer.session.check_time(now + second, False)
-    assert peer.server.memory.used_bytes >= 5 << 20, "nobody needs it"
-    request = peer.server.memory.ask(Loan(), 5 << 20, lambda: None)
+    assert peer.server.host.memory.used_bytes >= 5 << 20, "nobody needs it"
+    request = peer.server.host.memory.request(Loan(), 5 << 20, lambda: None)
     for second in range(10, 20):
         peer.session.check_time(now + second, False)
-    assert peer.server.memory.used_bytes == 5 << 20
+    assert peer.server.host.memory.used_bytes == 5 << 20
     assert (await peer.say(b"\r\n.\r\n")).startswith(b"452 4.3.1 ")
     assert codes(await peer.say(MAIL + RCPT)) == [250, 250]
-    peer.server.memory.release(request[0])
+    peer.server.host.memory.release(request[0])
     await peer.finish()
 
 

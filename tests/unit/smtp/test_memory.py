@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
-
-import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -72,81 +69,62 @@ def test_what_has_begun_can_be_finished(sizes: list[int], random: object) -> Non
         step = min(4 * MIB, missing[loan] - loan.size_bytes) if loan.size_bytes else SMALL_BYTES
         if not budget.try_take(loan, step):
             waiting.add(loan)
-            budget.ask(loan, step, lambda loan=loan: waiting.remove(loan))  # type: ignore[misc]
+            budget.request(loan, step, lambda loan=loan: waiting.remove(loan))  # type: ignore[misc]
         assert budget.used_bytes <= (64 + 50) * MIB
     assert budget.used_bytes == 0
     assert not budget.is_short
 
 
-async def test_a_wait_ends_with_what_was_given_back() -> None:
+def test_a_request_is_granted_when_memory_is_released() -> None:
     budget = MemoryBudget(100)
-    other, loan = lent(budget, 100), Loan()
-    waiting = asyncio.create_task(budget.take(loan, 50, 60.0))
-    await asyncio.sleep(0)
+    other, loan, granted = lent(budget, 100), Loan(), []
+    budget.request(loan, 50, lambda: granted.append(loan))
     budget.release(other)
-    assert await waiting
+    assert granted == [loan]
     assert budget.used_bytes == loan.size_bytes == 50
 
 
-async def test_a_wait_in_vain_is_told_and_blocks_nobody() -> None:
+def test_a_large_request_blocks_no_small_one_and_can_be_withdrawn() -> None:
     budget = MemoryBudget(100)
-    lent(budget, 60)
-    large = asyncio.create_task(budget.take(Loan(), 90, 0.01))
-    await asyncio.sleep(0)
+    other, granted = lent(budget, 60), []
+    large = budget.request(Loan(), 90, lambda: granted.append("large"))
     assert budget.try_take(Loan(), 30)
-    assert not await large
-    assert budget.used_bytes == 90
-    assert not budget.is_short
+    budget.withdraw(large)
+    assert (budget.used_bytes, budget.is_short) == (90, False)
+    budget.release(other)
+    assert (budget.used_bytes, granted) == (30, [])
 
 
-async def test_messages_that_have_begun_come_first() -> None:
-    """Else each of many large messages would get its start and none its end."""
+def test_messages_that_have_begun_come_first() -> None:
+    """Otherwise many large messages would all begin, and none would finish."""
     budget = MemoryBudget(100)
     first, second, third = lent(budget, 30), lent(budget, 40), lent(budget, 30)
-    assert budget.try_take(first, 10)  # the one that may go beyond the budget
-    new = asyncio.create_task(budget.take(Loan(), 80, 60.0))
-    begun = asyncio.create_task(budget.take(second, 50, 60.0))
-    await asyncio.sleep(0)
+    assert budget.try_take(first, 10)  # the one that may exceed the budget
+    granted = []
+    budget.request(Loan(), 80, lambda: granted.append("new"))
+    budget.request(second, 50, lambda: granted.append("begun"))
     budget.release(first)
-    assert await begun
-    assert not new.done()
+    assert granted == ["begun"]
     budget.release(third)
-    assert await new
-
-
-async def test_a_cancelled_wait_leaves_nothing_behind() -> None:
-    for granted in (False, True):
-        budget = MemoryBudget(100)
-        other, loan = lent(budget, 100), Loan()
-        waiting = asyncio.create_task(budget.take(loan, 50, 60.0))
-        await asyncio.sleep(0)
-        if granted:
-            budget.release(other)  # and cancelled in the same turn
-        waiting.cancel()
-        with pytest.raises(asyncio.CancelledError):
-            await waiting
-        assert not budget.is_short
-        budget.release(loan)
-        budget.release(other)
-        assert budget.used_bytes == 0
+    assert granted == ["begun", "new"]
 
 
 async def test_who_holds_much_and_stands_still_gives_way_when_others_wait() -> None:
     budget = MemoryBudget(64 * MIB)
     idle, small = lent(budget, 40 * MIB), lent(budget, SMALL_BYTES)
     seconds = [float(second) for second in range(int(IDLE_S_MIN) + 2)]
-    assert not any(budget.gives_way(idle, now) for now in seconds), "nobody waits"
-    budget.ask(Loan(), 60 * MIB, lambda: None)
-    assert budget.gives_way(idle, seconds[-1])
-    assert not any(budget.gives_way(small, now) for now in seconds), "it holds next to nothing"
+    assert not any(budget.should_evict(idle, now) for now in seconds), "nobody waits"
+    budget.request(Loan(), 60 * MIB, lambda: None)
+    assert budget.should_evict(idle, seconds[-1])
+    assert not any(budget.should_evict(small, now) for now in seconds), "it holds next to nothing"
     assert budget.try_take(idle, 1)
-    assert not budget.gives_way(idle, seconds[-1]), "it has grown"
+    assert not budget.should_evict(idle, seconds[-1]), "it has grown"
 
 
 async def test_a_pause_of_the_server_itself_is_nobodys_fault() -> None:
     budget = MemoryBudget(64 * MIB)
     loan = lent(budget, 40 * MIB)
-    budget.ask(Loan(), 60 * MIB, lambda: None)
+    budget.request(Loan(), 60 * MIB, lambda: None)
     assert LOOKS_MIN > 2
-    assert not budget.gives_way(loan, 0.0)
-    assert not budget.gives_way(loan, 1000.0)
+    assert not budget.should_evict(loan, 0.0)
+    assert not budget.should_evict(loan, 1000.0)

@@ -276,7 +276,7 @@ async def test_a_client_that_leaves_undoes_nothing() -> None:
     assert peer.server.statistics.clients_gone == 1
     assert peer.server.statistics.messages_received == 1
     assert peer.server.statistics.connections == 0
-    assert peer.server.memory.used_bytes == 0
+    assert peer.server.host.memory.used_bytes == 0
 
 
 async def test_content_without_its_dot_is_never_handed_over() -> None:
@@ -290,7 +290,7 @@ async def test_content_without_its_dot_is_never_handed_over() -> None:
             peer.session.connection_lost(None)
         await peer.wait_committing()
         assert not peer.accepted
-        assert peer.server.memory.used_bytes == 0
+        assert peer.server.host.memory.used_bytes == 0
 
 
 async def test_a_client_that_closes_its_half_still_hears_the_answers() -> None:
@@ -317,13 +317,13 @@ async def test_without_a_majority_mail_is_refused_at_mail_but_not_at_the_dot() -
     await peer.finish()
 
 
-@pytest.mark.parametrize("decision", ["mail_refusal", "take_recipient", "commit"])
+@pytest.mark.parametrize("decision", ["mail_refusal", "relay_refusal", "add_recipient", "commit"])
 async def test_nothing_escapes_the_handler(decision: str, monkeypatch: pytest.MonkeyPatch) -> None:
     def broken(*arguments: object) -> str:
         raise ZeroDivisionError("a bug of ours")
 
     peer = Peer()
-    monkeypatch.setattr(peer.server.handler, decision, broken)
+    monkeypatch.setattr(peer.server.host.handler, decision, broken)
     output = await peer.say(b"EHLO c\r\n" + MAIL + RCPT + b"DATA\r\n")
     if decision == "commit":
         output = await peer.say(b"x: y\r\n\r\n.\r\n")
@@ -356,8 +356,8 @@ async def test_a_bug_in_a_command_is_a_451(monkeypatch: pytest.MonkeyPatch) -> N
     def broken(argument: str) -> None:
         raise ZeroDivisionError
 
-    monkeypatch.setattr("smtpraft.smtp.rules.parse_mail", broken)
     peer = Peer()
+    monkeypatch.setitem(peer.session.smtp_MAIL.__globals__, "parse_mail", broken)  # compiled or not
     assert codes(await peer.say(b"EHLO c\r\n" + MAIL + b"NOOP\r\n")) == [250, 451, 250]
     await peer.finish()
 

@@ -10,7 +10,7 @@ import pytest
 from smtpraft.config import SmtpSettings
 from smtpraft.errors import NotReplicated
 from smtpraft.node.signing import signer_of
-from smtpraft.smtp.rules import OVERDUE_COMMIT_S
+from smtpraft.smtp.session import OVERDUE_COMMIT_S
 from tests.unit.dkim.judges import made, verdicts
 from tests.waiting import until
 
@@ -130,7 +130,7 @@ async def test_a_client_that_leaves_while_its_message_is_signed_has_sent_it() ->
     peer.session.connection_lost(None)
     signer.go_on.set()
     await until(lambda: len(peer.accepted) == 1 and peer.server.statistics.connections == 0)
-    assert peer.server.memory.used_bytes == 0
+    assert peer.server.host.memory.used_bytes == 0
 
 
 async def test_the_time_for_the_commit_begins_after_the_signature(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -46,7 +46,7 @@ class Crowd:
     def __init__(self, book: SlowBook) -> None:
         self.book = book
         self.first = Peer(people=book, local_domains=["d"], max_connections_per_client=1000)
-        self.first.server.turns.start(self.first.loop, book.clock)
+        self.first.server.host.turns.start(self.first.loop, book.clock)
 
     async def join(self, count: int) -> list[Peer]:
         peers = []
@@ -76,7 +76,7 @@ class Crowd:
             await peer.settle()
             peer.session.connection_lost(None)
         assert self.first.server.statistics.connections == 0
-        assert self.first.server.memory.used_bytes == 0
+        assert self.first.server.host.memory.used_bytes == 0
 
 
 def recipients(name: object, count: int) -> bytes:

@@ -21,14 +21,12 @@ from smtpraft.smtp.workers.frames import (
     FrameError,
     FrameKind,
     FrameReader,
-    add_report,
     answer_of,
     decode_answers,
     decode_report,
     encode,
     error_of,
     frame,
-    report_of,
 )
 from smtpraft.spool import commands
 from smtpraft.spool.client import SpoolClient, encode_message
@@ -90,16 +88,16 @@ def test_reports_add_up() -> None:
     statistics.messages_rejected["data", 451] = 3
     statistics.ack_seconds.observe(0.01)
     statistics.bytes_received = 10
-    report = decode_report(encode(report_of(statistics)))
+    report = decode_report(encode(statistics.to_report()))
     total = SmtpStatistics()
-    add_report(total, report)
-    add_report(total, report, ended=True)
+    total.add(report)
+    total.add(report, ended=True)
     assert (total.connections, total.connections_by_listener["a"], total.bytes_received) == (2, 10, 20)
     assert total.messages_rejected == Counter({("data", 451): 6})
     assert (total.ack_seconds.count, total.ack_seconds.sum) == (2, 0.02)
     statistics.ack_seconds.counts.append(1)
     with pytest.raises(FrameError):
-        add_report(total, report_of(statistics))
+        decode_report(encode(statistics.to_report()))
 
 
 class Recorder:
@@ -170,7 +168,7 @@ def test_the_census_counts_every_client_at_least_as_often_as_it_is_there(arrival
     workers = [ConnectionCounts(node.fd, 4, node.key, number) for number in range(4)]
     os.close(node.fd)
     for worker, client in arrivals:
-        workers[worker].come(client)
+        workers[worker].add(client)
     there = Counter(client for _, client in arrivals)
     for each in (node, *workers):
         assert each.total() == len(arrivals)
@@ -180,7 +178,7 @@ def test_the_census_counts_every_client_at_least_as_often_as_it_is_there(arrival
     assert workers[0].total() == len(left)
     for worker, client in arrivals:
         if worker != 2:
-            workers[worker].go(client)
+            workers[worker].remove(client)
     assert [node.total(), *(node.of(client) for client in there)] == [0] * (1 + len(there))
 
 
@@ -188,7 +186,7 @@ def test_a_thousand_other_clients_do_not_take_a_clients_places() -> None:
     """At the default of max_connections, the chance that the count of one is off by one is about one in a hundred."""
     connection_counts = ConnectionCounts.create(1)
     for client in range(1000):
-        connection_counts.come(client)
+        connection_counts.add(client)
     assert max(connection_counts.of(client) for client in range(1000)) <= 10
     assert connection_counts.of(10**6) <= 10
     os.close(connection_counts.fd)

@@ -1,11 +1,12 @@
 from smtpraft.smtp.memory cimport Loan, MemoryBudget
 
 
-cdef class FastConnection:
+cdef class ClientConnection:
     cdef dict __dict__
     cdef public object loop
     cdef public str hostname
     cdef public str listener
+    cdef public object proxied
     cdef public object transport
     cdef public object session
     cdef public object envelope
@@ -22,21 +23,14 @@ cdef class FastConnection:
     cdef public object _content
     cdef public int _fd
     cdef public double _content_since
-    cdef public bint _busy
-    cdef public bint _handed_over
-    cdef public bint _handing_over
-    cdef public object _early_reply
-    cdef public double _dot_at
+    cdef public object _state
+    cdef public object _state_before_wait
     cdef public bint _reading_paused
     cdef public bint _writing_paused
     cdef public bint _eof
     cdef public bint _lost
-    cdef public bint _closing
-    cdef public bint _admitted
     cdef public Loan _loan
     cdef public object _request
-    cdef public object _hears
-    cdef public object _conversation
     cdef public object _request_timer
     cdef public double _command_s
     cdef public double _command_stressed_s
@@ -44,12 +38,18 @@ cdef class FastConnection:
     cdef public double _wait_max_s
     cdef public double _wait_max_stressed_s
 
-    cdef _run(self, Py_ssize_t received=*, object go_on=*, object answer=*)
+    cdef _greet(self)
+    cdef _run_commands(self)
+    cpdef _take_content(self, Py_ssize_t count)
+    cpdef _execute(self, bytes verb, object method, object argument)
+    cdef _cancel_pending(self)
+    cdef _enter(self, object state)
+    cdef bint _is_busy(self) except -1
+    cdef _suspend(self)
+    cdef _fail(self, object error)
+    cdef _run(self, object step=*, object argument=*)
     cdef _take_input(self, Py_ssize_t nbytes)
-    cdef _go_on(self)
-    cdef bint _gives_way(self, Py_ssize_t commands_done) except -1
-    cpdef _carry_out(self, bytes verb, object method, object argument)
-    cdef _take_content(self, Py_ssize_t count)
+    cdef bint _yields_turn(self, Py_ssize_t commands_done) except -1
     cdef _idle(self)
     cdef _pause_reading(self)
     cdef _resume_reading(self)

@@ -1,0 +1,81 @@
+"""The checks that every SMTP server runs. To add one, subclass `Filter` and list it in `FILTERS`."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Final
+
+from smtpraft.smtp.authors import AuthorCheck
+from smtpraft.smtp.command import MailArguments
+from smtpraft.smtp.filters import PASS, Filter, Verdict, after_lookup
+from smtpraft.smtp.grant import Grant
+from smtpraft.smtp.state import Client, Transaction
+from smtpraft.smtp.trace import count_received
+
+FULL: Final = "452 4.3.1 Error: insufficient system storage, try again later"  # RFC 5321 §4.2.3
+
+
+class HopLimit(Filter):
+    """Refuses a message with too many `Received:` lines, the sign of a mail loop (RFC 5321 §6.3)."""
+
+    def message(self, client: Client, envelope: Transaction) -> Verdict:
+        if count_received(envelope.content_blocks) > self.settings.max_received_headers:
+            return "554 5.4.6 Error: too many hops"
+        return PASS
+
+    def allows_fast_path(self, grant: Grant) -> bool:
+        grant.received_max = min(grant.received_max, self.settings.max_received_headers)
+        return True
+
+
+class DiskSpace(Filter):
+    """Defers a message if the disk has filled up since MAIL."""
+
+    def message(self, client: Client, envelope: Transaction) -> Verdict:
+        return FULL if self.services.full() else PASS
+
+    def allows_fast_path(self, grant: Grant) -> bool:
+        return True  # it proposes a message only while `Services.full` is false
+
+
+class LoginCheck(Filter):
+    """Ends the session of a user whose login was revoked. Checked again at the final dot, which may be hours later."""
+
+    def applies_to(self, client: Client) -> bool:
+        return client.user != ""
+
+    def mail(self, client: Client, envelope: Transaction, arguments: MailArguments) -> Verdict:
+        return self.message(client, envelope)
+
+    def message(self, client: Client, envelope: Transaction) -> Verdict:
+        logins = self.services.people.logins
+        assert logins is not None, "the client has logged in"
+        return after_lookup(partial(logins.is_valid, client.user, client.credential), self._verdict)
+
+    def _verdict(self, is_valid: bool | None) -> str:
+        if is_valid is None:
+            return f"421 4.3.2 {self.settings.hostname} Service shutting down"
+        return PASS if is_valid else f"421 4.7.0 {self.settings.hostname} Error: the login was revoked, log in again"
+
+
+class SenderCheck(Filter):
+    """Refuses a reverse-path that the authenticated user may not send as."""
+
+    def applies_to(self, client: Client) -> bool:
+        return client.user != ""
+
+    def mail(self, client: Client, envelope: Transaction, arguments: MailArguments) -> Verdict:
+        if not arguments.path.address:
+            return PASS
+        recipients = self.services.people.recipients
+        assert recipients is not None, "a server with logins can look up addresses"
+        return after_lookup(partial(recipients.may_send_as, client.user, arguments.path.address), self._verdict)
+
+    def _verdict(self, is_allowed: bool | None) -> str:
+        if is_allowed is None:
+            return "451 4.3.0 Error: the sender address cannot be looked up, try again later"
+        return PASS if is_allowed else "553 5.7.1 Error: this sender address belongs to somebody else"
+
+
+FILTERS: Final[list[type[Filter]]] = [HopLimit, DiskSpace, LoginCheck, SenderCheck, AuthorCheck]
+"""In the order in which they run."""

@@ -1,0 +1,197 @@
+"""The filter stage of an SMTP session: the interface of a check, and the code that runs checks.
+
+    connect ── EHLO ── MAIL ── RCPT ── final dot ──▶ Received: ──▶ DKIM signature ──▶ log ──▶ 250
+    connect    hello   mail    rcpt    message       (the methods of `Filter`)
+
+A check returns a verdict: `PASS`, or the 4yz or 5yz reply that refuses the command. It may also return an awaitable
+of a verdict. The checks of a stage run in order until one refuses. A check that raises, returns anything else, or
+exceeds the time limit causes a 451, so a faulty check neither admits mail nor makes the sender bounce it.
+
+Invariant: all checks end before `Transaction.handed_over` is set, so a refused message is never committed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import re
+from collections.abc import Awaitable, Callable, Sequence
+from inspect import isawaitable
+from typing import Any, Final, TypeVar
+
+from smtpraft.config import SmtpSettings
+from smtpraft.smtp.command import MailArguments
+from smtpraft.smtp.grant import Grant
+from smtpraft.smtp.services import Services
+from smtpraft.smtp.signing import Signing
+from smtpraft.smtp.state import Client, Transaction
+
+log = logging.getLogger(__name__)
+
+STAGE_S: Final = 30.0  # for all checks of one command; the session waits longer (`LOOKUP_S`, `OVERDUE_COMMIT_S`)
+
+PASS: Final = ""
+INTERNAL_ERROR: Final = "451 4.3.0 Error: internal error, try again later"
+TIMED_OUT: Final = "451 4.7.1 Error: a check did not finish in time, try again later"
+
+_REFUSAL: Final = re.compile(r"[45][0-9]{2} [ -~]{1,506}")  # one reply line (RFC 5321 §4.5.3.1.5)
+
+_T = TypeVar("_T")
+
+Verdict = str | Awaitable[str]
+Check = Callable[..., Verdict]
+
+
+class Filter:
+    """Base class of SMTP checks. A subclass overrides the stages that it needs, and is listed in `checks.FILTERS`.
+
+    One instance serves all sessions of a process. A reload creates a new one for new sessions.
+    """
+
+    def __init__(self, settings: SmtpSettings, services: Services, signing: Signing | None) -> None:
+        self.settings = settings
+        self.services = services
+        self.signing = signing
+
+    def applies_to(self, client: Client) -> bool:
+        """True if this filter checks the client. Called when the client connects, and again after its login."""
+        return True
+
+    def allows_fast_path(self, grant: Grant) -> bool:
+        """True if this filter passes everything within `grant`, which it may narrow first.
+
+        The fast path calls no filter. By default, a client to which a filter applies therefore does not use it.
+        """
+        return False
+
+    def connect(self, client: Client) -> Verdict:
+        """Check a new connection. A refusal replaces the greeting and closes the connection."""
+        return PASS
+
+    def hello(self, client: Client, name: str, is_extended: bool) -> Verdict:
+        """Check the name given in EHLO (`is_extended`) or HELO."""
+        return PASS
+
+    def mail(self, client: Client, envelope: Transaction, arguments: MailArguments) -> Verdict:
+        """Check MAIL, before the transaction begins."""
+        return PASS
+
+    def rcpt(self, client: Client, envelope: Transaction, address: str) -> Verdict:
+        """Check a recipient as the client wrote it, after the relay check and the lookup, before it is added."""
+        return PASS
+
+    def message(self, client: Client, envelope: Transaction) -> Verdict:
+        """Check a complete message. Its content is in `envelope.content_blocks`."""
+        return PASS
+
+
+class FilterChain:
+    """The checks that apply to a client, by stage, and the fast path's grant for that client, if it has one."""
+
+    __slots__ = ("connect", "grant", "hello", "mail", "message", "rcpt")
+
+    def __init__(self, filters: Sequence[Filter], grant: Grant | None) -> None:
+        def checks(stage: str) -> tuple[Check, ...]:
+            default = getattr(Filter, stage)
+            return tuple(getattr(each, stage) for each in filters if getattr(type(each), stage) is not default)
+
+        self.connect = checks("connect")
+        self.hello = checks("hello")
+        self.mail = checks("mail")
+        self.rcpt = checks("rcpt")
+        self.message = checks("message")
+        self.grant = grant if grant is not None and all(each.allows_fast_path(grant) for each in filters) else None
+
+
+def run_checks(checks: tuple[Check, ...], arguments: tuple[Any, ...]) -> str | PendingVerdict:
+    """Run the checks of one stage. Return the first refusal, `PASS`, or a `PendingVerdict` if a check must wait.
+
+    `arguments` are those of the stage's method in `Filter`; the client comes first.
+    """
+    for check in checks:
+        try:
+            verdict = check(*arguments)
+            if verdict is PASS:
+                continue
+            if isawaitable(verdict):
+                future = asyncio.ensure_future(verdict)
+                if not future.done():
+                    return PendingVerdict(checks[checks.index(check) :], arguments, future)
+                verdict = future.result()
+            if _validated(verdict):
+                return verdict
+        except (Exception, asyncio.CancelledError) as error:
+            return _failed(check, arguments[0], error)
+    return PASS
+
+
+class PendingVerdict:
+    """A stage whose current check is waiting. Runs the remaining checks, and enforces the stage's time limit."""
+
+    def __init__(self, checks: tuple[Check, ...], arguments: tuple[Any, ...], future: asyncio.Future[str]) -> None:
+        """`future` is the result of the first of `checks`."""
+        self._checks = checks
+        self._arguments = arguments
+        self._future = future
+        self._is_cancelled = False
+
+    def then(self, done: Callable[[str], None]) -> None:
+        """Call `done` with the stage's verdict: once, later, and not after `cancel`."""
+        self._done = done
+        self._timer = self._future.get_loop().call_later(STAGE_S, self._time_out)
+        self._future.add_done_callback(self._check_ended)
+
+    def cancel(self) -> None:
+        """Cancel the current check and skip the remaining ones."""
+        self._is_cancelled = True
+        self._timer.cancel()
+        self._future.cancel()
+
+    def _check_ended(self, future: asyncio.Future[str]) -> None:
+        if self._is_cancelled:
+            return
+        verdict: str | PendingVerdict
+        try:
+            verdict = _validated(future.result())
+        except (Exception, asyncio.CancelledError) as error:
+            verdict = _failed(self._checks[0], self._arguments[0], error)
+        verdict = verdict or run_checks(self._checks[1:], self._arguments)
+        if isinstance(verdict, PendingVerdict):
+            self._checks, self._future = verdict._checks, verdict._future
+            self._future.add_done_callback(self._check_ended)
+        else:
+            self._timer.cancel()
+            self._done(verdict)
+
+    def _time_out(self) -> None:
+        log.warning("check timed out check=%s client=%s", self._checks[0].__qualname__, self._arguments[0].client_host)
+        self.cancel()
+        self._done(TIMED_OUT)
+
+
+def after_lookup(start: Callable[[Callable[[_T], None]], None], verdict_of: Callable[[_T], str]) -> Verdict:
+    """Return the verdict on a lookup that reports by callback. `start` begins it; `verdict_of` gets its result."""
+    future: asyncio.Future[str] = asyncio.get_running_loop().create_future()
+
+    def answered(answer: _T) -> None:
+        if future.cancelled():
+            return
+        try:
+            future.set_result(verdict_of(answer))
+        except Exception as error:
+            future.set_exception(error)
+
+    start(answered)
+    return future
+
+
+def _validated(verdict: object) -> str:
+    """Return `verdict`, or raise ValueError if it is neither `PASS` nor a refusal that can be sent as one line."""
+    if not isinstance(verdict, str) or (verdict and not _REFUSAL.fullmatch(verdict)):
+        raise ValueError(f"not a verdict: {verdict!r:.100}")
+    return verdict
+
+
+def _failed(check: Check, client: Client, error: BaseException) -> str:
+    log.error("check failed check=%s client=%s", check.__qualname__, client.client_host, exc_info=error)
+    return INTERNAL_ERROR

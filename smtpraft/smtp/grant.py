@@ -1,0 +1,39 @@
+"""The permission that Python gives the compiled fast path to receive a client's mail.
+
+The fast path has no policy of its own. It answers a client only under a `Grant`, and passes everything outside the
+grant's terms to the Python session, which alone refuses.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Final
+
+DOMAINS_CACHED_MAX: Final = 1024
+
+DomainVerdict = bool | Callable[[str], bool]
+"""True if the session accepts all plain addresses of a domain unchanged, False if it must see each RCPT itself, or
+a function that answers this for one address. A plain address is ASCII, unquoted, and has no `%` or `!`."""
+
+
+@dataclass(slots=True)
+class Grant:
+    """The terms within which the session would accept a message. Shared by clients with equal rights and filters."""
+
+    size_bytes_max: int
+    recipients_max: int
+    may_commit: bool
+    """True if the fast path may propose the message itself. Otherwise it only reads it, and Python submits it."""
+    check_domain: Callable[[str], DomainVerdict]
+    received_max: int = 2**31 - 1
+    """The most `Received:` lines that a message may have."""
+    domains: dict[bytes, DomainVerdict] = field(default_factory=dict)
+    """The cached results of `check_domain`."""
+
+    def verdict_on(self, domain: bytes) -> DomainVerdict:
+        """Compute the verdict on a domain that is not in `domains`, and cache it there."""
+        if len(self.domains) >= DOMAINS_CACHED_MAX:
+            self.domains.clear()
+        verdict = self.domains[domain] = self.check_domain(domain.decode("ascii"))
+        return verdict

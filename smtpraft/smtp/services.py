@@ -1,0 +1,51 @@
+"""Everything that an SMTP server needs from its node, as one value."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from smtpraft.logins.conversation import Logins
+from smtpraft.recipients.result import Recipients
+from smtpraft.smtp.signing import SignerOf, without_keys
+from smtpraft.spool.client import Submission
+
+SubmitMail = Callable[[Submission], None]
+"""Hands a message to the cluster: `SpoolClient.submit`."""
+
+
+@dataclass(frozen=True, slots=True)
+class People:
+    """The node's lookups for logins and local addresses."""
+
+    logins: Logins | None = None
+    """Checks passwords. If None, AUTH is not offered."""
+    recipients: Recipients | None = None
+    """Looks up addresses in the local domains. If None, all of them are accepted."""
+    is_banned: Callable[[str], bool] = lambda client: False
+    """True if logins from this IP address are banned."""
+
+
+@dataclass(frozen=True, slots=True)
+class Services:
+    """The parts of a node that an SMTP server calls. They stay the same across reloads."""
+
+    submit: SubmitMail
+    ready: Callable[[], bool]
+    """True if a message could be committed now. Otherwise MAIL is answered with 451."""
+    full: Callable[[], bool] = lambda: False
+    """True if the disk has too little space for a message. MAIL and the final dot are then answered with 452."""
+    ready_cache_s: float = 0.0
+    """How long the fast path may rely on a favourable answer from `ready` and `full`."""
+    takes_dsn: Callable[[], bool] = lambda: False
+    """True if all nodes support delivery status notifications. Once true, it stays true."""
+    people: People = People()
+    signer_of: SignerOf = without_keys
+    """Builds the DKIM signer for a set of keys."""
+    clock: Callable[[], float] = time.time
+    """Wall-clock time, for `Received:` lines and signatures."""
+    instance: str = ""
+    """The prefix of the transaction ids in `Received:` lines; random if empty."""
+    hooks: object = None
+    """The aiosmtpd handler that `smtp.engine = "aiosmtpd"` calls; if None, `hooks.DefaultHooks`."""

@@ -1,0 +1,28 @@
+from smtpraft.smtp.connection cimport ClientConnection
+
+
+cdef class SmtpSession(ClientConnection):
+    cdef public object _chain
+    cdef public object _pending
+    cdef public object _conversation
+    cdef public object _early_reply
+    cdef public double _dot_at
+    cdef public int _errors
+    cdef public int _blank_lines
+    cdef public int _junk_commands
+    cdef public int _recipients_refused
+    cdef public int _failed_logins
+
+    cdef _greet(self)
+    cdef _run_commands(self)
+    cdef _run_command(self, bytes verb, object argument, Py_ssize_t line_bytes)
+    cpdef _execute(self, bytes verb, object method, object argument)
+    cdef _cancel_pending(self)
+    cpdef _begin_content(self, bint has_room)
+    cpdef _begin_chunk(self, bint has_room)
+    cpdef _take_content(self, Py_ssize_t count)
+    cdef _receive(self, object content, bytes data)
+    cdef _reserve_content(self, object content, bint complete)
+    cdef _continue_content(self, object content, bint complete)
+    cdef _submit(self, object envelope, str refusal)
+    cdef _answer_dot(self, object envelope, str reply)
