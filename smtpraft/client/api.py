@@ -108,7 +108,7 @@ class ApiClient:
     token: str = field(default="", repr=False)
     tls: Tls = Tls()
     note: str = ""
-    """Why reachable is no token although the local configuration names a token file."""
+    """Why there is no token although the local configuration names a token file."""
     token_named: bool = True
     """True if the user chose the token. A token from the configuration is not sent to Unix sockets, which need none."""
 

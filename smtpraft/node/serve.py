@@ -73,7 +73,7 @@ def serve(arguments: Namespace) -> int:
     )
     if not compiled_parts.complete(parts):
         log.warning(
-            "running without the compiled half of %s: correct, but slow; install a wheel for this platform",
+            "running without the compiled implementation of %s: correct, but slow; install a wheel for this platform",
             ", ".join(name for name, runs in parts.items() if not runs),
         )
     for warning in (*loaded.warnings, *warnings, *doubts(certificates, time.time())):

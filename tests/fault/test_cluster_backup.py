@@ -99,7 +99,7 @@ async def test_a_backup_begins_a_new_cluster_and_its_queue_is_delivered(director
         saved = json.loads(said)
         assert saved["voters"] == "node-1,node-2,node-3"
         code, _, complaint = await smtpraft("snapshot", "save", file, "--endpoints", endpoints)
-        assert (code, "there already" in complaint) == (1, True), complaint
+        assert (code, "exists already" in complaint) == (1, True), complaint
         assert sorted(os.listdir(directory)) == ["backup.snap", "old"]
         stage.kill(*old)
 

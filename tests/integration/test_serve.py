@@ -234,8 +234,8 @@ def test_pure_python_is_said_once_and_json_logs_are_json(tmp_path: Path) -> None
         until_blocking(lambda: " serving " in node.log.replace('"serving', " serving"))
         records = [json.loads(line) for line in node.log.splitlines()]
         warnings = [str(record) for record in records if record["level"] == "WARNING"]
-        (told,) = [warning for warning in warnings if "compiled half" in warning]
-        assert "the compiled half of log, core, scanner, session, writer" in told
+        (told,) = [warning for warning in warnings if "compiled implementation" in warning]
+        assert "the compiled implementation of log, core, scanner, session, writer" in told
         node.process.send_signal(signal.SIGINT)
         assert node.ended() == 0
 

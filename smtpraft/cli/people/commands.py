@@ -228,7 +228,7 @@ def _change(client: ApiClient, path: str, body: Json) -> Json:
 
 
 def _listed(client: ApiClient, path: str, kind: str, arguments: Namespace) -> tuple[list[Json], Exit]:
-    """Fetch all pages of a listing. The status is TEMPFAIL if there is no majority, so that the result may be stale."""
+    """Fetch all pages of a listing. Without a majority the result may be stale, and the status is TEMPFAIL."""
     found: list[Json] = []
     query = {"limit": str(PAGE)} | ({"match": arguments.text} if arguments.text else {})
     status = Exit.OK
