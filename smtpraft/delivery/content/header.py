@@ -15,8 +15,6 @@ from typing import Final
 
 from smtpraft.delivery.content.lines import LINE_BYTES_MAX, whole
 from smtpraft.mail.header import COLON, NAME, VALUE, block_count, end_of
-from smtpraft.mail.header import SECTION_BYTES_MAX as SECTION_BYTES_MAX
-from smtpraft.mail.header import SECTION_LINES_MAX as SECTION_LINES_MAX
 
 _FIELD_END: Final = COLON + VALUE + rb"(?:\n|\Z)"
 _DROPPED: Final = re.compile(
