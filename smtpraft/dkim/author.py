@@ -8,11 +8,10 @@ From: Jane <jane@example.org>, joe@example.net  example.org: the first author's
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
 from itertools import islice
 from typing import Final
 
-from smtpraft.mail.header import COLON, SECTION_LINES_MAX, VALUE, section_of, tokens
+from smtpraft.mail.header import COLON, SECTION_LINES_MAX, VALUE, tokens
 from smtpraft.mail.mailbox import canonical_domain
 
 FIELD_BYTES_MAX: Final = 4096  # limits `From:`, which is parsed on the event loop
@@ -47,8 +46,3 @@ def domain_of(value: str) -> str:
             text += word
     domain = _DOMAIN.match(text.rpartition("@")[2]) if "@" in text else None
     return canonical_domain(domain[1]) if domain else ""
-
-
-def header_of(blocks: Sequence[bytes]) -> tuple[bytes]:
-    """Return the header section of a message, for `smtp.authors`."""
-    return (section_of(blocks),)
