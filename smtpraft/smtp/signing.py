@@ -1,6 +1,6 @@
-"""Signing off the loop: a signature takes a millisecond, in which no heartbeat may wait.
+"""Runs DKIM signing on threads, because a signature takes a millisecond and heartbeats must not wait for it.
 
-The threads are there from the start, and do nothing else: that a name server is slow must not hold up mail.
+The threads are dedicated to signing, so that other blocking work, such as a slow name lookup, cannot delay mail.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ THREADS: Final = min(4, os.cpu_count() or 1)
 
 
 class MailSigner(Protocol):
-    """What signs: `dkim.signer.Signer`."""
+    """The interface of `dkim.signer.Signer`."""
 
     def concerns(self, blocks: Sequence[bytes]) -> bool:
         """True if there is a key for the author's domain."""
@@ -44,7 +44,7 @@ def without_keys(keys: Sequence[DkimKey]) -> MailSigner:
 
 
 class Signing:
-    """A signer and its threads, which end when nobody uses them any more."""
+    """A signer and its threads. The threads end when this object is released."""
 
     def __init__(self, signer: MailSigner, statistics: SmtpStatistics) -> None:
         self.concerns = signer.concerns
@@ -55,7 +55,7 @@ class Signing:
     def begin(
         self, content: Sequence[bytes], time_s: float, authors: tuple[str, ...], signed: Callable[[list[bytes]], None]
     ) -> None:
-        """Sign; `signed` is called on the loop with the message, which is as it was if that failed.
+        """Start signing. `signed` is called on the loop with the message, which is unsigned if signing failed.
 
         `content` is our trace line, and then the message. For `authors` see `MailSigner.signed`.
         """
@@ -65,7 +65,7 @@ class Signing:
             if work.cancelled():
                 signed(unsigned)
             elif (error := work.exception()) is not None:
-                # To refuse the message would refuse it for ever, if it is the message that cannot be signed.
+                # A refusal would repeat for ever if the message itself is the cause.
                 log.error("a message goes unsigned", exc_info=error)
                 self._statistics.signing_failures += 1
                 signed(unsigned)

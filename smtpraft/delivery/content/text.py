@@ -1,10 +1,10 @@
-"""The text of one message, in the form that a server takes.
+"""The text of one outgoing message, adapted to the extensions that a server offers.
 
-    any server              no Bcc and its like; no line over 998 octets
+    any server              no Bcc or similar fields; no line over 998 octets
     without SMTPUTF8        header fields in ASCII, if the client had declared them UTF-8
     without 8BITMIME too    parts in 7 bits
 
-Nearly all mail leaves as it came, and a few searches show that (`suits_all`). Delivery converts other mail in the
+Nearly all mail needs no change, which a few searches show (`suits_all`). Delivery converts other mail in the
 sandbox, once for all transactions of an attempt.
 """
 
@@ -25,7 +25,7 @@ _IN_PROCESS: Final = InProcess()
 
 
 class Form(NamedTuple):
-    """What follows DATA, short of dots, and what must be said of it in MAIL."""
+    """A message as it is sent, before dot-stuffing, with the facts that MAIL must declare."""
 
     blocks: Sequence[bytes]
     size_bytes: int
@@ -36,10 +36,10 @@ class Form(NamedTuple):
 
 
 def suits_all(content: Sequence[bytes]) -> bool:
-    """Return whether a message leaves as it came, whatever the server offers; False: ask the others here.
+    """True if a message can be sent unchanged to any server. False means that `MailText` must decide.
 
-    That is ASCII in one block, with lines of 998 octets at most, below our `Received:` a header that `header.mended`
-    leaves alone.
+    Such a message is ASCII, in one block, has no line over 998 octets, and begins with our `Received:` field and a
+    header that `header.mended` would not change.
     """
     if len(content) != 1:
         return False
@@ -50,7 +50,7 @@ def suits_all(content: Sequence[bytes]) -> bool:
     if found is None or found[1] is None:
         return False
     start, last = 0, len(message) - lines.LINE_BYTES_MAX
-    while start < last:  # one look at each thousand octets
+    while start < last:  # one search per thousand octets
         end = message.rfind(b"\n", start, start + _LINE_WITH_END_BYTES_MAX)
         if end < 0:
             return False
@@ -59,12 +59,12 @@ def suits_all(content: Sequence[bytes]) -> bool:
 
 
 class MailText:
-    """`blocks` is the message without the fields that nobody is to see: what a mailbox gets."""
+    """One outgoing message and its converted forms. `blocks` is the message without `Bcc:` and similar fields."""
 
     __slots__ = ("_as_it_is", "_forms", "_sandbox", "_smtputf8", "_suits_all", "_too_long", "blocks")
 
     def __init__(self, content: Sequence[bytes], smtputf8: bool = False, sandbox: Sandbox = _IN_PROCESS) -> None:
-        """`content` has lines ended by CRLF, in blocks cut anywhere. `smtputf8`: its client declared it so."""
+        """`content` has CRLF line ends, in blocks cut anywhere. `smtputf8` is True if the client declared SMTPUTF8."""
         self._smtputf8 = smtputf8
         self._sandbox = sandbox
         self._too_long = False
@@ -74,7 +74,7 @@ class MailText:
         self._forms: dict[mime.ContentLimits, Form] = {}
 
     def form(self, eight_bit: bool, smtputf8: bool) -> Form | None:
-        """Return the form for a server that offers 8BITMIME and SMTPUTF8, or not.
+        """Return the form for a server with or without 8BITMIME and SMTPUTF8.
 
         None if the message must be converted first: see `converted`.
         """
@@ -85,7 +85,7 @@ class MailText:
         return as_it_is if limits is None else self._forms.get(limits)
 
     async def converted(self, eight_bit: bool, smtputf8: bool) -> Form:
-        """Return the form for such a server, converting the message in the sandbox. Raises StepFailed."""
+        """Like `form`, but convert the message in the sandbox if needed. Raises StepFailed."""
         limits = self._limits(eight_bit, smtputf8)
         if limits is None:
             return self.as_it_is
@@ -93,7 +93,7 @@ class MailText:
 
     @property
     def as_it_is(self) -> Form:
-        """The form for who takes everything."""
+        """The unconverted form."""
         if self._as_it_is is None:
             self._as_it_is = _form(self.blocks, self._smtputf8)
             self._too_long = lines.any_long(self.blocks)
@@ -101,15 +101,15 @@ class MailText:
         return self._as_it_is
 
     def make_form(self, eight_bit: bool, smtputf8: bool) -> Form:
-        """Return the form for such a server, converting the message in this thread."""
+        """Like `form`, but convert the message in this thread if needed."""
         as_it_is = self.as_it_is
         limits = self._limits(eight_bit, smtputf8)
         return as_it_is if limits is None else self._keep(limits, conversion(limits, self.blocks))
 
     def _limits(self, eight_bit: bool, smtputf8: bool) -> mime.ContentLimits | None:
-        """Return what must be changed for such a server; None: nothing."""
+        """Return the limits to convert the message for, or None if the server takes it unchanged."""
         as_it_is = self.as_it_is
-        takes_eight_bit = eight_bit or smtputf8  # a server that offers SMTPUTF8 has to take both (RFC 6531 §3.1)
+        takes_eight_bit = eight_bit or smtputf8  # a server that offers SMTPUTF8 must accept 8 bits too (RFC 6531 §3.1)
         limits = mime.ContentLimits(
             eight_bit=as_it_is.eight_bit and not takes_eight_bit, utf8_header=as_it_is.utf8_header and not smtputf8
         )

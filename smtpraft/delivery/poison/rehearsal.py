@@ -1,7 +1,7 @@
 """The rehearsal: a sandbox step that runs the code which reads a message during delivery, and sends nothing.
 
-Add to it whatever new code of delivery reads a message's text or envelope in the node's own process. Conversions and
-notifications are missing here because they always run in the sandbox.
+New delivery code that reads a message's text or envelope in the node's own process belongs here too. Conversions and
+notifications are left out because they always run in the sandbox.
 """
 
 from __future__ import annotations

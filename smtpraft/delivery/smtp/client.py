@@ -1,12 +1,11 @@
-"""Messages over a session with an SMTP or LMTP server, kept for as many as it likes.
+"""Sends messages over one session with an SMTP or LMTP server.
 
-What it promises: the bytes that make the server take responsibility, the final dot, are handed to the kernel right
-after `may_send` has said yes, in one system call with at most the last piece of the text; what the kernel leaves behind
-of that piece leaves this process first, and then `may_send` is asked again. A process that was paused before that call
-asks again when it wakes (`laststep`). An address is written only if it can be nothing but an address; a bare CR, LF or
-NUL never leaves.
+The final dot makes the server responsible for a message. It is passed to the kernel right after `may_send` has returned
+True, in one system call with at most the last piece of the text. If the kernel takes only part of that piece, the rest
+is flushed first and `may_send` is checked again. A process that was paused before the system call checks again when it
+resumes (`laststep`). Addresses are validated before they are written, and a bare CR, LF or NUL is never sent.
 
-What it does not do: choose among servers (`servers`), decide what TLS must prove (`tls.demand`).
+`servers` chooses the server, and `tls.demand` decides what TLS must prove.
 
     [RSET] MAIL RCPT... DATA  ──▶          one write if the server offers PIPELINING (RFC 2920), else one by one
                               ◀── replies
@@ -52,12 +51,12 @@ log = logging.getLogger("smtpraft.delivery.smtp_client")
 
 RECIPIENTS_PER_TRANSACTION: Final = 100  # RFC 5321 §4.5.3.1.8: every server takes that many
 FINAL_DOT: Final = b".\r\n"
-PIECE_BYTES: Final = 64 * 1024  # what the block timeout is for: a slow but steady link is not cut
-TURN_BYTES: Final = 1024 * 1024  # after so much without a pause the loop gets a turn: heartbeats come first
+PIECE_BYTES: Final = 64 * 1024  # the block timeout applies to each piece, so a slow but steady link is not cut
+TURN_BYTES: Final = 1024 * 1024  # yield to the loop after this many bytes, so that heartbeats are not delayed
 CONTACT_POLL_S: Final = 0.02
 TLS_FIRST: Final = 530  # RFC 3207 §4
 SEALED_BYTES_MAX: Final = RECORD_BYTES_MAX - len(FINAL_DOT)
-FULL_POLL_S: Final = 0.01  # the kernel takes everything but the dot: no transport says when there is room for it
+FULL_POLL_S: Final = 0.01  # the dot bypasses the transport, so there is no callback when the socket has room
 
 _TOO_MANY: Final = {452: ("4.0.0", "4.5.3"), 552: ("5.0.0", "5.5.3")}
 USUAL_ADDRESS: Final = re.compile(r"[A-Za-z0-9.!#$%&'*+/=?^_`{|}~@-]+")
@@ -69,11 +68,11 @@ class Stage(enum.Enum):
 
     NEW = enum.auto()
     ENVELOPE = enum.auto()
-    """MAIL, RCPT and DATA have left in one write."""
+    """MAIL, RCPT and DATA were sent in one write."""
     TEXT = enum.auto()
-    """DATA was answered, and a part of the text has left."""
+    """DATA was answered, and a part of the text was sent."""
     DOT = enum.auto()
-    """The final dot has left."""
+    """The final dot was sent."""
 
 
 class SmtpConnection(OutgoingSession):
@@ -84,13 +83,13 @@ class SmtpConnection(OutgoingSession):
         self.in_transaction = False
         """True if the server has an envelope that no message has followed yet."""
         self.next_has_begun = False
-        """The next transaction's envelope has left, and replies to it may be here."""
+        """True if the next transaction's envelope was sent, so that replies to it may be buffered."""
         self.is_spent = False
-        """No other message goes here."""
+        """True if this connection must not be used for another message."""
         self.messages = 0
-        """Transactions begun here."""
+        """The number of transactions begun on this connection."""
         self.transmitted = False
-        """True if the last transaction's final dot was written. From there on silence may mean acceptance."""
+        """True if the last transaction's final dot was written. The server may then have the message."""
 
     @property
     def takes_usual_mail(self) -> bool:
@@ -105,12 +104,12 @@ class SmtpConnection(OutgoingSession):
     # --- One transaction
 
     async def send(self, transaction: OutgoingMail, stage: Stage = Stage.NEW, unsent: bytes = b"") -> list[Answer]:
-        """Try to deliver; return one answer a recipient, in order. Up to 100 recipients at a time.
+        """Run one transaction of up to 100 recipients, and return one answer for each, in order.
 
-        `stage`: how far `pipeline` has brought it, who found something unusual; in the middle of the text `unsent` is
-        the rest, the final dot included.
+        `stage` is how far the fast path (`pipeline`) got with it. At `Stage.TEXT`, `unsent` is the rest of the text,
+        including the final dot.
 
-        Never raises for what the far side does: a lost connection is an answer too. `usable` tells whether to go on.
+        Failures of the server, such as a lost connection, are returned as answers. Check `usable` afterwards.
 
         Raises:
             Abandoned: `may_send` said no; the connection is dropped and the final dot was not written.
@@ -142,7 +141,7 @@ class SmtpConnection(OutgoingSession):
         return answers if self._failed_tls is None else [self._unless_for_tls(answer) for answer in answers]
 
     async def verify(self, recipients: Sequence[str]) -> list[Answer]:
-        """Ask whether a notification for each of `recipients` would be taken, and send none; up to 100 at a time."""
+        """Probe up to 100 recipients with a null sender and RCPT, without sending a message."""
         self.messages += 1
         transaction = OutgoingMail("", "", recipients, MailText(()), lambda: True, lambda: True)
         plan = EnvelopePlan(transaction, transaction.text.as_it_is, self.extensions, self.peer)
@@ -166,7 +165,7 @@ class SmtpConnection(OutgoingSession):
         return plan.answers()
 
     def _unless_for_tls(self, answer: Answer) -> Answer:
-        """Return a refusal for want of TLS, which failed before, as one for now: the next session tries it again."""
+        """Make a 530 reply temporary if TLS was skipped after an earlier failure. The next session retries TLS."""
         if self._failed_tls is None or answer.code != TLS_FIRST:
             return answer
         self._failed_tls.forget_failure(self.peer)
@@ -176,7 +175,7 @@ class SmtpConnection(OutgoingSession):
     async def _transact(
         self, plan: EnvelopePlan, transaction: OutgoingMail, blocks: Sequence[bytes], *, has_begun: bool
     ) -> None:
-        """Settle every recipient of the plan, whose commands have left if it `has_begun`."""
+        """Run the transaction until every recipient has an answer. `has_begun`: its commands were sent already."""
         _check(transaction)
         if self.extensions.pipelining:
             data = await self._envelope_at_once(plan, has_begun=has_begun)
@@ -195,7 +194,7 @@ class SmtpConnection(OutgoingSession):
         elif plan.all_refused:
             await self._lone_dot()
         else:
-            self.abort()  # it may think somebody is accepted: a dot would be an empty message to them
+            self.abort()  # the server may have accepted a recipient, who would get an empty message
 
     async def _envelope_at_once(self, plan: EnvelopePlan, *, has_begun: bool) -> Reply | None:
         """Send everything up to DATA in one write; return the reply to DATA, if there is one."""
@@ -212,7 +211,7 @@ class SmtpConnection(OutgoingSession):
         return replies[-1] if len(replies) == len(commands) else None
 
     async def _envelope_stepwise(self, plan: EnvelopePlan, transaction: OutgoingMail) -> Reply | None:
-        """Send one command at a time, and DATA only if somebody is accepted; return the reply to DATA, if any."""
+        """Send one command at a time, and DATA only if a recipient is accepted; return the reply to DATA, if any."""
         if self.in_transaction:
             await self._command(b"RSET\r\n", self.timeouts.command_s)
         self.in_transaction = True
@@ -232,15 +231,15 @@ class SmtpConnection(OutgoingSession):
         return await self._command(b"DATA\r\n", self.timeouts.data_s)
 
     async def _lone_dot(self) -> None:
-        """RFC 2920 §3.1: a 354 with nobody accepted. A dot ends it, and there is no message for anyone."""
+        """Answer a 354 with a lone dot, because no recipient was accepted (RFC 2920 §3.1)."""
         self.write(FINAL_DOT)
         await self._answers(1, self.timeouts.dot_s)
 
     async def _text(self, plan: EnvelopePlan, transaction: OutgoingMail, blocks: Sequence[bytes]) -> None:
-        """Send the text and the final dot, and settle those accepted by the replies."""
+        """Send the text and the final dot, and record the replies in `plan`."""
         stuffer = DotStuffer()
         since_turn = 0
-        last: bytes | memoryview = b""  # it leaves with the dot
+        last: bytes | memoryview = b""  # sent together with the dot
         for piece in wire_pieces(stuffer, blocks):
             if last:
                 self.write(last)
@@ -263,7 +262,7 @@ class SmtpConnection(OutgoingSession):
         await self._read_results(plan)
 
     async def _read_results(self, plan: EnvelopePlan) -> None:
-        """Settle those accepted by the replies to the final dot."""
+        """Read the replies to the final dot, and record them for the accepted recipients."""
         wanted = plan.accepted if self._lmtp else 1
         replies = await self._answers(wanted, self.timeouts.dot_s)
         answers = [answer_of(reply, END_OF_DATA) for reply in replies]
@@ -271,7 +270,7 @@ class SmtpConnection(OutgoingSession):
             self.in_transaction = False
         else:
             text = f"{self.peer}: {self._why} while waiting for the answer to the message"
-            # It may have taken the message: nobody else is asked before the schedule says so (RFC 1047).
+            # The server may have the message, so no other server is tried before the next retry (RFC 1047).
             answers += [deferred(GONE_STATUS, text, END_OF_DATA)] * (wanted - len(answers))
         if self._lmtp:
             plan.settle_each(answers)
@@ -279,12 +278,12 @@ class SmtpConnection(OutgoingSession):
             plan.settle(answers[0])
 
     async def _end_text(self, last: bytes | memoryview, transaction: OutgoingMail) -> bool:
-        """Send the last piece of the text and the final dot. Return False, and no dot, if the server speaks or leaves.
+        """Send the last piece of the text and the final dot. Return False, without a dot, if the server replies early.
 
-        In one system call if the kernel takes both: a segment, and a wake-up of the server, less for each message. What
-        it does not take of the text is left to the transport; of the dot nothing is: between the last question whether
-        to send and each byte of it there is one system call, and never a queue. Inside TLS the dot is all of its
-        record: without the last byte the server cannot use any.
+        Both go in one system call if the kernel takes them, which saves a segment per message. Unsent text may wait in
+        the transport's buffer, but the dot never does: only one system call lies between the last lease check and each
+        of its bytes. With TLS, the whole record that holds the dot counts as the dot, since the server can decrypt
+        nothing without its last byte.
         """
         if self._layer is not None and len(last) > SEALED_BYTES_MAX:
             self.write(last[:-SEALED_BYTES_MAX])
@@ -295,11 +294,11 @@ class SmtpConnection(OutgoingSession):
         return bool(rest) and await self._hand_over(rest, self._dot_bytes(rest), transaction)
 
     def _dot_bytes(self, rest: bytes) -> int:
-        """Return how many of the last bytes make the server take the message: inside TLS all of the record."""
+        """Return how many trailing bytes count as the final dot: with TLS, its whole record."""
         return len(FINAL_DOT) if self._layer is None else len(rest)
 
     async def _hand_over(self, rest: bytes, dot_bytes: int, transaction: OutgoingMail) -> bool:
-        """As `_end_text`, of the bytes that are left; the last `dot_bytes` make the server take the message."""
+        """Send `rest`, whose last `dot_bytes` are the final dot, as `_end_text` describes."""
 
         def may_complete() -> bool:
             _check(transaction)
@@ -318,7 +317,7 @@ class SmtpConnection(OutgoingSession):
                 self.write(text)
                 if self._paused:
                     await self._flushed(self.timeouts.block_s)
-            elif rest:  # the kernel is full of what came before, or the deadline had passed
+            elif rest:  # the socket buffer is full, or the deadline had passed
                 if self._loop.time() >= until:
                     self._break("timed out")
                 await asyncio.sleep(FULL_POLL_S)
@@ -329,11 +328,11 @@ class SmtpConnection(OutgoingSession):
         return False
 
     def _is_cut_short(self) -> bool:
-        """True if the server has replied or left before it had the whole message."""
+        """True if the server has replied or disconnected before the end of the message."""
         return bool(self._broken or self.replies)
 
     def _interrupted(self) -> Answer:
-        """The server spoke, or left, before it had the whole message: it cannot have taken it."""
+        """Abort after an early reply or disconnect, and return the answer. The server cannot have the message."""
         answer = gone(f"{self.peer}: {self._why} while sending the message", DATA)
         if self.replies and self.replies[0].code >= 400:
             answer = answer_of(self.replies[0], DATA)
@@ -347,7 +346,7 @@ def _check(transaction: OutgoingMail) -> None:
 
 
 def wire_pieces(stuffer: DotStuffer, blocks: Sequence[bytes]) -> Iterator[bytes | memoryview]:
-    """Yield the text as it leaves; no piece is empty."""
+    """Yield the dot-stuffed text in non-empty pieces of at most `PIECE_BYTES`."""
     for block in blocks:
         data = stuffer.block(block)
         if len(data) > PIECE_BYTES:
@@ -361,10 +360,10 @@ def wire_pieces(stuffer: DotStuffer, blocks: Sequence[bytes]) -> Iterator[bytes 
 
 
 class EnvelopePlan:
-    """The envelope as `commands` (MAIL, then a RCPT for each recipient that can be asked for), and their replies read.
+    """The MAIL and RCPT commands of one transaction, and the answer for each recipient.
 
-    No commands: every recipient has its answer without asking. A recipient's answer stays None while the server has
-    accepted the recipient and not yet the message: nothing but a reply to the final dot can make that a delivery.
+    `commands` is empty if all recipients fail before anything is sent. A recipient that the server has accepted has no
+    answer until the reply to the final dot: only that reply can mean delivery.
     """
 
     __slots__ = ("_answers", "_asked", "_passes_dsn", "all_refused", "commands")
@@ -420,7 +419,7 @@ class EnvelopePlan:
         return None
 
     def read(self, replies: Sequence[Reply], why: str) -> None:
-        """Take the replies to the commands, in order; `why` says what happened if some are missing."""
+        """Record the replies to `commands`, in order. `why` is the reason if some are missing."""
         if not replies:
             self.settle(gone(f"{why} while waiting for the answer to {MAIL}", MAIL))
             return
@@ -439,20 +438,20 @@ class EnvelopePlan:
 
     @property
     def accepted(self) -> int:
-        """How many recipients the server has accepted and not yet taken the message for."""
+        """The number of accepted recipients that wait for the reply to the final dot."""
         return self._answers.count(None)
 
     def settle(self, answer: Answer) -> None:
-        """Give `answer` to all who are accepted so far."""
+        """Record `answer` for every recipient that has none yet."""
         self._answers = [a or answer for a in self._answers]
 
     def settle_each(self, answers: Sequence[Answer]) -> None:
-        """Give one answer to each who is accepted so far, in order (LMTP)."""
+        """Record one of `answers` for each recipient that has none yet, in order (LMTP)."""
         each = iter(answers)
         self._answers = [a or next(each) for a in self._answers]
 
     def answers(self) -> list[Answer]:
-        """Return everybody's answer, in the order of the transaction's recipients."""
+        """Return all answers, in the order of the transaction's recipients."""
         answers = [answer for answer in self._answers if answer is not None]
         assert len(answers) == len(self._answers), "a recipient was accepted and never settled"
         if self._passes_dsn:
@@ -461,7 +460,7 @@ class EnvelopePlan:
 
 
 def _rcpt_parameters(dsn: DsnRequest, place: int, extensions: Extensions) -> bytes:
-    """Return what the sender wants to hear of a recipient, as he wrote it (RFC 3461 §5.2.1)."""
+    """Return the NOTIFY and ORCPT parameters of a recipient, as the client gave them (RFC 3461 §5.2.1)."""
     notify, original = dsn.notify(place), dsn.original(place)
     if not (original.isascii() or extensions.smtputf8):
         original = ""
@@ -490,26 +489,23 @@ def _path(address: str, extensions: Extensions, command: str, peer: str) -> byte
 
 
 class DotStuffer:
-    """Turns a message, block by block, into what is sent after DATA, short of the final dot (RFC 5321 §4.5.2).
+    """Dot-stuffs a message, block by block, for sending after DATA (RFC 5321 §4.5.2). It adds no final dot.
 
-    A line that begins with a dot gets another; only CRLF ends a line; a line of one dot ends the text.
-
-    Blocks may be cut anywhere. What ends no line by the rules (a bare CR, a bare LF, a NUL) was refused when the
-    message came in; should one get here all the same, it leaves as a space, as Postfix does it: never as half of a
-    smuggled end.
+    Blocks may be cut anywhere. Only CRLF ends a line. A bare CR, a bare LF or a NUL was refused when the message came
+    in. If one gets here anyway, it is sent as a space, as Postfix does, so that it cannot smuggle an end of data.
     """
 
     def __init__(self) -> None:
         self._line_start = True
         self._held_cr = False
         self.replaced = False
-        """True if something was replaced."""
+        """True if a bare CR, a bare LF or a NUL was replaced by a space."""
 
     def block(self, data: bytes) -> bytes:
         """Return the next block's form on the wire; may be empty."""
         if self._held_cr:
             data = b"\r" + data
-        self._held_cr = data.endswith(b"\r")  # whether it is half a line end, the next block tells
+        self._held_cr = data.endswith(b"\r")  # the next block may begin with its LF
         if self._held_cr:
             data = data[:-1]
         if not data:
@@ -526,7 +522,7 @@ class DotStuffer:
         return data
 
     def end(self) -> bytes:
-        """Return what is missing for the text to end with a line end."""
+        """Return the bytes that are needed to end the text with CRLF."""
         tail = b""
         if self._held_cr:
             self._held_cr = False

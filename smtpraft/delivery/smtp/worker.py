@@ -1,6 +1,7 @@
-"""The worker of SMTP and LMTP destinations: one connection at a time, and the messages that go over it.
+"""The worker for SMTP and LMTP destinations, which delivers messages over one connection at a time.
 
-Usual mail goes over a kept connection by `pipeline`; the first message, and what is unusual, by the coroutines here.
+On an open connection, `pipeline` is the fast path. The coroutines here send the first message, and all that the fast
+path declines.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ log = logging.getLogger(__name__)
 
 
 class SmtpWorker:
-    """One connection at a time to an SMTP or LMTP server."""
+    """Delivers the due messages of one destination, over one connection at a time."""
 
     def __init__(self, desk: Desk, queue: DestinationQueue, timeouts: Timeouts) -> None:
         self._desk = desk
@@ -96,7 +97,7 @@ class SmtpWorker:
                 self._queue.idle.remove(wake_for_work)
 
     async def _go_on(self, attempt: Attempt, connection: SmtpConnection) -> None:
-        """Go on with what `pipeline` has left: from the start, if the connection over which it began is gone."""
+        """Continue an attempt that the fast path gave up. Restart it if its connection is gone."""
         if attempt.stage is Stage.NEW or self._connection is not connection:
             await self._work(attempt.job)
         else:
@@ -117,7 +118,7 @@ class SmtpWorker:
     async def _attempt(
         self, job: Job, info: MessageInfo, content: Sequence[bytes], begun: Attempt | None = None
     ) -> None:
-        """Try to deliver, and conclude. `begun`: the first transaction has, over the connection that we have."""
+        """Try to deliver a job, and report the result. `begun` is its first transaction, if that is under way."""
         started = self._loop.time() if begun is None else begun.started
         pending = list(job.recipients)
         if info.forwarded is not None:
@@ -142,7 +143,7 @@ class SmtpWorker:
         except StepFailed as error:
             await self._desk.hold(job, error)
         except Exception:
-            # A bug of ours must not take the other mail down, nor be tried in a loop.
+            # A bug must not stop other mail, nor be retried in a tight loop.
             log.exception("attempt failed id=%s destination=%s", info.id, self._queue.destination)
             answered += [(recipient, INTERNAL_ERROR) for recipient in pending]
             self._leave(politely=False)
@@ -164,8 +165,8 @@ class SmtpWorker:
     ) -> None:
         """Move recipients from `pending` to `answered`, a hundred at a time.
 
-        What a server says of the session or of itself is no answer for the mail while there is another session to be
-        had: a new one if this one was used before, then one with each other server of the destination.
+        A reply that concerns the session or the server is not final while another session can be tried: a new one if
+        this one was reused, then one with each other server of the destination.
         """
         may_send, in_contact = self._desk.may_send(job), self._desk.in_contact
         text = await examined(content, info.smtputf8, self._desk.sandbox)
@@ -221,7 +222,7 @@ class SmtpWorker:
             pending += rest
 
     async def _ready_connection(self, asked: Collection[Server]) -> SmtpConnection:
-        """Return a connection that can take another message; a new one leads to none of the servers `asked`."""
+        """Return a connection that can take another message; a new one avoids the servers in `asked`."""
         connection = self._connection
         if connection is not None:
             messages_max = self._queue.messages_per_connection or self._desk.settings.messages_per_connection
@@ -240,7 +241,7 @@ class SmtpWorker:
         self._desk.metrics.connections_opened += 1
         self._desk.metrics.connections += 1
         self._queue.connected()
-        self._desk.kick(self._queue)  # it answers: others may come too
+        self._desk.kick(self._queue)  # the server is up, so more workers may start
         return connection
 
     def _leave(self, *, politely: bool = True) -> None:
@@ -268,7 +269,7 @@ def _first_batch(info: MessageInfo, pending: Sequence[Recipient]) -> Sequence[Re
 
 
 def _is_outage(answers: Sequence[Answer], *, usable: bool) -> bool:
-    """Return whether these answers are about the server, and would be the same for any message."""
+    """True if these answers concern the server, and would be the same for any message."""
     if not usable:
         return all(answer.code in (0, 421) and answer.verdict is Verdict.DEFERRED for answer in answers)
     return all(
