@@ -152,7 +152,7 @@ class SmtpSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     hostname: Annotated[str, RELOADABLE] = "localhost"
     """Name of this server in its greeting, in `Received:` lines, and in EHLO when it delivers."""
     engine: Annotated[str, one_of(*ENGINES)] = ENGINE_FAST
-    """`"aiosmtpd"` runs sessions on aiosmtpd's classes, by the same rules: slower, for comparison."""
+    """`"aiosmtpd"` turns the fast path off and passes commands through aiosmtpd's hooks. The replies are the same."""
     workers: Annotated[int, between(0, 64)] = 0
     """Processes that speak SMTP for the node ([Workers](running.md#workers)). 0: the node does it itself."""
     # RFC 5321 §4.5.3.1.7: at least 64 KiB.

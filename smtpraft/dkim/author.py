@@ -11,7 +11,7 @@ import re
 from itertools import islice
 from typing import Final
 
-from smtpraft.mail.header import COLON, SECTION_LINES_MAX, VALUE, tokens
+from smtpraft.mail.header import COLON, SECTION_BYTES_MAX, SECTION_LINES_MAX, VALUE, tokens
 from smtpraft.mail.mailbox import canonical_domain
 
 FIELD_BYTES_MAX: Final = 4096  # limits `From:`, which is parsed on the event loop
@@ -26,7 +26,7 @@ def author_domain(header: bytes) -> str:
 
     Return "" unless the header has exactly one `From:` field, and both are within their limits.
     """
-    if header.count(b"\n") > SECTION_LINES_MAX:
+    if len(header) >= SECTION_BYTES_MAX or header.count(b"\n") > SECTION_LINES_MAX:
         return ""
     fields = list(islice(_FROM.finditer(b"\n" + header), 2))
     if len(fields) != 1 or len(fields[0][1]) > FIELD_BYTES_MAX:

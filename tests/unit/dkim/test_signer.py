@@ -45,6 +45,11 @@ def test_a_judge_finds_the_signature_valid(kind: str, cut: int) -> None:
     assert verdicts(message, zone) == [True]
 
 
+def test_a_header_beyond_its_limit_gets_no_signature_instead_of_a_wrong_one() -> None:
+    mail = MAIL.replace(b"MIME-Version", (b"X-Long: " + b"a" * 900 + b"\r\n") * 1200 + b"MIME-Version")
+    assert sent(mail, signer_of([made("example.org", "s1", "ed25519")[0]])) == TRACE + mail
+
+
 def test_all_keys_of_a_domain_sign() -> None:
     rsa, zone = made("example.org", "s1")
     ed25519, other_zone = made("example.org", "ed1", "ed25519")
