@@ -1,7 +1,7 @@
-"""Content that comes in chunks of told lengths (BDAT, RFC 3030), with the face of a `ContentReader`.
+"""Receives content in BDAT chunks (RFC 3030), through the interface of a `ContentReader`.
 
-A chunk is read to its end whatever is wrong with it, or the next command could not be found. What a message may hold
-is the same as after DATA: `ContentReader` judges it, and is told of its end by a dot, as there.
+A chunk is always read to its end, even if it is refused; otherwise the next command could not be found. The content is
+validated exactly as after DATA: it is dot-stuffed and fed to a `ContentReader`, followed by a final dot.
 """
 
 from __future__ import annotations
@@ -10,25 +10,25 @@ from smtpraft.smtp.scan import ContentReader
 
 
 class Chunks:
-    """The chunks of one message: `begin` each of them, then feed it until it is complete."""
+    """The chunks of one message. Call `begin` for each chunk, then `feed` until it returns True."""
 
     def __init__(self, size_max_bytes: int, loose: bool, buffer: memoryview) -> None:
-        """`buffer` is where to receive; it is read out before this is told the next length."""
+        """`buffer` is the shared receive buffer. `filled` copies out of it at once."""
         self._reader = ContentReader(size_max_bytes, loose)
         self._buffer = buffer
         self._left = 0
         self._line_end = b""
-        """What the text so far ends with: with the last chunk it becomes part of the end."""
+        """The trailing CR or LF of the text so far. It is held back, because the final dot brings its own CRLF."""
         self._is_empty = True
         self.is_last = False
         self.refusal = ""
-        """What every chunk is answered, if there can be no message."""
+        """The reply to the chunk if the transaction cannot have a message; otherwise empty."""
         self.rest = b""
-        """What followed the chunk: the client's next commands."""
+        """The input after the chunk: the client's next commands."""
 
     @property
     def size_max_bytes(self) -> int:
-        """See `ContentReader`, as for all that has its names."""
+        """The size limit. This and the other undocumented members are as in `ContentReader`."""
         return self._reader.size_max_bytes
 
     @property
@@ -44,21 +44,21 @@ class Chunks:
         return self._reader.forgotten
 
     def refuse(self, reply: str) -> None:
-        """Keep nothing of what comes, and answer it with `reply`."""
+        """Discard the content, and have the chunk answered with `reply`."""
         self.refusal = reply
         self._reader.forget()
 
     def begin(self, size_bytes: int, *, is_last: bool) -> None:
-        """A chunk follows."""
+        """Expect a chunk of `size_bytes`."""
         self._left = size_bytes
         self.is_last = is_last
         self.rest = b""
 
     def feed(self, data: bytes) -> bool:
-        """Take what was received. Return whether the chunk is complete.
+        """Process received bytes. Return True if the chunk is complete.
 
         Raises:
-            BareOctet: this is not how mail is sent.
+            BareOctet: the content has a bare CR, a bare LF or a NUL.
         """
         self.rest = data[self._left :]
         if self.rest:
@@ -85,7 +85,7 @@ class Chunks:
         return self._reader.take_blocks()
 
     def _feed_text(self, data: bytes) -> None:
-        """Hand on text as if it came after DATA: with another dot before each that begins a line."""
+        """Feed text to the reader as if it came after DATA, by doubling each dot that begins a line."""
         data = self._line_end + data
         text = data.removesuffix(b"\n").removesuffix(b"\r")
         self._line_end = data[len(text) :]

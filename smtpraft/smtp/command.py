@@ -1,13 +1,12 @@
-"""What the commands of a client say: the arguments of MAIL and RCPT. `scan` has cut them out of its bytes.
+"""Parsers for the arguments of MAIL, RCPT and BDAT. `scan` has already split the input into commands.
 
-Mailbox paths are read strictly: RFC 5321 §4.1.2, §4.1.3, with the letters of RFC 6531 §3.3.
+Paths are parsed strictly, by RFC 5321 §4.1.2 and §4.1.3, with the non-ASCII characters of RFC 6531 §3.3. Angle brackets
+are required, source routes are dropped (RFC 5321 §3.3, Appendix C), quoted local parts keep their quotes, and a domain
+keeps its case. Control characters are refused, so an address can never end a command or a header line downstream.
 
-Angle brackets are required, source routes are dropped (RFC 5321 §3.3, Appendix C), quoted local parts keep their
-quotes, a domain keeps its case. No control octet passes, so no address can end a command or a header line further on.
-
-Lengths: domain 255 octets, as the RFC says. Its 64 octets for a local part are what everybody must be able to
-receive, not a limit to enforce (§4.5.3.1: "implementation techniques that impose no limits [...] should be used");
-return paths of mailing lists (VERP, SRS) are longer every day. Ours is 255 octets: what a file name may have.
+A domain may have 255 bytes, as the RFC says. The RFC's 64 bytes for a local part are a minimum that every server must
+accept, not a limit to enforce (§4.5.3.1), and the return paths of mailing lists (VERP, SRS) often exceed it. Our limit
+is 255 bytes, the maximum length of a file name.
 """
 
 from __future__ import annotations
@@ -40,7 +39,7 @@ _NOTIFY: Final = re.compile(r"NEVER|(?:SUCCESS|FAILURE|DELAY)(?:,(?:SUCCESS|FAIL
 
 
 class CommandRefused(Exception):
-    """The command cannot be carried out; `reply` is what the client is told."""
+    """A command is invalid or out of sequence. `reply` is sent to the client."""
 
     def __init__(self, reply: str) -> None:
         super().__init__(reply)
@@ -48,28 +47,28 @@ class CommandRefused(Exception):
 
 
 def no_dsn() -> bool:
-    """DSN is not offered."""
+    """Return False. The default for `takes_dsn`, where DSN is not offered."""
     return False
 
 
 class MailArguments(NamedTuple):
-    """`MAIL FROM:` read. `size_bytes` is 0 if it was not declared."""
+    """The parsed argument of MAIL. `size_bytes` is 0 if it was not declared."""
 
     path: Path
     size_bytes: int
     body_8bitmime: bool
     smtputf8: bool
     options: list[str]
-    """The parameters as they were written, but for their keywords, which are in capitals as for aiosmtpd's hooks."""
+    """The parameters as written, with their keywords in upper case, as aiosmtpd's hooks expect them."""
     returned: str = ""
     envelope_id: str = ""
 
 
 def parse_mail(argument: str, rights: Rights = STRANGER, takes_dsn: Callable[[], bool] = no_dsn) -> MailArguments:
-    """Read the argument of MAIL, from a client with these rights. `takes_dsn` is asked if there are DSN parameters.
+    """Parse the argument of MAIL from a client with these rights. `takes_dsn` is called only for DSN parameters.
 
     Raises:
-        CommandRefused: with the reply.
+        CommandRefused: the argument is invalid.
     """
     syntax = "501 5.5.4 Syntax: MAIL FROM:<address>"
     path, options = _parse_path_and_options(argument, "FROM:", syntax, "5.1.7", rights)
@@ -123,12 +122,12 @@ def parse_rcpt(
     rights: Rights = STRANGER,
     takes_dsn: Callable[[], bool] = no_dsn,
 ) -> tuple[Path, tuple[str, str]]:
-    """Read the argument of RCPT, from a client with these rights; return the path, and NOTIFY and ORCPT.
+    """Parse the argument of RCPT from a client with these rights. Return the path and the pair (NOTIFY, ORCPT).
 
     `<postmaster>` is the one path that is returned without a domain (RFC 5321 §4.5.1).
 
     Raises:
-        CommandRefused: with the reply.
+        CommandRefused: the argument is invalid.
     """
     syntax = "501 5.5.4 Syntax: RCPT TO:<address>"
     path, options = _parse_path_and_options(argument, "TO:", syntax, "5.1.3", rights)
@@ -151,10 +150,10 @@ def original_recipient(address: str) -> str:
 
 
 def parse_bdat(argument: str) -> tuple[int, bool]:
-    """Read the argument of BDAT; return the length of the chunk, and whether it is the last (RFC 3030 §2).
+    """Parse the argument of BDAT. Return the chunk's length, and whether it is the last (RFC 3030 §2).
 
     Raises:
-        CommandRefused: nobody can say where the next command begins.
+        CommandRefused: the argument is invalid, so the start of the next command is unknown.
     """
     length, _, last = argument.partition(" ")
     last = last.strip(" ").upper()
@@ -187,7 +186,7 @@ def _parse_path_and_options(
 ) -> tuple[Path, list[str]]:
     if argument[: len(keyword)].upper() != keyword:
         raise CommandRefused(syntax)
-    # RFC 5321 §3.3 has no space after the colon; enough clients do.
+    # RFC 5321 §3.3 allows no space after the colon, but many clients send one.
     text = argument[len(keyword) :].lstrip(" ")
     try:
         try:
@@ -206,7 +205,7 @@ def _parse_path_and_options(
 
 
 def _check_utf8(path: Path, smtputf8: bool, code: str) -> None:
-    """RFC 6531 §3.5 has 550 for MAIL and 553 for RCPT."""
+    """Refuse a non-ASCII path without SMTPUTF8. `code` is 550 for MAIL and 553 for RCPT (RFC 6531 §3.5)."""
     if not smtputf8 and not (path.local_part.isascii() and path.domain.isascii()):
         raise CommandRefused(f"{code} 5.6.7 Error: a non-ASCII address needs SMTPUTF8")
 
@@ -217,7 +216,7 @@ DOMAIN_BYTES_MAX: Final = 255  # RFC 5321 §4.5.3.1.2
 LOCAL_PART_BYTES_MAX: Final = 255
 _LABEL_BYTES_MAX: Final = 63  # RFC 1035 §2.3.4
 
-# These exclude the C1 controls below U+00A0; `isprintable` weeds out the other controls.
+# These exclude the C1 controls below U+00A0; `isprintable` rejects the other controls.
 _LOCAL_PART: Final = rf"(?:{ATOM}(?:\.{ATOM})*|{QUOTED_STRING})"
 _LABEL_END: Final = or_beyond_ascii("[A-Za-z0-9_]")
 _SUBDOMAIN: Final = rf"{_LABEL_END}(?:{LABEL_CHARACTER}*{_LABEL_END})?"
@@ -229,7 +228,7 @@ _POSTMASTER: Final = re.compile(r"<(postmaster)>", re.IGNORECASE)
 
 
 class AddressError(ValueError):
-    """The text is no path of RFC 5321; the message says what is wrong with it, without repeating it."""
+    """The text is not a valid RFC 5321 path. The error message gives the reason, and never quotes the text."""
 
 
 class Path(NamedTuple):
@@ -240,7 +239,7 @@ class Path(NamedTuple):
 
     @property
     def address(self) -> str:
-        """`local@domain`, "" for the null path."""
+        """The path as `local@domain`; empty for the null path."""
         return f"{self.local_part}@{self.domain}" if self.domain else self.local_part
 
 
@@ -248,10 +247,10 @@ NULL_PATH: Final = Path("", "")
 
 
 def parse_path(text: str) -> tuple[Path, str]:
-    """Return the path that `text` begins with and what follows its closing bracket.
+    """Return the path at the start of `text`, and the text after its closing bracket.
 
     Raises:
-        AddressError: it begins with no path.
+        AddressError: `text` does not begin with a valid path.
     """
     plain = plain_path(text)
     if plain is not None:
@@ -281,12 +280,12 @@ def parse_path(text: str) -> tuple[Path, str]:
 
 
 def parse_loose_path(text: str, home_domain: str) -> tuple[Path, str]:
-    """As `parse_path`, of what devices and old programs write: no brackets, spaces in them, a name before them.
+    """Like `parse_path`, but also accept missing brackets, spaces inside them, and a display name before them.
 
-    A local part that stands alone is completed with `home_domain`, but for `postmaster`.
+    Devices and old programs send these. An address without a domain gets `home_domain`, except for `postmaster`.
 
     Raises:
-        AddressError: `text` begins with no single address.
+        AddressError: `text` does not begin with exactly one address.
     """
     name, bracket, after = text.partition("<")
     if bracket:
@@ -314,7 +313,7 @@ def _check_printable(text: str) -> None:
 
 
 def _check_literal(text: str) -> None:
-    """RFC 5321 §4.1.3: an IPv4 address, or `IPv6:` and an IPv6 address. No other tag was ever registered."""
+    """Require an IPv4 address, or `IPv6:` and an IPv6 address (RFC 5321 §4.1.3). No other tag is registered."""
     try:
         if text[:5].lower() == "ipv6:":
             ipaddress.IPv6Address(text[5:])

@@ -14,7 +14,7 @@ DOMAINS_CACHED_MAX: Final = 1024
 
 DomainVerdict = bool | Callable[[str], bool]
 """True if the session accepts all plain addresses of a domain unchanged, False if it must see each RCPT itself, or
-a function that answers this for one address. A plain address is ASCII, unquoted, and has no `%` or `!`."""
+a function that answers this for one address. A plain address is ASCII and has no quotes."""
 
 
 @dataclass(slots=True)
@@ -25,6 +25,8 @@ class Grant:
     recipients_max: int
     may_commit: bool
     """True if the fast path may propose the message itself. Otherwise it only reads it, and Python submits it."""
+    covers_routes: bool
+    """True if the verdict on a domain also holds for local parts with `%` or `!`, which may name a route."""
     check_domain: Callable[[str], DomainVerdict]
     received_max: int = 2**31 - 1
     """The most `Received:` lines that a message may have."""

@@ -144,6 +144,7 @@ class MailHandler:
             size_bytes_max=self._settings.max_message_bytes,
             recipients_max=self._settings.max_recipients,
             may_commit=not self._may_sign(rights),
+            covers_routes=rights.name_routes,
             check_domain=partial(self._domain_verdict, rights),
         )
 

@@ -1,10 +1,10 @@
-"""Who may send to whom, and in what form: closed unless opened (RFC 5321 §7.9).
+"""The relay policy: which clients may send to which domains. Relaying is denied by default (RFC 5321 §7.9).
 
-A client in one of the relay networks may send to anybody. Everybody may send to the domains served here, to this host's
-own name, and to a bare `postmaster` (RFC 5321 §4.5.1). All else is relaying, and denied.
+A client in one of the relay networks may send to any address. Any client may send to the local domains, to this host's
+own name, and to a bare `postmaster` (RFC 5321 §4.5.1).
 
-`RelayPolicy.rights_of` decides what a client may do, once, when it connects. All other code asks for the right and
-never for the address.
+`RelayPolicy.rights_of` determines a client's rights once, when it connects. All other code looks at these rights, never
+at the client's address.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ from smtpraft.mail.mailbox import canonical_domain, unquoted
 
 IpAddress = ipaddress.IPv4Address | ipaddress.IPv6Address
 
-_IPV6_CLIENT_BITS: Final = 64  # one customer, one /64: the addresses in it are free to make up
-_REMEMBERED: Final = 1024  # clients that came last: most of them come again, with a connection for each message
+_IPV6_CLIENT_BITS: Final = 64  # a customer gets a whole /64, and can use any address in it
+_CLIENTS_CACHED: Final = 1024  # recent clients; most of them return, with a connection for each message
 
 
-@lru_cache(_REMEMBERED)
+@lru_cache(_CLIENTS_CACHED)
 def client_address(host: str) -> IpAddress | None:
-    """Return the address of a peer as policy sees it: an IPv4 address mapped into IPv6 is an IPv4 address."""
+    """Return a peer's IP address, or None if `host` is not one. An IPv4-mapped IPv6 address becomes IPv4."""
     try:
         address = ipaddress.ip_address(host.partition("%")[0])
     except ValueError:
@@ -36,7 +36,7 @@ def client_address(host: str) -> IpAddress | None:
     return address
 
 
-@lru_cache(_REMEMBERED)
+@lru_cache(_CLIENTS_CACHED)
 def address_literal(address: IpAddress | None) -> str:
     """Return the inside of an address literal (RFC 5321 §4.1.3): `192.0.2.1`, `IPv6:2001:db8::1`."""
     if address is None:
@@ -45,40 +45,40 @@ def address_literal(address: IpAddress | None) -> str:
 
 
 def client_key(address: IpAddress | None) -> int:
-    """Return what counts as one client: an IPv4 address, or an IPv6 network of 64 bits."""
+    """Return the key under which a client's connections are counted: its IPv4 address, or its IPv6 /64."""
     if address is None:
         return -1
     return int(address) if address.version == 4 else (int(address) >> _IPV6_CLIENT_BITS) + (1 << 64)
 
 
-_home_domain = lru_cache(host_domain)  # it may ask DNS: once, at the start, and not again when settings are reloaded
+_home_domain = lru_cache(host_domain)  # it may query DNS, which must not be repeated at a reload
 
 
 class Rights(NamedTuple):
-    """What one client may do."""
+    """The permissions of one client."""
 
     relay: bool = False
     """Send to any domain."""
     name_routes: bool = False
     """Use `@`, `%` and `!` in a local part. The next server may read them as a route and send the mail on."""
     loose_syntax: bool = False
-    """Write addresses and line ends as devices and old programs do. They are repaired, not refused."""
+    """Send malformed addresses and bare LF line ends, as devices and old programs do. They are repaired."""
     home_domain: str = ""
-    """The domain of an address that comes without one. Needed for `loose_syntax`."""
+    """The domain that `loose_syntax` appends to an address without one."""
 
 
 STRANGER: Final = Rights()
 
 
 class RelayPolicy:
-    """The rules of one server."""
+    """The relay networks and local domains of one server."""
 
     def __init__(
         self, *, hostname: str, relay_networks: Iterable[str], local_domains: Iterable[str], postmaster: str
     ) -> None:
         networks = [ipaddress.ip_network(network) for network in relay_networks]
 
-        @lru_cache(_REMEMBERED)
+        @lru_cache(_CLIENTS_CACHED)
         def in_networks(client: IpAddress) -> bool:
             return any(client in network for network in networks)
 
@@ -86,17 +86,17 @@ class RelayPolicy:
         self.rights_of_users = Rights(
             relay=True, name_routes=True, loose_syntax=True, home_domain=_home_domain(hostname)
         )
-        """What people may do who have logged in, and clients in the relay networks."""
+        """The rights of authenticated users and of clients in the relay networks."""
         self._local_domains = frozenset(map(canonical_domain, (hostname, *local_domains)))
         self.postmaster = postmaster or f"postmaster@{hostname}"
-        """Where mail to a bare `postmaster` goes."""
+        """The address that receives mail for a bare `postmaster`."""
 
     def rights_of(self, client: IpAddress | None) -> Rights:
-        """Return what a client with this address may do."""
+        """Return the rights of a client with this IP address."""
         return self.rights_of_users if client is not None and self._in_networks(client) else STRANGER
 
     def refusal(self, rights: Rights, local_part: str, domain: str) -> str:
-        """Return the reply to a recipient that a client with these rights may not send to, "" if it may."""
+        """Return the refusal if a client with these rights may not send to the address, else ""."""
         if not rights.relay and not self.is_local(domain):
             return "550 5.7.1 Error: relaying denied"
         if not rights.name_routes and names_route(local_part):
@@ -104,14 +104,14 @@ class RelayPolicy:
         return ""
 
     def is_local(self, domain: str) -> bool:
-        """Return True if everybody may send to this domain."""
+        """True if the domain is served here, so that any client may send to it."""
         return canonical_domain(domain) in self._local_domains
 
 
 def names_route(local_part: str) -> bool:
-    """Return True if another server may take `local_part` for an address of its own: `user%far.example`, `far!user`.
+    """True if another server might read `local_part` as a route, as in `user%far.example` or `far!user`.
 
-    Quotes do not help: a server that trusts us may remove them. Nor do letters that look alike: it may fold them.
+    Quoted and look-alike characters count too, because a server that trusts us may unquote or normalize them.
     """
     name = unquoted(local_part)
     if not name.isascii():

@@ -1,13 +1,16 @@
-"""The PROXY protocol: a load balancer says, before the client's first byte, who the client is.
+"""The PROXY protocol: a load balancer sends the client's address before the client's first byte.
 
     v1   PROXY TCP4 192.0.2.7 192.0.2.1 51000 25 CR LF              at most 107 bytes
     v2   signature 12 | version 4 bits, command 4 bits | family 4 bits, transport 4 bits | length u16 |
-         addresses | TLVs, which are passed over                    big endian
+         addresses | TLVs, which are skipped                        big endian
 
-`ProxyGate` stands before a session on the transport: it reads the header, to the byte and no further, and then puts
-the session in its place, which never knows. What follows stays in the kernel, so a TLS handshake may follow at once.
-Whoever may send a header can pass for anybody, so only listed networks may, and these must: without one their
-connection is closed. A client whose address the header does not tell is a stranger and never has the balancer's rights.
+`ProxyGate` is the connection's first protocol. It reads exactly the header, and then hands the transport to a session.
+All later bytes stay in the kernel, so a TLS handshake may follow at once.
+
+The sender of a header can claim any address. Only the listed networks may therefore send one, and they must: otherwise
+their connection is closed. If the header names no address, the client is untrusted; it never gets the balancer's
+rights.
+
 Source: "The PROXY protocol", versions 1 & 2 (HAProxy, doc/proxy-protocol.txt).
 """
 
@@ -23,7 +26,7 @@ from typing import Final, cast
 
 log = logging.getLogger(__name__)
 
-HEADER_S: Final = 5.0  # it comes with the connection; a lost packet is sent again after three seconds at most
+HEADER_S: Final = 5.0  # the header is sent at once; a lost packet is retransmitted within three seconds
 V2_SIGNATURE: Final = b"\r\n\r\n\x00\r\nQUIT\n"
 V1_BYTES_MAX: Final = 107
 
@@ -36,28 +39,28 @@ _STREAM: Final = 0x1
 
 Peer = tuple[str, int]
 UNKNOWN: Final[Peer] = ("unknown", 0)
-"""A client whose address nobody tells."""
+"""Stands for a client whose address the header does not give."""
 
 
 class ProxyError(ValueError):
-    """What came is no PROXY header. The text says why."""
+    """The input is not a valid PROXY header."""
 
 
 class ProxyHeader:
-    """Reads one header. Ask `wanted` how many bytes to bring, `feed` exactly these, until `complete`."""
+    """Parses one header. Call `feed` with at most `wanted` bytes at a time, until `complete` is true."""
 
     def __init__(self) -> None:
         self.complete = False
         self.peer: Peer | None = None
-        """The client; None if the balancer speaks for itself (a health check)."""
+        """The client; None if the connection is the balancer's own, such as a health check."""
         self.wanted = _FIRST_BYTES
         self._data = b""
 
     def feed(self, data: bytes) -> None:
-        """Take `wanted` bytes or less.
+        """Process at most `wanted` bytes.
 
         Raises:
-            ProxyError: they cannot be part of a header.
+            ProxyError: the bytes cannot be part of a valid header.
         """
         assert not self.complete
         assert len(data) <= self.wanted
@@ -78,7 +81,7 @@ class ProxyHeader:
         if not self._data.endswith(b"\r\n"):
             if len(self._data) >= V1_BYTES_MAX:
                 raise ProxyError(f"a PROXY line of more than {V1_BYTES_MAX} bytes")
-            self.wanted = 1  # the line's end is not known before: what follows must stay where it is
+            self.wanted = 1  # the line has no length field, and no byte beyond it may be read
             return
         self.complete = True
         if self._data[6:-2].partition(b" ")[0] == b"UNKNOWN":
@@ -101,23 +104,23 @@ class ProxyHeader:
         self.peer = (str(addresses[0]), ports[0])
 
     def _feed_v2(self) -> None:
-        what, how, length = _V2_REST.unpack_from(self._data, _FIRST_BYTES)
+        version_and_command, family_and_transport, length = _V2_REST.unpack_from(self._data, _FIRST_BYTES)
         begin = _FIRST_BYTES + _V2_REST.size
         if len(self._data) == begin:
-            if what >> 4 != 2:
-                raise ProxyError(f"version {what >> 4} of the PROXY protocol; 1 and 2 are known")
+            if (version := version_and_command >> 4) != 2:
+                raise ProxyError(f"version {version} of the PROXY protocol; 1 and 2 are known")
             self.wanted = length
             if length:
                 return
         self.complete = True
-        command = what & 0xF
+        command = version_and_command & 0xF
         if command == 0:  # LOCAL: the connection is the balancer's own
             return
         if command != 1:
             raise ProxyError(f"command {command} in a PROXY header")
-        family, transport = how >> 4, how & 0xF
+        family, transport = family_and_transport >> 4, family_and_transport & 0xF
         if family not in _FAMILIES or transport not in _TRANSPORTS:
-            raise ProxyError(f"family {family}, transport {transport} in a PROXY header: there are none such")
+            raise ProxyError(f"family {family}, transport {transport} in a PROXY header are not defined")
         size = _INET.get(family)
         if size is None or transport != _STREAM:
             self.peer = UNKNOWN
@@ -129,9 +132,9 @@ class ProxyHeader:
 
 
 class ProxyGate(asyncio.BufferedProtocol):
-    """Stands on a connection until the header of a balancer is read; then `session_of(peer)` takes its place.
+    """Reads a balancer's header from a new connection, then replaces itself with `session_of(peer)`.
 
-    Who is no balancer has its session at once. `waiting` holds the gates that wait for a header.
+    Other peers get their session at once. A gate is in the set `waiting` while it waits for its header.
     """
 
     def __init__(
@@ -151,22 +154,22 @@ class ProxyGate(asyncio.BufferedProtocol):
         self._timer: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Wait for a header, if this peer must bring one."""
+        """Wait for a header if the peer is a balancer; otherwise start the session."""
         self._transport = cast(asyncio.Transport, transport)
         peer = transport.get_extra_info("peername")
         if not peer or not self._is_balancer(peer[:2]):
-            self._give_way(None)
+            self._start_session(None)
             return
         self._timer = self._loop.call_later(HEADER_S, self._refuse, "no PROXY header came in time")
         self._waiting.add(self)
 
     def get_buffer(self, sizehint: int) -> bytearray:
-        """Exactly as long as what is wanted: the kernel keeps the rest."""
+        """Return a buffer of exactly the wanted size, so that later bytes stay in the kernel."""
         self._buffer = bytearray(max(self._header.wanted, 1))
         return self._buffer
 
     def buffer_updated(self, nbytes: int) -> None:
-        """Read on, until the header is complete."""
+        """Parse the received bytes, and start the session once the header is complete."""
         if self not in self._waiting:
             return
         try:
@@ -175,26 +178,26 @@ class ProxyGate(asyncio.BufferedProtocol):
             self._refuse(str(error))
             return
         if self._header.complete:
-            self._end()
-            # Paused, or a loop would go on with the way of reading that it chose for the gate.
+            self._stop_waiting()
+            # Pause and resume, or the loop may keep the read method that it chose for this protocol.
             self._transport.pause_reading()
-            self._give_way(self._header.peer)
+            self._start_session(self._header.peer)
             if not self._transport.is_closing():
                 self._transport.resume_reading()
 
     def eof_received(self) -> None:
-        """The connection ended too early: it is closed, and `connection_lost` follows."""
+        """Let the transport close a connection that ended before its header."""
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """A port check, or a balancer that changed its mind."""
-        self._end()
+        """Stop waiting for the header. This is normal for a port check."""
+        self._stop_waiting()
 
     def abort(self) -> None:
-        """Cut the connection."""
-        self._end()
+        """Drop the connection."""
+        self._stop_waiting()
         self._transport.abort()
 
-    def _give_way(self, peer: Peer | None) -> None:
+    def _start_session(self, peer: Peer | None) -> None:
         session = self._session_of(peer)
         self._transport.set_protocol(session)
         session.connection_made(self._transport)
@@ -207,7 +210,7 @@ class ProxyGate(asyncio.BufferedProtocol):
         )
         self.abort()
 
-    def _end(self) -> None:
+    def _stop_waiting(self) -> None:
         self._waiting.discard(self)
         if self._timer is not None:
             self._timer.cancel()

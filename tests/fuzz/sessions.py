@@ -1,7 +1,7 @@
-"""What a client says to two servers: one with the front and the lane, and one with the rules alone.
+"""Differential test of the fast path: the same input goes to a server with the front and to one without.
 
-Both commit all they have when the client waits, at the same indexes of the log. So whatever differs, be it a reply, an
-octet of the log's payload or a log line, is a difference of theirs.
+Both commit their proposals whenever the client waits, at the same log indexes. Any difference in a reply, a log entry
+or a log line is therefore a difference between the front and the Python session.
 """
 
 from __future__ import annotations
@@ -91,7 +91,7 @@ _ENDS: Final = (b"\r\n",) * 60 + (b"\n", b"\r", b"\0", b"\r\r\n")
 
 
 def words(random: Random) -> bytes:
-    """Return what a client might say: mostly mail, and what comes in between."""
+    """Return random client input: mostly mail transactions, with other commands and faults in between."""
     said = bytearray(random.choice((b"EHLO c\r\n", b"EHLO [127.0.0.1]\r\n", b"HELO c_d\r\n", b"ehlo a.b\r\n", b"")))
     for _ in range(random.randint(1, 4)):
         if random.random() < 0.1:
@@ -113,7 +113,7 @@ def words(random: Random) -> bytes:
 
 
 def in_chunks(random: Random, text: bytes) -> bytes:
-    """Return `text` as BDAT brings it: in one chunk or some, at times with more in between, or an odd end."""
+    """Return `text` as one or more BDAT chunks, sometimes with other commands in between or an unusual ending."""
     text += random.choice((b"",) * 8 + (b".\r\n", b".", b"\r", b"open"))
     cuts = sorted(random.randint(0, len(text)) for _ in range(random.choice((0, 0, 0, 1, 1, 4))))
     if random.random() < 0.1:
@@ -254,7 +254,7 @@ class Side:
         self.session.connection_made(self.transport)
 
     async def hear(self, data: bytes) -> bytes:
-        """Bring `data` as a transport would, and commit what is proposed; return what is said by then."""
+        """Deliver `data` as a transport would, and commit all proposals. Return all output so far."""
         while data and not self.transport.is_over:
             room = memoryview(self.session.get_buffer(-1))
             part = data[: len(room)]
@@ -282,7 +282,7 @@ class Side:
 
 
 async def compare(first: Sequence[bytes], second: Sequence[bytes], host: str, **settings: Any) -> int:
-    """Say the same to both, cut differently; return how many messages took the lane."""
+    """Send the same bytes to both servers, in different packets. Return how many messages took the fast path."""
     lane, rules = Side(has_front=True, host=host, **settings), Side(has_front=False, host=host, **settings)
     lines: dict[Side, list[str]] = {lane: [], rules: []}
     for side, chunks in ((lane, first), (rules, second)):

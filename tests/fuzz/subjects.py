@@ -239,7 +239,7 @@ _loop: asyncio.AbstractEventLoop | None = None
 
 
 def check_session(random: Random) -> None:
-    """A session: one with the front and the lane, and one with the rules alone: replies, payloads and log lines."""
+    """Compare the front with the Python session on random input in random packets: replies, entries, log lines."""
     global _loop
     _loop = _loop or asyncio.new_event_loop()
     data = change(random, words(random))
@@ -249,12 +249,14 @@ def check_session(random: Random) -> None:
     host = random.choice(("127.0.0.1", "192.0.2.1"))
     hops = random.choice((2, 100))
     settings = {"relay_networks": ["127.0.0.0/8"], "local_domains": ["d"], "max_received_headers": hops}
+    settings["max_recipients"] = random.choice((2, 1000, 1000))
+    settings["max_message_bytes"] = random.choice((100, 65_536, 1 << 20, 1 << 20))
     try:
         _loop.run_until_complete(
             compare(first, second, host, recipients=random.choice((None, Directory())), **settings)
         )
     except AssertionError as error:
-        error.add_note(f"first {first!r}, second {second!r}, host {host}, hops {hops}")
+        error.add_note(f"first {first!r}, second {second!r}, host {host}, {settings}")
         raise
 
 

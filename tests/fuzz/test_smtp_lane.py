@@ -1,4 +1,4 @@
-"""Usual mail in the lane: what becomes of it when something unusual happens before its commit."""
+"""Messages on the fast path, when something unexpected happens before their commit."""
 
 from __future__ import annotations
 
@@ -200,7 +200,7 @@ async def test_a_client_that_says_more_before_the_reply_is_answered_in_order(sid
     assert peer.transport.said.endswith(QUEUED + b"000000001800\r\n221 2.0.0 Bye\r\n")
 
 
-async def test_content_that_takes_long_is_for_the_rules(side: Callable[..., Side]) -> None:
+async def test_content_that_takes_long_falls_back_to_python(side: Callable[..., Side]) -> None:
     peer = side()
     say(peer, *WORDS, b"Subject: x\r\n\r\n..dots")
     now = asyncio.get_running_loop().time()
@@ -233,7 +233,7 @@ async def test_a_message_in_chunks_takes_the_lane_with_its_dots(side: Callable[.
 
 
 @pytest.mark.parametrize("rest", [b"BDAT 6 LAST\r\n.end\r\n", b"nd\r\n"], ids=["between chunks", "in a chunk"])
-async def test_chunks_that_take_long_are_for_the_rules(side: Callable[..., Side], rest) -> None:
+async def test_chunks_that_take_long_fall_back_to_python(side: Callable[..., Side], rest) -> None:
     peer = side()
     say(peer, *WORDS[:-1], b"BDAT 14\r\nSubject: x\r\n\r\n", b"BDAT 6 LAST\r\n.end\r\n".removesuffix(rest))
     peer.session.check_time(asyncio.get_running_loop().time() + 2.0, False)
@@ -259,7 +259,7 @@ async def test_the_rest_of_a_faulty_line_is_no_command(side: Callable[..., Side]
 
 @pytest.mark.parametrize("fault", [b"NOOP x\n", b"\0", b"NOOP " + b"x" * 3000], ids=["bare LF", "NUL", "too long"])
 @pytest.mark.parametrize("place", range(6))
-async def test_the_front_and_the_rules_agree_wherever_a_faulty_line_begins(fault: bytes, place: int) -> None:
+async def test_the_front_and_the_session_agree_wherever_a_faulty_line_begins(fault: bytes, place: int) -> None:
     said = [*WORDS, CONTENT, b"QUIT\r\n"]
     said.insert(place, fault)
     await compare(said, said, "127.0.0.1", relay_networks=["127.0.0.0/8"])
@@ -297,7 +297,7 @@ async def test_a_server_that_drains_waits_for_content_under_way(side: Callable[.
     assert QUEUED in peer.transport.said
 
 
-async def test_a_session_that_is_abandoned_hears_nothing_more(side: Callable[..., Side]) -> None:
+async def test_a_session_that_is_abandoned_sends_nothing_more(side: Callable[..., Side]) -> None:
     peer = side()
     say(peer, *WORDS, CONTENT)
     payloads = peer.proposals.take(1.0)

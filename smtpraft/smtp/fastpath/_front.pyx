@@ -183,7 +183,7 @@ cdef class FrontSession(SmtpSession):
     cdef dict _domains
     cdef Py_ssize_t _size_max, _recipients_max
     cdef int _received_max
-    cdef bint _may_commit
+    cdef bint _may_commit, _covers_routes
     cdef Origin _origin
     cdef bint _has_errors  # Python has processed input since the last message, and may have counted errors
 
@@ -412,6 +412,7 @@ cdef class FrontSession(SmtpSession):
             self._recipients_max = min(grant.recipients_max, RECIPIENTS_MAX)
             self._received_max = grant.received_max
             self._may_commit = grant.may_commit
+            self._covers_routes = grant.covers_routes
             self._grant = grant
         self._origin = self._front.origin(client)
         self._knows_client = True
@@ -429,8 +430,8 @@ cdef class FrontSession(SmtpSession):
         if path == 0 or path != size - 8:
             return False
         address = line + 9
-        if memchr(address, c"%", at_sign - 1) != NULL or memchr(address, c"!", at_sign - 1) != NULL:
-            return False  # not a plain address, so the verdict on its domain does not cover it
+        if not self._covers_routes and (memchr(address, c"%", at_sign - 1) or memchr(address, c"!", at_sign - 1)):
+            return False
         if len(self._recipients) >= self._recipients_max:
             return False
         for other in self._recipients:

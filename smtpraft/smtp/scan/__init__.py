@@ -1,7 +1,6 @@
-"""The door to the scanners: the compiled half `_fastscan` where there is one, else its plain twin `_purescan`.
+"""The scanners for SMTP input: the compiled `_fastscan` if it is built, else the pure-Python `_purescan`.
 
-As with `fastlog`: `SMTPRAFT_PURE=1` asks for the plain one, and a compiled half that is there but does not load is an
-error.
+`SMTPRAFT_PURE=1` selects the pure-Python one. A compiled module that exists but fails to load is an error.
 """
 
 from __future__ import annotations

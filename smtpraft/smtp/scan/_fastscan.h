@@ -1,8 +1,8 @@
-/* Octets of mail content, 64 at a time: are all line ends CRLF, is there a NUL, does a line begin with a dot?
+/* Scans message content 64 bytes at a time for bare CR, bare LF, NUL, and dots that begin a line.
  *
- * A word of 64 bits has one bit an octet. An LF must stand right after each CR and nowhere else, so the word of the LFs
- * is that of the CRs shifted by one; what follows an LF begins a line. `*cr` and `*line` carry both across the edge of
- * what is given: was the last octet a CR, does a line begin here?
+ * Each 64-bit word has one bit per byte. An LF must follow each CR and appear nowhere else, so the word of the LFs must
+ * equal the word of the CRs shifted by one. `*cr` and `*line` carry the state between calls: whether the last byte was
+ * a CR, and whether the next byte begins a line.
  */
 #ifndef SMTPRAFT_FASTSCAN_H
 #define SMTPRAFT_FASTSCAN_H
@@ -59,9 +59,9 @@ static inline int scan_first(uint64_t word) {
 #endif
 }
 
-/* Look at `count` octets at `at`, up to the first event: a dot that begins a line, or a fault. Return how many octets
- * come before it (`count` if there is none), with `*cr` and `*line` as they are there; `*high` gains a bit if one of
- * these octets is above 127. */
+/* Scan `count` bytes at `at` up to the first event: a dot that begins a line, or a fault. Return the number of bytes
+ * before it (`count` if there is no event), and update `*cr` and `*line` to that position. Set `*high` if one of these
+ * bytes is above 127. */
 static size_t scan_content(const uint8_t *at, size_t count, int *cr, int *line, int *high, int *event) {
     size_t done = 0;
     uint64_t cr_before = (uint64_t)*cr, lf_before = (uint64_t)*line;
@@ -71,7 +71,7 @@ static size_t scan_content(const uint8_t *at, size_t count, int *cr, int *line, 
         const size_t left = count - done;
         const int size = left < SCAN_STEP ? (int)left : SCAN_STEP;
         const uint8_t *from = at + done;
-        if (size < SCAN_STEP) {  /* nothing behind the end is read */
+        if (size < SCAN_STEP) {  /* never read past the end */
             memset(last, 'x', SCAN_STEP);
             memcpy(last, from, left);
             from = last;
@@ -113,7 +113,7 @@ static const uint8_t path_class[256] = {
 
 enum { PATH_PART_MAX = 255, PATH_LABEL_MAX = 63 };
 
-/* Return the length of the `<local@domain>` that `at` begins with, and where its @ stands; 0 if it is not so plain. */
+/* Return the length of the plain `<local@domain>` at `at` and set `*at_sign` to its @; 0 for any other input. */
 static size_t plain_path_bytes(const uint8_t *at, size_t count, size_t *at_sign) {
     size_t place = 1, start;
     if (count < 2 || at[0] != '<') return 0;

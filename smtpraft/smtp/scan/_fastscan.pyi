@@ -1,4 +1,4 @@
-# The types of the compiled half; `_purescan` is the specification.
+# The types of the compiled implementation; `_purescan` is the specification.
 
 from typing import Self, final
 

@@ -1,10 +1,10 @@
 # cython: language_level=3, boundscheck=False, wraparound=False, cdivision=True, initializedcheck=False
 # cython: autotestdict=False, auto_pickle=False
-"""What an SMTP client sends, cut into commands and contents, compiled: the same names and results as `_purescan`.
+"""Splits SMTP input into commands and content, compiled. It has the same names and results as `_purescan`.
 
-Content is looked at 64 octets at a time (`_fastscan.h`) and kept in blocks that become `bytes` without another copy. A
-block is a bytes object that nobody else knows yet: the transport receives right into it, stuffed dots are closed up in
-place, and it is cut to its size when it is given away.
+Content is scanned 64 bytes at a time (`_fastscan.h`) and stored in blocks that become `bytes` without another copy. A
+block is a private bytes object: the transport receives directly into it, stuffed dots are removed in place, and it is
+truncated to its content when it is handed out.
 """
 
 from __future__ import annotations
@@ -48,12 +48,12 @@ cdef bytes EHLO = b"EHLO", HELO = b"HELO", MAIL = b"MAIL", RCPT = b"RCPT", DATA 
 cdef bytes NOOP = b"NOOP", QUIT = b"QUIT"
 
 cdef enum:
-    ROOM_BYTES = 65536  # asked of the kernel at a time, and the first block of a message
+    ROOM_BYTES = 65536  # the size of one read, and of a message's first block
     BLOCK_BYTES = 262144  # blocks grow up to this
 
 
 cpdef tuple plain_path(str text):
-    """Return (local part, domain, length of the path) if `text` begins with a path such as nearly all mail has."""
+    """Return (local part, domain, length of the path) if `text` begins with a plain path, else None."""
     cdef const uint8_t *data
     cdef size_t at_sign = 0, size
     if not PyUnicode_IS_ASCII(text):
@@ -135,7 +135,7 @@ cdef tuple _command(const uint8_t *at, Py_ssize_t count):
 
 
 cdef class CommandLines:
-    """Cuts what was received into command lines. The same bytes give the same lines, however they arrive."""
+    """Splits input into command lines. The result does not depend on how the input is divided into packets."""
 
     cdef bytes _data
     cdef Py_ssize_t _position
@@ -147,7 +147,7 @@ cdef class CommandLines:
         self._discarding = False
 
     def feed(self, bytes data not None):
-        """Append what was received."""
+        """Append received bytes."""
         if self._position < PyBytes_GET_SIZE(self._data):
             data = self._data[self._position :] + data
         self._data = data
@@ -155,16 +155,16 @@ cdef class CommandLines:
 
     @property
     def is_in_faulty_line(self):
-        """True if what comes next is the rest of a line that was answered already."""
+        """True if the next input continues a line whose fault has already been reported."""
         return self._discarding
 
     @property
     def waiting_bytes(self):
-        """How much was received and neither returned nor taken."""
+        """The number of buffered bytes that have not been consumed."""
         return PyBytes_GET_SIZE(self._data) - self._position
 
     def next_command(self):
-        """Return (verb in capitals, argument, length of the line) of the next line, or what is wrong with it."""
+        """Return the next line as (upper-case verb, argument, line length), or its `LineFault`."""
         cdef const uint8_t *at
         cdef Py_ssize_t left, end
         while True:
@@ -180,7 +180,7 @@ cdef class CommandLines:
                 continue
             if end < 0:
                 if left and at[left - 1] == 13:
-                    left -= 1  # that CR may be half of the line's end
+                    left -= 1  # this CR may be the start of the CRLF
                 if not _has_bare(at, left) and left <= LINE_MAX:
                     return None
                 fault = BARE if _has_bare(at, left) else TOO_LONG
@@ -198,7 +198,7 @@ cdef class CommandLines:
             return command
 
     def take_rest(self):
-        """Return everything that was received and not yet returned as a line: it is mail content now."""
+        """Remove and return all buffered bytes, for example because they are message content."""
         rest = self._data[self._position :]
         self._data = b""
         self._position = 0
@@ -224,13 +224,13 @@ cdef Py_ssize_t _find_crlf(const uint8_t *at, Py_ssize_t count) noexcept nogil:
 
 cdef enum State:
     TEXT
-    DOT  # that begins a line
+    DOT  # after a dot that begins a line
     DOT_CR
     ENDED
 
 
 cdef class ContentReader:
-    """Takes what the client sends after 354, in any chunks; the same bytes give the same content, however they arrive."""
+    """Reads the content after DATA. The result does not depend on how the input is divided into packets."""
 
     cdef readonly object size_max_bytes
     cdef readonly bytes rest
@@ -239,10 +239,10 @@ cdef class ContentReader:
     cdef State _state
     cdef int _cr, _line, _high
     cdef bint _loose
-    cdef int _soft  # behind a line's end that was LF alone: 1, and behind its first dot: 2
+    cdef int _soft  # 1 after a bare LF, 2 after a dot that follows it
     cdef list _blocks
-    cdef PyObject *_block  # ours alone until it is in `_blocks`
-    cdef uint8_t *_scratch  # where content is received that is forgotten
+    cdef PyObject *_block  # private until it is in `_blocks`
+    cdef uint8_t *_scratch  # the receive buffer for discarded content
 
     def __cinit__(self, size_max_bytes, loose=False):
         self.size_max_bytes = size_max_bytes
@@ -251,7 +251,7 @@ cdef class ContentReader:
         self.forgotten = False
         self._kept = self._filled = self._capacity = 0
         self._state = TEXT
-        # The content begins as if after a line's end, so that a dot right at the start ends an empty message.
+        # Start as if after a line end, so that a dot at the very start ends an empty message.
         self._cr = self._high = 0
         self._line = 1
         self._loose = loose
@@ -266,12 +266,12 @@ cdef class ContentReader:
 
     @property
     def size_bytes(self):
-        """Octets of content so far, dots unstuffed, forgotten ones included; without what may still be the end."""
+        """The size of the content so far, even if discarded, without stuffed dots and any partial end marker."""
         return self._size()
 
     @property
     def ascii(self):
-        """True if no octet was above 127 so far."""
+        """True if all bytes so far are ASCII."""
         return not self._high
 
     cdef Py_ssize_t _size(self) noexcept:
@@ -282,15 +282,15 @@ cdef class ContentReader:
         return self._kept - 1 if self._cr else self._kept
 
     def feed(self, bytes data not None):
-        """Take what was received. Return whether the content is complete.
+        """Process received bytes. Return True if the content is complete.
 
         Raises:
-            BareOctet: this is not how mail is sent; nothing that follows can be trusted.
+            BareOctet: the content has a bare CR, a bare LF or a NUL. No later input can be trusted.
         """
         return self._take(<const uint8_t *>PyBytes_AS_STRING(data), PyBytes_GET_SIZE(data))
 
     def room(self):
-        """Return where the next octets can be received, to be told to `filled`: some tens of KiB, used at once."""
+        """Return a buffer of some tens of KiB to receive into. Call `filled` before any other method."""
         if self.forgotten:
             if self._scratch == NULL:
                 self._scratch = <uint8_t *>PyMem_Malloc(ROOM_BYTES)
@@ -301,7 +301,7 @@ cdef class ContentReader:
         return PyMemoryView_FromMemory(bytes_at(self._block) + self._filled, self._capacity - self._filled, PyBUF_WRITE)
 
     def filled(self, Py_ssize_t count):
-        """As `feed`, of the first `count` octets of the `room` that was returned last."""
+        """Like `feed`, for the first `count` bytes of the buffer that `room` last returned."""
         cdef Py_ssize_t room = ROOM_BYTES if self._scratch != NULL else self._capacity - self._filled
         if not 0 <= count <= room:
             raise ValueError(f"{count} octets in a room of {room}")
@@ -310,11 +310,11 @@ cdef class ContentReader:
         return self._take(<const uint8_t *>bytes_at(self._block) + self._filled, count) if count else False
 
     def forget(self):
-        """Drop the content and keep none of the rest; go on until its end."""
+        """Discard the content so far and all that follows, but keep looking for its end."""
         self._forget()
 
     def take_blocks(self):
-        """Return the content of a complete message; the reader keeps nothing."""
+        """Remove and return the content of a complete message."""
         cdef list blocks
         self._push()
         blocks = self._blocks
@@ -345,7 +345,7 @@ cdef class ContentReader:
                 if event == SCAN_FAULT:
                     if not self._loose or at[done] == 0:
                         raise BareOctet
-                    if apart is None:  # the content grows here, and would run over what is not read yet
+                    if apart is None:  # the content grows here, and would overwrite unread input
                         apart = (<char *>at)[done:count]
                         at = <const uint8_t *>PyBytes_AS_STRING(apart)
                         count -= done
@@ -359,7 +359,7 @@ cdef class ContentReader:
                     self._state = DOT_CR
                     done += 1
                 else:
-                    # The dot was stuffed (RFC 5321 §4.5.2): it is left out, and what follows does not begin a line.
+                    # The dot was stuffed (RFC 5321 §4.5.2): drop it. The next byte does not begin a line.
                     self._state = TEXT
                     self._line = 0
             elif self._state == DOT_CR:
@@ -385,20 +385,20 @@ cdef class ContentReader:
         return self._state == ENDED
 
     cdef int _mend(self, uint8_t octet) except -1:
-        """Deal with an LF that follows no CR, or an octet that follows a CR. Return 1 if that octet is done with."""
+        """Handle a bare LF, or a byte after a bare CR. Return 1 if that byte is consumed."""
         if octet == 10:
             self._keep(CRLF, 2)
             self._line = 0
             self._soft = 1
             return 1
         if octet == 13:
-            return 1  # several CRs are as good as one
+            return 1  # several CRs count as one
         self._blank_last()
         self._cr = 0
         return 0
 
     cdef int _after_lf(self, const uint8_t *at) except -1:
-        """Look for two dots behind an LF: they are taken for one. Return 1 if this octet is done with."""
+        """Unstuff two dots after a bare LF. Return 1 if this byte is consumed."""
         if at[0] == 46 and self._soft == 1:
             self._soft = 2
             self._keep(at, 1)
@@ -407,18 +407,18 @@ cdef class ContentReader:
         return at[0] == 46
 
     cdef void _blank_last(self) noexcept:
-        """Make the last octet of the content, a CR, a space."""
+        """Replace the last byte of the content, a CR, with a space."""
         cdef bytes block
         if self.forgotten:
             return
         if self._block != NULL and self._filled:
             bytes_at(self._block)[self._filled - 1] = 32
         else:
-            block = self._blocks[len(self._blocks) - 1]  # nobody else knows it yet
+            block = self._blocks[len(self._blocks) - 1]  # it is still private
             PyBytes_AS_STRING(block)[PyBytes_GET_SIZE(block) - 1] = 32
 
     cdef int _keep(self, const uint8_t *at, Py_ssize_t count) except -1:
-        """Append to the content. `at` may be in the block itself, at its end or, after dots that went, beyond."""
+        """Append to the content. `at` may point into the block itself, at or after the end of its content."""
         cdef Py_ssize_t part
         cdef uint8_t *end
         self._kept += count
@@ -440,7 +440,7 @@ cdef class ContentReader:
         return 0
 
     cdef int _make_room(self, Py_ssize_t needed, Py_ssize_t wished) except -1:
-        """Have room for `needed` octets, and if there is not, for more."""
+        """Ensure that `needed` more bytes fit. If the block must grow, it grows by more."""
         cdef Py_ssize_t capacity
         if self._block != NULL:
             if self._capacity - self._filled >= needed:
@@ -461,7 +461,7 @@ cdef class ContentReader:
 
     cdef int _resize(self, Py_ssize_t capacity) except -1:
         self._capacity = 0
-        _PyBytes_Resize(&self._block, capacity)  # on failure the block is gone, and NULL
+        _PyBytes_Resize(&self._block, capacity)  # on failure this frees the block and sets it to NULL
         self._capacity = capacity
         return 0
 

@@ -1,11 +1,13 @@
-"""What an SMTP client sends, cut into commands and contents: the specification of the compiled half, `_fastscan`.
+"""Splits SMTP input into commands and content, in pure Python. This is the specification of `_fastscan`.
 
-Only CRLF ends a line. A bare CR, LF or NUL makes a whole command line invalid, up to its CRLF: nothing after it is
-taken for a command, so what a careless relay put into an address cannot start one (RFC 5321 §2.3.8, §4.1.1.4). Within
-the content of a message it refuses the message at once: two servers that see different line ends in the same bytes see
-different messages, which is how mail is smuggled (CVE-2023-51764 and its kin). A client of the own network may end the
-lines of its content with LF (`loose`): they are given CRLF, and there too CRLF.CRLF alone ends the message. So nothing
-of the kind leaves. There is no object per line of content.
+Only CRLF ends a line. A bare CR, LF or NUL invalidates the whole command line up to its CRLF, so text that a careless
+relay let into an address cannot start a new command (RFC 5321 §2.3.8, §4.1.1.4).
+
+In content, such a byte refuses the message at once. Two servers that disagree about line ends see different messages in
+the same bytes, which allows SMTP smuggling (CVE-2023-51764 and others). A trusted client (`loose`) may end content
+lines with LF. They are converted to CRLF, and still only CRLF.CRLF ends the message, so no bare line end is relayed.
+
+No object is created per line of content.
 """
 
 from __future__ import annotations
@@ -33,10 +35,10 @@ Command = tuple[bytes, "str | None", int]
 
 
 def plain_path(text: str) -> tuple[str, str, int] | None:
-    """Return (local part, domain, length of the path) if `text` begins with a path such as nearly all mail has.
+    """Return (local part, domain, length of the path) if `text` begins with a plain path, else None.
 
-    That is a mailbox in ASCII, without quotes, route or address literal. None says nothing but that `parse_path` must
-    look at it.
+    A plain path is ASCII and has no quotes, route or address literal. None does not mean that the path is invalid:
+    `parse_path` decides that.
     """
     match = _PLAIN_PATH.match(text)
     if match is None or len(match[1]) > _PLAIN_BYTES_MAX or len(match[2]) > _PLAIN_BYTES_MAX:
@@ -45,17 +47,17 @@ def plain_path(text: str) -> tuple[str, str, int] | None:
 
 
 class CommandLines:
-    """Cuts what was received into command lines. The same bytes give the same lines, however they arrive."""
+    """Splits input into command lines. The result does not depend on how the input is divided into packets."""
 
     __slots__ = ("_data", "_discarding", "_position")
 
     def __init__(self) -> None:
         self._data = b""
         self._position = 0
-        self._discarding = False  # the line was already answered; its end is not here yet
+        self._discarding = False  # the line's fault was reported, and its CRLF has not arrived
 
     def feed(self, data: bytes) -> None:
-        """Append what was received."""
+        """Append received bytes."""
         if self._position < len(self._data):
             data = self._data[self._position :] + data
         self._data = data
@@ -63,22 +65,22 @@ class CommandLines:
 
     @property
     def is_in_faulty_line(self) -> bool:
-        """True if what comes next is the rest of a line that was answered already."""
+        """True if the next input continues a line whose fault has already been reported."""
         return self._discarding
 
     @property
     def waiting_bytes(self) -> int:
-        """How much was received and neither returned nor taken."""
+        """The number of buffered bytes that have not been consumed."""
         return len(self._data) - self._position
 
     def next_command(self) -> Command | LineFault | None:
-        """Return (verb in capitals, argument, length of the line) of the next line, or what is wrong with it.
+        """Return the next line as (upper-case verb, argument, line length), or its `LineFault`.
 
-        None: more must be received first. The argument has no blanks around it; it is None if it is not UTF-8. The
-        line's length is without its CRLF.
+        Return None if more input is needed. The argument is stripped of blanks, and is None if it is not UTF-8. The
+        length excludes the CRLF.
 
-        A fault is told as soon as it is seen, once for its line: a client that ends its lines otherwise would wait for
-        ever for an answer.
+        A fault is reported once per line, as soon as it is seen. Otherwise a client that ends its lines with a bare LF
+        would wait forever for a reply.
         """
         while True:
             end = self._data.find(b"\r\n", self._position)
@@ -102,14 +104,14 @@ class CommandLines:
             return LineFault.TOO_LONG if len(line) > COMMAND_BYTES_MAX_EXTENDED else _command(line)
 
     def take_rest(self) -> bytes:
-        """Return everything that was received and not yet returned as a line: it is mail content now."""
+        """Remove and return all buffered bytes, for example because they are message content."""
         rest = self._data[self._position :]
         self._data = b""
         self._position = 0
         return rest
 
     def _unfinished_fault(self) -> LineFault | None:
-        start = self._data[self._position :].removesuffix(b"\r")  # that CR may be half of the line's end
+        start = self._data[self._position :].removesuffix(b"\r")  # this CR may be the start of the CRLF
         if b"\n" in start or b"\r" in start or b"\0" in start:
             return LineFault.BARE
         return LineFault.TOO_LONG if len(start) > COMMAND_BYTES_MAX_EXTENDED else None
@@ -128,13 +130,12 @@ def _command(line: bytes) -> Command:
 
 
 class ContentReader:
-    """Takes what the client sends after 354, in any chunks; the same bytes give the same content, however they arrive.
+    """Reads the content after DATA. The result does not depend on how the input is divided into packets.
 
-    It ends at CRLF.CRLF. A text line may have any length: RFC 5321 §4.5.3.1.6 says 1000 octets, but real mail has
-    longer ones, and refusing it helps nobody. What is sent on must keep to 998 octets and CRLF; that is the sending
-    side's to see to.
+    The content ends at CRLF.CRLF. Lines may have any length: RFC 5321 §4.5.3.1.6 says 1000 bytes, but real mail has
+    longer ones. Delivery is responsible for keeping outgoing lines within 998 bytes and CRLF.
 
-    Holds at most `size_max_bytes` (and the chunk at hand): a longer message is read on to its end and forgotten.
+    It holds at most `size_max_bytes` plus the current input. A longer message is read to its end and discarded.
     """
 
     __slots__ = (
@@ -153,30 +154,30 @@ class ContentReader:
     )
 
     def __init__(self, size_max_bytes: int, loose: bool = False) -> None:
-        """`loose`: lines may end with LF alone, and a stray CR is a space."""
+        """If `loose` is true, lines may end with a bare LF, and a bare CR becomes a space."""
         self.size_max_bytes = size_max_bytes
         self.size_bytes = 0
-        """Octets of content so far, dots unstuffed (RFC 1870 §5: what SIZE counts), forgotten ones included."""
+        """The size of the content so far without stuffed dots (as for SIZE, RFC 1870 §5), even if discarded."""
         self.ascii = True
-        """True if no octet was above 127 so far."""
+        """True if all bytes so far are ASCII."""
         self.forgotten = False
         """True if the content was dropped (too large, or by `forget`)."""
         self.rest = b""
-        """What followed the end: the client's next commands."""
-        # The content begins as if after a line's end, so that a dot right at the start ends an empty message.
+        """The input after the final dot: the client's next commands."""
+        # Start as if after a line end, so that a dot at the very start ends an empty message.
         self._held = b"\r\n"
         self._started = False
         self._loose = loose
-        self._undecided = b""  # a line's end, as long as dots may follow it
+        self._undecided = b""  # a line end that is held back because stuffed dots may follow
         self._room: memoryview | None = None
         self._blocks: list[bytes] = []
         self._gathered = bytearray()
 
     def feed(self, data: bytes) -> bool:
-        """Take what was received. Return whether the content is complete.
+        """Process received bytes. Return True if the content is complete.
 
         Raises:
-            BareOctet: this is not how mail is sent; nothing that follows can be trusted.
+            BareOctet: the content has a bare CR, a bare LF or a NUL. No later input can be trusted.
         """
         data = self._held + data
         dot = data.find(_LINE_WITH_DOT)
@@ -188,7 +189,7 @@ class ContentReader:
                 self.rest = data[end + len(_END) :]
                 self._settle(data[: end + 2], stuffed)
                 return True
-        # Hold back what may be the beginning of the end; so a settled piece never splits CRLF, nor CRLF and dot.
+        # Hold back a possible start of the end marker, so that no piece ends inside a CRLF or between CRLF and a dot.
         self._held = next((start for start in _STARTS_OF_END if data.endswith(start)), b"")
         if self._held:
             data = data[: -len(self._held)]
@@ -197,26 +198,26 @@ class ContentReader:
         return False
 
     def room(self) -> memoryview:
-        """Return where the next octets can be received, to be told to `filled`: some tens of KiB, used at once."""
+        """Return a buffer of some tens of KiB to receive into. Call `filled` before any other method."""
         if self._room is None:
             self._room = memoryview(bytearray(_ROOM_BYTES))
         return self._room
 
     def filled(self, count: int) -> bool:
-        """As `feed`, of the first `count` octets of the `room` that was returned last."""
+        """Like `feed`, for the first `count` bytes of the buffer that `room` last returned."""
         room = self.room()
         if not 0 <= count <= len(room):
             raise ValueError(f"{count} octets in a room of {len(room)}")
         return self.feed(bytes(room[:count]))
 
     def forget(self) -> None:
-        """Drop the content and keep none of the rest; go on until its end."""
+        """Discard the content so far and all that follows, but keep looking for its end."""
         self.forgotten = True
         self._blocks.clear()
         self._gathered = bytearray()
 
     def take_blocks(self) -> list[bytes]:
-        """Return the content of a complete message; the reader keeps nothing."""
+        """Remove and return the content of a complete message."""
         blocks = self._blocks
         if self._gathered:
             blocks.append(bytes(self._gathered))

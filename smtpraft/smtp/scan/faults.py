@@ -1,4 +1,4 @@
-"""What is wrong with what a client says: the findings of both halves of `scan`."""
+"""The input errors that both implementations of the scanners report."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ COMMAND_BYTES_MAX_EXTENDED: Final = 2048  # MAIL and RCPT: long and non-ASCII ad
 
 
 class LineFault(enum.Enum):
-    """Why something is no command line."""
+    """The reason why a line is not a valid command."""
 
     BARE = "bare CR, LF or NUL in a command"
     TOO_LONG = "line too long"

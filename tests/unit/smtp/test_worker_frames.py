@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import os
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -11,6 +12,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smtpraft.errors import NotReplicated, OutcomeUnknown, Stopped
+from smtpraft.histogram import Histogram
+from smtpraft.node.metrics import smtp_metrics
 from smtpraft.smtp.statistics import SmtpStatistics
 from smtpraft.smtp.workers.connection_counts import ConnectionCounts
 from smtpraft.smtp.workers.frames import (
@@ -98,6 +101,24 @@ def test_reports_add_up() -> None:
     statistics.ack_seconds.counts.append(1)
     with pytest.raises(FrameError):
         decode_report(encode(statistics.to_report()))
+
+
+def test_every_statistic_reaches_the_nodes_metrics_from_a_worker() -> None:
+    worker, node = SmtpStatistics(), SmtpStatistics()
+    for each in dataclasses.fields(worker):
+        value = getattr(worker, each.name)
+        if isinstance(value, Histogram):
+            value.observe(3)
+        elif isinstance(value, Counter):
+            labels = each.metadata["metric"].labels
+            value[labels if len(labels) > 1 else labels[0]] = 3
+        else:
+            setattr(worker, each.name, 3)
+    node.add(decode_report(encode(worker.to_report())))
+    assert node.to_report() == worker.to_report()
+    families = list(smtp_metrics(node))
+    assert [family.name for family in families] == [f"smtpraft_{metric.name}" for metric, _ in worker.metrics()]
+    assert all(any(sample.value == 3 for sample in family.samples) for family in families)
 
 
 class Recorder:
