@@ -63,8 +63,9 @@ from smtpraft.node.shutdown import Shutdown
 from smtpraft.node.signing import public_records, signer_of
 from smtpraft.node.systemd import ServiceManager
 from smtpraft.sandbox import ForkServer, ProcessSandbox
-from smtpraft.smtp import SmtpServer, SmtpWorkers, WorkersFailed
+from smtpraft.smtp import Services, SmtpServer, SmtpWorkers, WorkersFailed
 from smtpraft.smtp.workers.frames import NodeState
+from smtpraft.smtp.workers.pool import NodeParts
 from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.keyclient import KeyValues
 from smtpraft.spool.machine import SpoolMachine
@@ -277,40 +278,30 @@ class Daemon:
     def _build_smtp(self) -> SmtpServer | SmtpWorkers:
         """Return the SMTP server: in this process, or a pool of worker processes if `smtp.workers` is set."""
         settings, view = self.config.smtp, self._view
+        services = Services(
+            submit=self.client.submit,
+            ready=view.is_ready,
+            full=view.is_disk_full,
+            ready_cache_s=JUDGE_S,
+            takes_dsn=lambda: view.supports_dsn,
+            people=self.accounts.people,
+            signer_of=signer_of,
+        )
+        certificates = self._certificates.current
         if not settings.workers:
-            return SmtpServer(
-                settings,
-                submit=self.client.submit,
-                ready=view.is_ready,
-                full=view.is_disk_full,
-                ready_cache_s=JUDGE_S,
-                takes_dsn=lambda: view.supports_dsn,
-                sockets=self._sockets,
-                keys=self._keys,
-                signer_of=signer_of,
-                logins=self.accounts.people.logins,
-                recipients=self.accounts.people.recipients,
-                is_banned=self.accounts.people.is_banned,
-                certificates=self._certificates.current,
-            )
+            return SmtpServer(settings, services, keys=self._keys, certificates=certificates, sockets=self._sockets)
         logs.share_stderr()
         command, environ = worker.command()
-        return SmtpWorkers(
-            settings,
+        parts = NodeParts(
             node=self.config.node.id,
             loop_name=self.config.node.loop,
-            submit=self.client.submit,
             submit_encoded=self.client.submit_encoded,
             state=self._state_for_workers,
             command=command,
             environ=environ,
             on_failure=partial(self._part_failed, "SMTP workers"),
-            sockets=self._sockets,
-            keys=self._keys,
-            signer_of=signer_of,
-            people=self.accounts.people,
-            certificates=self._certificates.current,
         )
+        return SmtpWorkers(settings, services, parts, keys=self._keys, certificates=certificates, sockets=self._sockets)
 
     async def _run_preflight_checks(self) -> None:
         """Refuse to start if the clock is certainly wrong, or if the disk is too slow for the election timeout."""
