@@ -101,6 +101,11 @@ class SmtpServer:
             self._renew_front()
 
     @property
+    def settings(self) -> SmtpSettings:
+        """The settings that apply to new sessions."""
+        return self.host.settings
+
+    @property
     def addresses(self) -> list[tuple[str, int]]:
         """The bound host and port of each listener, in the order of the settings."""
         return [listening.getsockname()[:2] for listener in self._listeners for listening in listener.sockets]
