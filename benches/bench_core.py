@@ -1,6 +1,6 @@
-"""The consensus core, and the hot paths as a node uses them, in one process: `make bench`.
+"""Benchmarks the consensus core and the hot paths as a node uses them, in one process: `make bench`.
 
-Not shown: the loop, the network, the disk. `smtpraft bench --only micro` judges the same against targets.
+Not measured: the event loop, the network and the disk. `smtpraft bench --only micro` checks these against targets.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from smtpraft.bench.micro import PEERS, QUESTIONS, Trio
 
 @pytest.mark.parametrize("batch", [1, 64])
 def bench_cycle(benchmark: BenchmarkFixture, batch: int) -> None:
-    """Proposed, stored by three, committed, applied by three; the time of a batch."""
+    """Time one batch from proposal until three voters have stored, committed and applied it."""
     trio = Trio()
     payloads = [bytes(256)] * batch
 
@@ -30,7 +30,7 @@ def bench_cycle(benchmark: BenchmarkFixture, batch: int) -> None:
 
 
 def bench_idle_turn(benchmark: BenchmarkFixture) -> None:
-    """What a tick costs a leader that has nothing to do."""
+    """Time one tick of an idle leader."""
     trio = Trio()
 
     def tick() -> None:
@@ -42,12 +42,12 @@ def bench_idle_turn(benchmark: BenchmarkFixture) -> None:
 
 @pytest.mark.parametrize("question", [question for question in QUESTIONS if question != "heartbeats"])
 def bench_micro_question(half: ModuleType, question: str) -> None:  # noqa: F811
-    """That each question of `smtpraft bench --only micro` can be asked; its own loops take the time."""
+    """Check that each benchmark of `smtpraft bench --only micro` runs; that command does its own timing."""
     assert QUESTIONS[question](half)() > 0
 
 
 def bench_heartbeats_of_an_interval(benchmark: BenchmarkFixture, half: ModuleType) -> None:  # noqa: F811
-    """Out to every peer, and every answer read."""
+    """Time sending a heartbeat to every peer and processing every response."""
     fields = (3, 1_000_000, 77, 999_000, 12345, 1_000_000, 999_999, 2**63, 10**12)
     answer = half.encode_heartbeat_response(*fields[:8])[12:]
 

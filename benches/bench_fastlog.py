@@ -1,6 +1,6 @@
-"""The hot paths, both halves side by side: `make bench`. Read the ratios; absolute times are this machine's.
+"""Benchmarks the log's hot paths, compiled and pure-Python: `make bench`. Only the ratios carry to other machines.
 
-Not shown: the cost of a cold cache (the same bytes are used again in every round) and of the event loop around it.
+Not measured: a cold cache (every round uses the same bytes), and the event loop.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ SIZES: Final = (64, 256, 4096, 65536)
 def half(request: pytest.FixtureRequest) -> ModuleType:
     name = f"smtpraft.{request.param}"
     if find_spec(name) is None:
-        pytest.skip("the compiled half is not built")
+        pytest.skip("the compiled extensions are not built")
     return import_module(name)
 
 
@@ -36,7 +36,7 @@ def grouped(benchmark: BenchmarkFixture, question: str) -> BenchmarkFixture:
 
 
 def follower(half: ModuleType, size: int) -> tuple[Any, bytes]:
-    """Return a log of some length and the block that comes next."""
+    """Return a follower's log and the next block to append to it."""
     log = half.Log()
     for _ in range(10):
         log.append(1, 0, 0, payloads(64))
@@ -64,7 +64,7 @@ def bench_leader_appends_a_batch(benchmark: BenchmarkFixture, half: ModuleType, 
 
 
 def bench_leader_appends_one_to_a_long_log(benchmark: BenchmarkFixture, half: ModuleType) -> None:
-    """Without the making of a log; its bytes are forgotten as they come."""
+    """Time an append without the creation of a log. Appended bytes are released at once."""
     [payload] = payloads(64, 1)
     log = half.Log()
 
@@ -95,7 +95,7 @@ def bench_leader_appends_one(benchmark: BenchmarkFixture, half: ModuleType) -> N
 
 @pytest.mark.parametrize("size", SIZES)
 def bench_follower_takes_a_block(benchmark: BenchmarkFixture, half: ModuleType, size: int) -> None:
-    """`match` and `append_block`, as for every AppendEntries; `truncate` to be where we were."""
+    """Time `match` and `append_block`, as for every AppendEntries, plus a `truncate` that resets the log."""
     log, block = follower(half, size)
     first, last = log.last_index + 1, log.last_index + BATCH
 
@@ -157,7 +157,7 @@ def cut(data: bytes, size: int) -> Iterable[bytes]:
 
 @pytest.mark.parametrize("tail_bytes", [400_000])
 def bench_frame_of_a_batch(benchmark: BenchmarkFixture, half: ModuleType, tail_bytes: int) -> None:
-    """A frame of 100 mails arrives in the pieces in which uvloop reads."""
+    """Time decoding a frame of 100 messages that arrives in chunks of uvloop's read size."""
     tail = bytes(tail_bytes)
     pieces = list(cut(half.encode_frame(16, bytes(64), len(tail)) + tail, 256 * 1024))
 

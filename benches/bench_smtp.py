@@ -1,8 +1,8 @@
-"""Mail on its way in: the scanners, both halves side by side, and whole messages through each session: `make bench`.
+"""Benchmarks inbound SMTP: both implementations of the scanners, and whole messages per session type: `make bench`.
 
-A whole message is MAIL, RCPT, DATA and the content, one after the other, against a transport that only counts; its
-commit is answered in the next turn of the loop. `stock` is aiosmtpd's own session with a handler that does nothing.
-Not shown: system calls, and what the cluster does.
+A whole message is MAIL, RCPT, DATA and the content, not pipelined, on a fake transport; its commit completes in the
+next loop iteration. `stock` is aiosmtpd's own session with a handler that does nothing. Not measured: system calls and
+the cluster.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from smtpraft.spool.client import Submission
 from smtpraft.spool.types import MessageId
 
 SIZES: Final = (1024, 4096, 10_240, 102_400, 1_048_576)
-READ_BYTES: Final = 64 * 1024  # what a transport brings at a time
+READ_BYTES: Final = 64 * 1024  # the size of one read from a transport
 _HEAD: Final = b"From: <a@example.org>\r\nSubject: bench\r\n\r\n"
 _LINE: Final = b"X" * 78 + b"\r\n"
 _STOCK: Final = "stock"
@@ -36,16 +36,16 @@ _STOCK: Final = "stock"
 def half(request: pytest.FixtureRequest) -> ModuleType:
     name = f"smtpraft.smtp.scan.{request.param}"
     if find_spec(name) is None:
-        pytest.skip("the compiled half is not built")
+        pytest.skip("the compiled extensions are not built")
     return import_module(name)
 
 
 @pytest.fixture
 def loop() -> Iterator[asyncio.AbstractEventLoop]:
-    gc.freeze()  # the collection below need not go through all that pytest holds
+    gc.freeze()  # so that the collection below skips pytest's objects
     loop = uvloop.new_event_loop()
     yield loop
-    loop.run_until_complete(asyncio.sleep(0.01))  # what is left of sessions ends here, not in some later collection
+    loop.run_until_complete(asyncio.sleep(0.01))  # finish leftover sessions now, not in a later collection
     loop.close()
     gc.collect()
     gc.unfreeze()
@@ -100,7 +100,7 @@ def bench_a_path_is_read(benchmark: BenchmarkFixture, half: ModuleType) -> None:
 
 
 class _Transport(asyncio.Transport):
-    """Keeps the last reply."""
+    """A fake transport that keeps the last reply."""
 
     def __init__(self) -> None:
         super().__init__({"peername": ("127.0.0.1", 1025)})
@@ -137,7 +137,7 @@ def session_of(kind: str, loop: asyncio.AbstractEventLoop) -> Any:
 
 
 def hear(session: Any, data: bytes) -> None:
-    """Bring `data` to a session as a transport would."""
+    """Feed `data` to a session as a transport would."""
     if not isinstance(session, asyncio.BufferedProtocol):
         for chunk in reads(data):
             session.data_received(chunk)

@@ -1,11 +1,11 @@
-"""What a message costs the queue on each node: `pytest benches/bench_spool.py`.
+"""Benchmarks the queue's cost per message on each node: `pytest benches/bench_spool.py`.
 
-Beside it stands bare SQLite doing the least that could be called a queue: one narrow row in, an index moved, the row
-out. Read the time per message (`per_message_us` in the extra info; the table shows a whole batch). Goals from
-measurements of bare SQLite elsewhere: 85 µs a life at batch 1, 7 µs at batch 100.
+The baseline is a minimal queue in bare SQLite: insert one narrow row, update an index, delete the row. Read the time
+per message (`per_message_us` in the extra info; the table shows a whole batch). The goals, from measurements of bare
+SQLite elsewhere, are 85 µs per message life cycle in batches of 1, and 7 µs in batches of 100.
 
-Not shown: the log's own sync, the encoding of the command by its proposer, and waiting for the interpreter lock while
-the event loop is busy; the checkpointing thread's work shows only as far as it takes the processor away.
+Not measured: the log's sync, encoding the command, and waiting for the GIL while the event loop is busy. The checkpoint
+thread counts only by the CPU time that it takes away.
 """
 
 from __future__ import annotations
@@ -39,11 +39,11 @@ BATCHES: Final = (1, 10, 100, 1000)
 ENVELOPE: Final = Envelope("alice@example.org", ("bob@example.net",), client_host="192.0.2.1", helo="mail.example.org")
 ACCEPT: Final = commands.encode_accept(ENVELOPE, [b"x" * 4096])
 DELIVERED: Final = (Result(0, 1, RecipientState.DELIVERED, 0, "2.0.0", "250 2.0.0 Ok: queued as 4XyZ1234567890"),)
-NOTES: Final = b"n" * 300  # what the cluster keeps beside
+NOTES: Final = b"n" * 300  # the size of the cluster's own state
 
 
 class Log:
-    """Makes items with the right indexes for one machine."""
+    """Creates consecutively indexed items for one state machine."""
 
     def __init__(self, path: Path, node: NodeId = A) -> None:
         self.machine = SpoolMachine(str(path / "spool.db"), node)
@@ -129,7 +129,7 @@ def bench_life_in_bare_sqlite(benchmark: BenchmarkFixture, tmp_path: Path, batch
 
 
 def bench_catching_up(benchmark: BenchmarkFixture, tmp_path: Path) -> None:
-    """A node that was away: acceptances and their outcomes come in the same batch."""
+    """Time a node that catches up: messages and their delivery outcomes arrive in the same batch."""
     log = Log(tmp_path, B)
 
     def setup() -> tuple[tuple[object, ...], dict[str, object]]:
@@ -144,9 +144,9 @@ def bench_catching_up(benchmark: BenchmarkFixture, tmp_path: Path) -> None:
 def bench_applying_from_the_log(
     benchmark: BenchmarkFixture, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, way: str
 ) -> None:
-    """As a node does it: 1,000 lives in encoded entries, with the sessions that they were said in."""
+    """Time applying 1,000 message life cycles from encoded entries with their sessions, as a node does."""
     if way == "ledger" and not ledger.COMPILED:
-        pytest.skip("the compiled half is not built")
+        pytest.skip("the compiled extensions are not built")
     monkeypatch.setattr(lane, "ENABLED", way == "ledger")
     applier = Applier(
         machine := SpoolMachine(str(tmp_path / "spool.db"), A),
@@ -183,7 +183,7 @@ def bench_applying_from_the_log(
 
 
 def bench_deferring(benchmark: BenchmarkFixture, tmp_path: Path) -> None:
-    """100 messages put off in one report, again and again."""
+    """Time one report that defers 100 messages."""
     log = Log(tmp_path)
     log.machine.apply(log.accepted(100), NOTES)
     attempt = 0
@@ -225,7 +225,7 @@ def bench_listing_a_page_of_500(benchmark: BenchmarkFixture, tmp_path: Path) -> 
 
 
 def bench_copying_5_000_survivors(benchmark: BenchmarkFixture, tmp_path: Path) -> None:
-    """A compaction step at its worst: nothing of 5,000 entries of 4 KB has left."""
+    """Time the worst compaction step: all of 5,000 entries of 4 KB are still queued."""
     log = Log(tmp_path)
     log.machine.read_entry = lambda _: ACCEPT
 

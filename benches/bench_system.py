@@ -1,4 +1,4 @@
-"""That `smtpraft bench` still works: a small part of it (figures: `docs/performance.md`)."""
+"""A smoke test that runs a small part of `smtpraft bench`. The figures are in `docs/performance.md`."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ pytestmark = pytest.mark.nodes
 
 @pytest.fixture(autouse=True)
 def by_count(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each run ends after 200 messages: within a given time, a starved machine may not begin one."""
+    """End each run after 200 messages, because an overloaded machine may complete none in a fixed time."""
     run_load = load.run_load
 
     def counted(protocol: int, ports: list[int], commands: list[bytes], sessions: int, *plan: object) -> object:
@@ -28,7 +28,7 @@ def by_count(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def bench_a_little_mail(tmp_path: Path) -> None:
-    """Figures of what a client sees and of what the nodes use."""
+    """A mail run records the client's figures and the nodes' CPU time."""
     figures = Figures()
     plan = BenchPlan(figures, tmp_path, 1, True, lambda line: None)
     cluster = BenchCluster(tmp_path / "nodes", 1)
@@ -45,7 +45,7 @@ def bench_a_little_mail(tmp_path: Path) -> None:
 
 
 def bench_a_few_writes(tmp_path: Path) -> None:
-    """Each is on a majority's disks when it is answered; nothing else can be seen from outside."""
+    """A run of log writes completes; each is acknowledged only when it is durable on a majority."""
     figures = Figures()
     cluster = LogCluster(tmp_path)
     try:

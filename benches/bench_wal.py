@@ -1,9 +1,9 @@
-"""The write-ahead log on this machine's disk, next to the least that any log must do there: `make bench`.
+"""Benchmarks the write-ahead log on this machine's disk, against the lower bound for any log: `make bench`.
 
-The floor for a durable batch is one write and one fdatasync into space that was filled before; the budget for all of
-ours is far less than that. A file that grows is what a simple log does, and what zero-filled segments are to beat.
+The lower bound for a durable batch is one write and one fdatasync into preallocated space; our own overhead should be
+far less. A growing file is what a simple log uses, and what zero-filled segments must beat.
 
-Not shown: a disk that others use too, a cold cache, whether this disk's fdatasync reaches the platter.
+Not measured: a shared disk, a cold cache, and whether this disk's fdatasync is really durable.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ def wal(tmp_path: Path) -> Iterator[Wal]:
 @pytest.mark.parametrize("size", SIZES)
 @pytest.mark.parametrize("space", ["grows", "zeros"])
 def bench_floor(benchmark: BenchmarkFixture, tmp_path: Path, space: str, size: int) -> None:
-    """One pwrite and one fdatasync, nothing else."""
+    """Time the lower bound: one pwrite and one fdatasync."""
     benchmark.group = f"a durable batch of {size // 1024} KiB"
     disk = RealDisk()
     file = disk.create(f"{tmp_path}/floor")
@@ -69,7 +69,7 @@ def bench_floor(benchmark: BenchmarkFixture, tmp_path: Path, space: str, size: i
 
 @pytest.mark.parametrize("size", SIZES)
 def bench_write(benchmark: BenchmarkFixture, wal: Wal, size: int) -> None:
-    """The same through the log: encoded entries of 4 KiB, hard state, header, index, rolls, compaction."""
+    """Time a durable batch through the log: 4 KiB entries, hard state, header, index, segment rolls, compaction."""
     benchmark.group = f"a durable batch of {size // 1024} KiB"
     log = Log()
 
@@ -88,7 +88,7 @@ def bench_write(benchmark: BenchmarkFixture, wal: Wal, size: int) -> None:
 
 @pytest.mark.parametrize("size", SIZES)
 def bench_write_without_a_sync(benchmark: BenchmarkFixture, wal: Wal, size: int) -> None:
-    """What a batch costs before its sync: the same write into the page cache. Nothing of it survives power loss."""
+    """Time writing a batch into the page cache, without the sync that makes it durable."""
     benchmark.group = f"a batch of {size // 1024} KiB that is not synced"
     log = Log()
 
@@ -105,7 +105,7 @@ def bench_write_without_a_sync(benchmark: BenchmarkFixture, wal: Wal, size: int)
 
 
 class NoFile:
-    """Takes everything and keeps nothing."""
+    """A fake file that discards all writes."""
 
     path = "nowhere"
 
@@ -121,7 +121,7 @@ class NoFile:
 
 @pytest.mark.parametrize("entries", [1, 16, 256])
 def bench_write_without_a_disk(benchmark: BenchmarkFixture, tmp_path: Path, entries: int) -> None:
-    """What is ours of a write."""
+    """Time the log's own CPU cost of a write, on a fake disk."""
     benchmark.group = "a batch on a disk that takes no time"
     wal = open_wal(tmp_path / "wal", Log(), background=False)
     wal._segments[-1].file.close()
@@ -139,7 +139,7 @@ def bench_write_without_a_disk(benchmark: BenchmarkFixture, tmp_path: Path, entr
 
 @pytest.mark.parametrize("waiting", [1, 10, 100])
 def bench_group_commit(benchmark: BenchmarkFixture, wal: Wal, waiting: int) -> None:
-    """So many messages of 4 KiB, each submitted by itself, until the last one is answered; the thread hops included."""
+    """Time `waiting` separate submissions of 4 KiB until the last completes, including the thread switches."""
     benchmark.group = "messages of 4 KiB to the writer's thread and back"
     log = Log()
     last = threading.Event()
@@ -165,7 +165,7 @@ def bench_group_commit(benchmark: BenchmarkFixture, wal: Wal, waiting: int) -> N
 
 @pytest.mark.parametrize("mebibytes", [1, 60])
 def bench_recovery(benchmark: BenchmarkFixture, tmp_path: Path, mebibytes: int) -> None:
-    """Opening a log of 16 MiB segments with batches of 64 KiB; the last segment comes from the device."""
+    """Time opening a log of 16 MiB segments and 64 KiB batches. The last segment is read from the device."""
     benchmark.group = "opening a log"
     log = Log()
     wal = open_wal(tmp_path / "wal", log, background=False)
@@ -183,7 +183,7 @@ def bench_recovery(benchmark: BenchmarkFixture, tmp_path: Path, mebibytes: int) 
 
 
 def bench_read(benchmark: BenchmarkFixture, wal: Wal) -> None:
-    """Entries for a slow follower."""
+    """Time reading old entries back, as for a slow follower."""
     benchmark.group = "reading 1 MiB of entries back, verified"
     log = Log()
     for first in range(1, 512, 4):

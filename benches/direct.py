@@ -1,13 +1,13 @@
-"""`python -m benches.direct DIRECTORY`: three ways to make a batch durable in a segment that was filled before.
+"""`python -m benches.direct DIRECTORY`: compares three ways to make a batch durable in a preallocated segment.
 
     fdatasync   pwrite, then fdatasync: what the log does
     rwf-dsync   pwritev2 with RWF_DSYNC: one call for both
-    direct      pwrite to a file opened with O_DIRECT and O_DSYNC, from an aligned buffer: past the page cache
+    direct      pwrite to a file opened with O_DIRECT and O_DSYNC, from an aligned buffer: bypasses the page cache
 
-A way and a size have a segment of their own; the ways take turns every few batches, so that whatever else the disk does
-meets all of them. Medians of a round, and of how many rounds a way took at least 15 % less than the first.
+Each method and size has its own segment. The methods alternate every few batches, so that other disk activity affects
+them equally. The table shows medians, and in how many rounds a method was at least 15 % faster than the first.
 
-Not shown: a disk with another cache or firmware, and whether it keeps what it said it had written.
+Not measured: disks with another cache or firmware, and whether the disk really persists what it acknowledges.
 """
 
 from __future__ import annotations
@@ -27,15 +27,15 @@ from smtpraft.client.output import print_rows
 
 SIZES: Final = (4096, 16384, 65536, 262_144)
 SEGMENT_BYTES: Final = 16 * 1024 * 1024
-TURN: Final = 10  # batches of one way, then of the next
-CLEARLY: Final = 0.85  # of the time of the first way
+TURN: Final = 10  # batches per method before the next one runs
+CLEARLY: Final = 0.85  # a clear win takes at most this share of the first method's time
 
 Write = Callable[[int, int], None]
 """Make `size` bytes at an offset durable."""
 
 
 def ways(path: Path, buffer: mmap.mmap) -> dict[str, Write]:
-    """Return the ways, each with its own segment beside `path`; `buffer` is aligned to pages."""
+    """Return a write function for each method, with its own segment beside `path`. `buffer` is page-aligned."""
     view = memoryview(buffer)
 
     def opened(name: str, flags: int) -> int:
@@ -63,7 +63,7 @@ def ways(path: Path, buffer: mmap.mmap) -> dict[str, Write]:
 
 
 def measure(directory: Path, seconds: float, rounds: int) -> list[tuple[str, ...]]:
-    """Return a row for each size: KB, µs of the first way, ratio and clear wins of each other way."""
+    """Return a row for each size: KB, the first method's µs, and each other method's ratio and clear wins."""
     rows = []
     buffer = mmap.mmap(-1, max(SIZES))
     with tempfile.TemporaryDirectory(dir=directory) as scratch:
@@ -85,7 +85,7 @@ def measure(directory: Path, seconds: float, rounds: int) -> list[tuple[str, ...
 
 
 def one_round(writes: dict[str, Write], size: int, seconds: float) -> dict[str, list[float]]:
-    """Return seconds of each batch by way."""
+    """Return the duration of each batch in seconds, by method."""
     taken: dict[str, list[float]] = {name: [] for name in writes}
     offset, until = 0, time.perf_counter() + seconds
     while time.perf_counter() < until:
@@ -101,8 +101,8 @@ def one_round(writes: dict[str, Write], size: int, seconds: float) -> dict[str, 
 
 def main() -> int:
     """Print the table."""
-    parser = argparse.ArgumentParser(prog="python -m benches.direct", description="How a batch is made durable.")
-    parser.add_argument("directory", type=Path, help="where the log would be")
+    parser = argparse.ArgumentParser(prog="python -m benches.direct", description="Compare ways to sync a batch.")
+    parser.add_argument("directory", type=Path, help="a directory on the log's disk")
     parser.add_argument("--seconds", type=float, default=40.0, help="altogether")
     parser.add_argument("--rounds", type=int, default=7)
     arguments = parser.parse_args()
@@ -110,7 +110,8 @@ def main() -> int:
         rows = measure(arguments.directory, arguments.seconds, arguments.rounds)
     except OSError as error:
         print(
-            f"cannot measure in {arguments.directory}: {error} (does its file system know O_DIRECT?)", file=sys.stderr
+            f"cannot measure in {arguments.directory}: {error} (does its file system support O_DIRECT?)",
+            file=sys.stderr,
         )
         return 1
     columns = ("BATCH KB", "FDATASYNC µs", "RWF_DSYNC ÷", "CLEARLY LESS", "DIRECT ÷", "CLEARLY LESS")

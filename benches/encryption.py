@@ -1,9 +1,9 @@
-"""What does TLS between nodes cost? Two clusters with a secret take the same mail in turn, one with `tls = "off"`.
+"""Measures the cost of TLS between nodes, by alternating the same load between clusters with and without it.
 
     python benches/encryption.py [--rounds 7] [--seconds 2] [--size 4k] [--sessions 100] [--directory DIR]
 
 Prints medians, and the median of the rounds' ratios. Exits with 1 if the rate with TLS is below `RATE_RATIO_MIN` of the
-rate without. All nodes and the load share this machine; on a busy one only the processor time means anything.
+rate without. All nodes and the load share this machine; on a busy one only the CPU time is meaningful.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ WARM_UP_S: Final = 0.6
 
 
 class Run(NamedTuple):
-    """One load of one cluster."""
+    """The result of one load run against one cluster."""
 
     rate: float
     p50_ms: float
@@ -42,7 +42,7 @@ def measure(directory: Path, case: Case, rounds: int, seconds: float) -> dict[st
             run_case(NodesTarget(cluster, "all nodes"), case, WARM_UP_S)
             check_encryption(cluster, expected=tls == "on")
         for number in range(rounds):
-            for tls in sorted(runs, reverse=number % 2 == 1):  # neither is always first
+            for tls in sorted(runs, reverse=number % 2 == 1):  # alternate the order
                 load, cpu_us = run_case(NodesTarget(clusters[tls], "all nodes"), case, seconds)
                 runs[tls].append(Run(load.rate, load.p50_ms, cpu_us))
         for cluster in clusters.values():

@@ -1,4 +1,4 @@
-"""`python -m benches.ratios`: how many times as fast the compiled half was, from what `make bench` kept last."""
+"""`python -m benches.ratios`: prints the speed-up of the compiled code in the last results of `make bench`."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from smtpraft.client.output import print_rows
 
 
 def ratios(content: dict[str, list[dict[str, object]]]) -> list[tuple[str, str, str, str]]:
-    """Return (question, plain µs, compiled µs, ratio) for each question that was put to both halves."""
+    """Return (benchmark, pure µs, compiled µs, ratio) for each benchmark that ran on both implementations."""
     found: dict[str, dict[str, float]] = {}
     for bench in content["benchmarks"]:
         parameters, stats = bench.get("params") or {}, bench["stats"]
@@ -30,7 +30,7 @@ def main() -> int:
     """Print the ratios of the newest file in `.benchmarks`."""
     kept = sorted(Path(".benchmarks").glob("*/*.json"), key=lambda path: path.stat().st_mtime)
     if not kept:
-        print("nothing is kept in .benchmarks: run make bench", file=sys.stderr)
+        print("no results in .benchmarks: run make bench", file=sys.stderr)
         return 1
     print(f"\ncompiled ÷ plain, from {kept[-1]}:")
     print_rows(("QUESTION", "PLAIN µs", "COMPILED µs", "RATIO"), ratios(json.loads(kept[-1].read_text())), "simple")

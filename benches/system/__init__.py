@@ -1,6 +1,6 @@
-"""Our nodes beside others on this machine: `make bench-peers`.
+"""Compares smtpraft with other systems on this machine: `make bench-peers`.
 
-The suites of `smtpraft bench`, and the same loads against Postfix, Exim, etcd and PySyncObj, round after round: what
-counts is the ratio within a round, because machines drift. Figures are kept as JSON (`figures.json`), from which
-`document` makes the tables and pictures of `docs/performance.md`; what they do not show stands there too.
+Runs the suites of `smtpraft bench`, and the same loads against Postfix, Exim, etcd and PySyncObj, in alternating
+rounds. Ratios are taken within a round, because a machine's speed drifts. The results are stored in `figures.json`,
+from which `document` generates the tables and charts of `docs/performance.md`. That page also lists the caveats.
 """

@@ -1,4 +1,4 @@
-"""`python -m benches.system`: all suites, with peers; figures to a file; tables and pictures into the page if asked."""
+"""`python -m benches.system`: runs all suites and comparisons, saves the figures, and can update the docs."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ ALL: Final = {
 
 
 def main() -> int:
-    """Return the exit status: 0, 1 if a row fails, others if something could not be measured."""
+    """Run the command. Return 0, 1 if a target is missed, or another status if a measurement failed."""
     arguments = _arguments()
     if arguments.install:
         exim.install()
@@ -49,7 +49,7 @@ def main() -> int:
 
 
 def _merged(old: kept.Figures, new: kept.Figures) -> kept.Figures:
-    """A part was measured again: it takes the place of what was there."""
+    """Return `old` with the figures that were measured again replaced by those of `new`."""
     reasons = {
         name: reason for name, reason in new.reasons.items() if not any(key.startswith(name) for key in old.values)
     }
@@ -61,10 +61,12 @@ def _merged(old: kept.Figures, new: kept.Figures) -> kept.Figures:
 def _arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m benches.system", description=__doc__)
     parser.add_argument("--only", metavar="SUITE,…", help=f"of {', '.join(ALL)}; the others keep their figures")
-    parser.add_argument("--rounds", type=int, default=5, help="how often what is compared is measured (default: 5)")
-    parser.add_argument("--quick", action="store_true", help="see that it works; the figures are worth little")
-    parser.add_argument("--output", type=Path, default=Path("benches/figures.json"), help="keep all figures here")
-    parser.add_argument("--read", type=Path, metavar="FILE", help="measure nothing, take these figures")
+    parser.add_argument("--rounds", type=int, default=5, help="rounds per comparison (default: 5)")
+    parser.add_argument("--quick", action="store_true", help="a smoke test; the figures are unreliable")
+    parser.add_argument(
+        "--output", type=Path, default=Path("benches/figures.json"), help="save all figures to this file"
+    )
+    parser.add_argument("--read", type=Path, metavar="FILE", help="read figures instead of measuring")
     parser.add_argument("--write", type=Path, metavar="PAGE", help="put tables and pictures into this page")
     parser.add_argument("--install", action="store_true", help="unpack Exim, as root; measure nothing")
     parser.add_argument("-w", "--write-out", choices=("simple", "table", "json"), default="simple")

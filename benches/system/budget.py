@@ -1,9 +1,9 @@
-"""Where the time of a message goes: CPU by node and thread, context switches, system calls.
+"""Breaks the cost of a message down into CPU time by node and thread, context switches and system calls.
 
     python -m benches.system.budget [--syscalls] [--sessions N] [--where leader]
 
-Three nodes as `smtpraft serve` runs them; the load is the compiled generator's, at the leader or at all nodes. System
-calls are counted in a run of their own, under strace, which slows everything down: their number counts, not their time.
+Runs three `smtpraft serve` nodes, with the compiled load generator aimed at the leader or at all nodes. System calls
+are counted in a separate run under strace, which distorts timing: only their number is meaningful.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from smtpraft.client.output import print_rows
 
 _TICK_US: Final = 1e6 / os.sysconf("SC_CLK_TCK")
 _TOP: Final = 12
-# The system does not know the names that Python gives its threads (before 3.14): tell it, in the nodes measured here.
+# Before 3.14, Python does not pass thread names to the kernel. This patch does so in the measured nodes.
 _NAMES: Final = """\
 import ctypes
 import threading
@@ -51,13 +51,13 @@ Where = Literal["leader", "all nodes"]
 
 
 def measure(plan: BenchPlan) -> None:
-    """Note `budget.ROLE.THREAD.user_us`, `.system_us`, and `budget.ROLE.switches`; a suite of `make bench-peers`."""
+    """Record `budget.ROLE.THREAD.user_us`, `.system_us` and `budget.ROLE.switches`, for `make bench-peers`."""
     with _cluster(plan) as cluster:
         budget(plan, cluster, "all nodes", 100, plan.seconds(3.0))
 
 
 def budget(plan: BenchPlan, cluster: BenchCluster, where: Where, sessions: int, seconds: float) -> None:
-    """One run; figures are microseconds, or numbers, a message."""
+    """Run the load once, and record CPU microseconds and context switches per message."""
     target = NodesTarget(cluster, where)
     load.send_mail(target.ports(), target.recipient, sessions, SIZES["4k"], seconds=min(1.0, seconds))
     target.wait_delivered()
@@ -86,7 +86,7 @@ def budget(plan: BenchPlan, cluster: BenchCluster, where: Where, sessions: int, 
 
 
 def table(values: Mapping[str, list[float]]) -> list[tuple[str, str, str, str, str]]:
-    """Return (node, thread, user, system, switches) for each thread that was noted, and the sums."""
+    """Return (node, thread, user, system, switches) for each recorded thread, and the totals."""
     rows = []
     total = 0.0
     for name in values:
@@ -107,7 +107,7 @@ def table(values: Mapping[str, list[float]]) -> list[tuple[str, str, str, str, s
 def syscalls(
     plan: BenchPlan, cluster: BenchCluster, where: Where, sessions: int, seconds: float
 ) -> list[tuple[str, str, str]]:
-    """Return (node, system call, how many a message) of the most frequent ones, and all together."""
+    """Return (node, system call, calls per message) for the most frequent calls, and the totals."""
     target = NodesTarget(cluster, where)
     leader = cluster.find_leader()
     counted: list[tuple[str, str, str]] = []
@@ -150,7 +150,7 @@ def _threads(pid: int) -> dict[int, tuple[str, int, int, int]]:
             fields = (path / "stat").read_text().rpartition(")")[2].split()
             status = (path / "status").read_text()
         except OSError:
-            continue  # it has ended
+            continue  # the thread has exited
         switched = sum(int(line.split()[1]) for line in status.splitlines() if "ctxt_switches" in line)
         name = "loop" if int(path.name) == pid else name
         found[int(path.name)] = (name, int(fields[11]), int(fields[12]), switched)
@@ -173,7 +173,7 @@ def _cluster(plan: BenchPlan) -> Iterator[BenchCluster]:
 
 
 def main() -> None:
-    """Measure, print."""
+    """Run the measurement and print its tables."""
     from smtpraft.bench.figures import Figures
 
     parser = argparse.ArgumentParser(prog="python -m benches.system.budget", description=__doc__)

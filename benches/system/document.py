@@ -1,6 +1,6 @@
-"""Tables and pictures of `docs/performance.md` and `docs/figures.md`, between `<!-- NAME -->` and `<!-- /NAME -->`.
+"""Generates the tables and charts of `docs/performance.md` and `docs/figures.md` from benchmark results.
 
-python -m benches.system --read benches/figures.json --write docs/performance.md    makes them again, measures nothing
+python -m benches.system --read benches/figures.json --write docs/performance.md
 """
 
 from __future__ import annotations
@@ -36,10 +36,10 @@ _MAIL_CASES: Final = {
 
 
 def write(page: Path, figures: Figures, verdicts: Sequence[TargetResult]) -> None:
-    """Put everything that was measured into `page`, the page of further figures beside it, and `pictures`.
+    """Write the tables into `page` and the `figures.md` beside it, and the charts into the folder `pictures`.
 
     Raises:
-        ValueError: both pages lack a mark.
+        ValueError: neither page has the markers for a table.
     """
     pages = [page, page.with_name(FURTHER)]
     for name, part in parts(figures, verdicts).items():
@@ -53,10 +53,10 @@ def write(page: Path, figures: Figures, verdicts: Sequence[TargetResult]) -> Non
 
 
 def put(text: str, name: str, part: str) -> str:
-    """Return `text` with `part` between the marks of `name`.
+    """Return `text` with `part` between the markers `<!-- name -->` and `<!-- /name -->`.
 
     Raises:
-        ValueError: there are no such marks.
+        ValueError: the markers are missing.
     """
     pattern = re.compile(rf"(<!-- {name} -->\n).*?(<!-- /{name} -->)", re.DOTALL)
     if not pattern.search(text):
@@ -65,7 +65,7 @@ def put(text: str, name: str, part: str) -> str:
 
 
 def parts(figures: Figures, verdicts: Sequence[TargetResult]) -> dict[str, str]:
-    """Return the text of each mark; "" where nothing was measured."""
+    """Return the Markdown for each marker name; "" where nothing was measured."""
     return {
         "conditions": _conditions(figures),
         "targets": _targets(verdicts),
@@ -79,7 +79,7 @@ def parts(figures: Figures, verdicts: Sequence[TargetResult]) -> dict[str, str]:
 
 
 def pictures(figures: Figures) -> dict[str, str]:
-    """Return each picture that there are figures for."""
+    """Return the SVG of each chart that has data, by name."""
     found = {}
     rates = {
         label: [(float(n), rate) for n in (1, 10, 100) if (rate := figures.median(f"{name}.mail.4k.{n}.rate"))]
@@ -236,7 +236,7 @@ def _floor(figures: Figures) -> str:
 
 
 def spread(values: Sequence[float], digits: int) -> str:
-    """Return the median, with the least and the greatest value."""
+    """Format the median of `values` with their minimum and maximum."""
     if len(values) == 1:
         return f"{values[0]:.{digits}f}"
     return f"{median(values):.{digits}f} ({min(values):.{digits}f} to {max(values):.{digits}f})"

@@ -1,4 +1,4 @@
-"""Debian's etcd as a peer: three nodes on this machine, with the settings that its package gives."""
+"""Runs Debian's etcd for comparison: three nodes on this machine, with the package's default settings."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def why_not() -> str:
 
 
 class Etcd:
-    """Three of them; `end` stops all."""
+    """A cluster of three etcd processes."""
 
     def __init__(self, directory: Path) -> None:
         ports = free_ports(6)
@@ -35,10 +35,10 @@ class Etcd:
         self._running: list[subprocess.Popen[bytes]] = []
 
     def begin(self) -> None:
-        """Start all; return when each is healthy.
+        """Start all nodes and wait until each is healthy.
 
         Raises:
-            BenchFailed: one is not.
+            BenchFailed: a node did not become healthy.
         """
         self._directory.mkdir(exist_ok=True)
         names = ["e1", "e2", "e3"]
@@ -61,10 +61,10 @@ class Etcd:
             time.sleep(0.1)
 
     def leader_port(self) -> int:
-        """Return where the clients of the leader go.
+        """Return the leader's client port.
 
         Raises:
-            BenchFailed: there is none.
+            BenchFailed: there is no leader.
         """
         for port in self.client_ports:
             url = f"http://127.0.0.1:{port}/v3/maintenance/status"
@@ -75,11 +75,11 @@ class Etcd:
         raise BenchFailed("etcd has no leader")
 
     def cpu_s(self) -> float:
-        """Return the CPU of all of them since they started."""
+        """Return the total CPU seconds of all nodes since their start."""
         return sum(cpu_seconds(process.pid) for process in self._running)
 
     def end(self) -> None:
-        """Stop all of them."""
+        """Stop all nodes."""
         for process in self._running:
             process.terminate()
         for process in self._running:

@@ -1,7 +1,7 @@
-"""Debian's Exim as a peer: it takes mail and keeps it (`queue_only`), in a directory of its own.
+"""Runs Debian's Exim for comparison, in its own directory. It only queues the mail (`queue_only`).
 
-Debian's Exim and Postfix are never installed side by side, so its package is fetched and unpacked, not installed. Each
-message is two files and three fsyncs: the fastest peer found that keeps what it has acknowledged over a power cut.
+Debian's Exim conflicts with Postfix, so its package is unpacked rather than installed. Each message costs two files and
+three fsyncs. It is the fastest server that we found whose acknowledged mail survives a power cut.
 """
 
 from __future__ import annotations
@@ -59,10 +59,10 @@ none:
 
 
 def install() -> None:
-    """Fetch and unpack it, as root.
+    """Download and unpack Debian's Exim package. Needs root.
 
     Raises:
-        subprocess.CalledProcessError, OSError: that did not work.
+        subprocess.CalledProcessError, OSError: the download or the unpacking failed.
     """
     if not _runs():
         PLACE.mkdir(parents=True, exist_ok=True)
@@ -82,7 +82,7 @@ def install() -> None:
 
 
 def _runs() -> bool:
-    """True if it is there, with the libraries that it needs."""
+    """True if Exim is unpacked and its libraries are present."""
     return BINARY.exists() and subprocess.run([BINARY, "-bV"], capture_output=True, check=False).returncode != 127
 
 
@@ -96,12 +96,12 @@ def why_not() -> str:
 
 
 class Instance:
-    """An Exim with this configuration, in a directory that is made for it. `end` stops all of it."""
+    """An Exim daemon with a given configuration, in a new directory."""
 
     def __init__(
         self, directory: Path, configuration: str, listens: tuple[str, int], launcher: Sequence[str] = ()
     ) -> None:
-        """`launcher`: a command that becomes Exim, such as `nice`."""
+        """`launcher` is a command prefix that execs Exim, such as `nice`."""
         self.directory = directory
         self._launcher = launcher
         self._listens = listens
@@ -112,10 +112,10 @@ class Instance:
         (directory / "conf").write_text(_PLACE.format(directory=directory) + configuration, "ascii")
 
     def begin(self) -> None:
-        """Start it; return when it listens.
+        """Start Exim and wait until it listens.
 
         Raises:
-            BenchFailed: it does not.
+            BenchFailed: it did not start.
         """
         exim = [str(BINARY), "-C", str(self.directory / "conf"), "-bdf"]
         command = [*self._launcher, "setpriv", "--pdeathsig", "TERM", *exim]
@@ -125,7 +125,7 @@ class Instance:
         wait_listening(self._listens, self._process, "Exim", START_S)
 
     def end(self) -> None:
-        """Stop it and what it has started."""
+        """Stop Exim and its child processes."""
         if self._process is not None:
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(self._process.pid, signal.SIGTERM)
@@ -136,21 +136,21 @@ class Instance:
 
 
 class Exim(Instance):
-    """The one that is measured."""
+    """An Exim instance configured for the benchmarks."""
 
     def __init__(self, directory: Path, port: int) -> None:
         super().__init__(directory, _CONFIGURATION.format(port=port), ("127.0.0.1", port))
         self.port = port
 
     def cpu_s(self) -> Mapping[str, float]:
-        """CPU of the daemon, its sessions, and those that ended."""
+        """Return the CPU seconds of the daemon and of its running and finished sessions."""
         assert self._process is not None
         return {"exim": sum(cpu_seconds(pid, dead_children=True) for pid in family(self._process.pid))}
 
 
 @dataclass(frozen=True)
 class EximTarget:
-    """The instance as something to send mail to."""
+    """An Exim instance as a benchmark target."""
 
     exim: Exim
 
@@ -169,7 +169,7 @@ class EximTarget:
         return self.exim.cpu_s()
 
     def wait_delivered(self) -> None:
-        """It keeps everything."""
+        """Return at once: this Exim only queues."""
 
 
 def version() -> str:

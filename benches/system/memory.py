@@ -1,4 +1,4 @@
-"""Does memory grow? Two hundred thousand messages through three nodes, a look after every twenty thousand.
+"""Checks for memory growth: sends 200,000 messages through three nodes, and samples after every 20,000.
 
 python -m benches.system.memory [--messages N] [--write docs/figures.md]
 """
@@ -24,7 +24,7 @@ STEPS: Final = 10
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """After so many messages, all of them delivered; MiB by node."""
+    """Each node's memory and disk use in MiB, after a number of messages have been delivered."""
 
     messages: int
     rate: float
@@ -34,7 +34,7 @@ class Sample:
 
 
 def watch(cluster: BenchCluster, messages: int, say: Callable[[str], None]) -> list[Sample]:
-    """Send `messages` over sessions spread over all nodes; return a sample of before, and of every tenth of it."""
+    """Send `messages` to all nodes; return one sample from before, and one after each tenth."""
     target = NodesTarget(cluster, "all nodes")
     samples = [_sample(cluster, 0, 0.0)]
     for step in range(1, STEPS + 1):
@@ -72,7 +72,7 @@ def table(samples: list[Sample]) -> str:
 
 
 def main() -> None:
-    """Watch, print."""
+    """Run the measurement and print its table."""
     parser = argparse.ArgumentParser(prog="python -m benches.system.memory", description=__doc__)
     parser.add_argument("--messages", type=int, default=200_000)
     parser.add_argument("--write", type=Path, metavar="PAGE", help="put the table into this page")

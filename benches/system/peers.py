@@ -1,4 +1,4 @@
-"""The suites with peers: the same mail to our nodes, Postfix and Exim; the same writes to ours, etcd and PySyncObj."""
+"""The comparison suites: mail against Postfix and Exim, and log writes against etcd and PySyncObj."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ SOURCE_S: Final = 1.5
 
 
 def mail_beside_peers(plan: BenchPlan) -> None:
-    """Case after case, each at all systems in turn, round after round."""
+    """Run each mail load against every system in turn, for several rounds."""
     sink_port, postfix_port, exim_port = free_ports(3)
     with ExitStack() as stack:
         place = stack.enter_context(plan.place("peers"))
@@ -37,7 +37,7 @@ def mail_beside_peers(plan: BenchPlan) -> None:
         cluster.begin()
         everywhere, leader = NodesTarget(cluster, "all nodes"), NodesTarget(cluster, "leader")
         peers: list[Target] = []
-        likewise: list[Target] = []  # what our nodes do with the mail: it is accepted, and delivered to nowhere
+        likewise: list[Target] = []  # systems that, like our nodes, accept the mail and discard it
         relays: dict[str, Target] = {"smtpraft": NodesTarget(cluster, "all nodes", RELAY_DOMAIN)}
         if reason := postfix.why_not():
             plan.figures.reasons["postfix."] = reason
@@ -57,14 +57,14 @@ def mail_beside_peers(plan: BenchPlan) -> None:
             other.begin()
             peers.append(EximTarget(other))
             plan.figures.facts["Exim"] = exim.version()
-        for target in (everywhere, *peers, *likewise):  # every session has its process, every cache its contents
+        for target in (everywhere, *peers, *likewise):  # warm up processes and caches
             mail.run_case(target, HUNDRED, plan.seconds(1.0))
         for number in range(1, plan.rounds + 1):
             plan.say(f"round {number}/{plan.rounds}")
             for case in (HUNDRED, TEN, ONE, ANEW, LARGE):
                 ours = leader if case is ONE else everywhere
                 for target in (ours, *peers, *(likewise if case in (ONE, TEN, HUNDRED) else ())):
-                    if not (target.name == "exim" and case is ANEW):  # it waits before it answers QUIT
+                    if not (target.name == "exim" and case is ANEW):  # Exim delays its reply to QUIT
                         mail.note(plan, target.name, case, target, plan.seconds(1.5))
             for name, target in relays.items():
                 relayed(plan, f"{name}.relay.4k.100", target)
@@ -76,7 +76,7 @@ def mail_beside_peers(plan: BenchPlan) -> None:
 
 
 def relayed(plan: BenchPlan, key: str, target: Target, *, note: bool = True) -> None:
-    """Messages accepted, delivered to the sink, and done with, a second: from the first to the last."""
+    """Measure the rate of relaying to the sink, from the first submission until the queue is empty."""
     before = sum(target.cpu_s().values())
     began = time.monotonic()
     found = load.send_mail(target.ports(), target.recipient, 100, SIZES["4k"], seconds=plan.seconds(RELAYED_S))
@@ -90,7 +90,7 @@ def relayed(plan: BenchPlan, key: str, target: Target, *, note: bool = True) -> 
 
 
 def _beside_smtp_source(plan: BenchPlan, target: Target) -> None:
-    """The same load by Postfix's own generator: it must see the same."""
+    """Cross-check our load generator against Postfix's `smtp-source`, which must see the same rate."""
     if reason := smtptools.why_not():
         plan.figures.reasons["generator."] = reason
         return
@@ -107,7 +107,7 @@ def _beside_smtp_source(plan: BenchPlan, target: Target) -> None:
 
 
 def log_beside_peers(plan: BenchPlan) -> None:
-    """256 B at 1 and 100 clients, at all systems in turn, round after round."""
+    """Run writes of 256 B from 1 and 100 clients against every system in turn, for several rounds."""
     with ExitStack() as stack:
         place = stack.enter_context(plan.place("logpeers"))
         ours = LogCluster(place / "ours")

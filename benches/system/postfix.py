@@ -1,10 +1,10 @@
-"""Debian's Postfix as a peer: an instance of its own in a directory of its own, the system's is not touched.
+"""Runs Debian's Postfix for comparison, as a separate instance that leaves the system's own untouched.
 
-    DIR/etc    main.cf, master.cf     `master` is started directly: the `postfix` command looks after shared files too
-    DIR/queue  queue_directory        mail to hold.example stays here until the end: deleting files is dear (ext4 looks
-    DIR/data   data_directory         for inodes that were not deleted lately) and would cost the runs that follow
+    DIR/etc    main.cf, master.cf     `master` is started directly: the `postfix` command also touches shared files
+    DIR/queue  queue_directory        mail to hold.example stays here until the end: deleting files is slow (ext4 looks
+    DIR/data   data_directory         for inodes that were not deleted recently) and would distort later runs
 
-Tuned as far as a fair peer may be: no `in_flow_delay`, a process for every session. It logs to a file, as our nodes do.
+Tuned for a fair comparison: no `in_flow_delay`, and a process for every session. It logs to a file, as our nodes do.
 """
 
 from __future__ import annotations
@@ -95,12 +95,12 @@ def why_not() -> str:
 
 
 class Instance:
-    """A Postfix with these files, in an empty directory. `end` stops all of it."""
+    """A Postfix instance with given configuration files, in an empty directory."""
 
     def __init__(
         self, directory: Path, main: str, master: str, greets: tuple[str, int], launcher: Sequence[str] = ()
     ) -> None:
-        """`greets`: an address at which it will answer; `launcher`: a command that becomes Postfix, such as `nice`."""
+        """`greets` is an address that it will listen on; `launcher` is a command prefix, such as `nice`."""
         self.directory = directory
         self._launcher = launcher
         self._greets = greets
@@ -120,14 +120,14 @@ class Instance:
         (etc / "master.cf").write_text(master + _SERVICES, "ascii")
 
     def begin(self) -> None:
-        """Start it; return when it greets.
+        """Start Postfix and wait for its greeting.
 
         Raises:
-            BenchFailed: it does not.
+            BenchFailed: it did not start.
         """
         daemons = _postconf("daemon_directory")
         master = [f"{daemons}/master", "-c", str(self.directory / "etc"), "-s"]
-        # A group of its own: master ends its children by signalling its group. It ends if we do, however that comes.
+        # It needs its own process group, which master signals to stop its children. It dies when we do.
         command = [*self._launcher, "setpriv", "--pdeathsig", "TERM", *master]
         self._process = subprocess.Popen(command, stdin=subprocess.DEVNULL, start_new_session=True)
         deadline = time.monotonic() + START_TIMEOUT_S
@@ -141,7 +141,7 @@ class Instance:
                 time.sleep(0.1)
 
     def end(self) -> None:
-        """Stop it and wait until none of its processes is left."""
+        """Stop Postfix and wait until all its processes have exited."""
         if self._process is None:
             return
         group = self._process.pid
@@ -157,7 +157,7 @@ class Instance:
 
 
 class Postfix(Instance):
-    """The one that is measured."""
+    """A Postfix instance configured for the benchmarks."""
 
     def __init__(
         self,
@@ -167,7 +167,7 @@ class Postfix(Instance):
         more: Mapping[str, int] | None = None,
         certificate: Path | None = None,
     ) -> None:
-        """`sink_port` takes what is relayed; `more` names the ports of other domains. Clients see `certificate`."""
+        """Relay to `sink_port`, and further domains to the ports in `more`. Present `certificate` to clients."""
         ports = {RELAY_DOMAIN: sink_port, **(more or {})}
         transports = " ".join(f"{{{domain} = smtp:[127.0.0.1]:{port}}}" for domain, port in ports.items())
         main = _MAIN.format(directory=directory, transports=transports)
@@ -177,7 +177,7 @@ class Postfix(Instance):
         self.port = port
 
     def cpu_s(self) -> Mapping[str, float]:
-        """CPU by the name of its processes; `ended` is of those that ended, and of master."""
+        """Return CPU seconds by process name; `ended` covers master and the processes that have exited."""
         assert self._process is not None
         master = self._process.pid
         cpu_s: defaultdict[str, float] = defaultdict(float)
@@ -186,10 +186,10 @@ class Postfix(Instance):
         return cpu_s
 
     def wait_delivered(self) -> None:
-        """Return when nothing waits to be delivered. What is on hold does not.
+        """Wait until the queue is empty, except for held mail.
 
         Raises:
-            BenchFailed: it takes too long.
+            BenchFailed: the wait timed out.
         """
         deadline = time.monotonic() + DELIVERY_TIMEOUT_S
         while any(self._has_mail(name) for name in _UNDELIVERED):
@@ -203,7 +203,7 @@ class Postfix(Instance):
 
 @dataclass(frozen=True)
 class PostfixTarget:
-    """The instance, and what it does with the mail."""
+    """A Postfix instance as a benchmark target; the recipient's domain selects what happens to the mail."""
 
     postfix: Postfix
     what: Literal["hold", "discard", "relay", "tls"]

@@ -1,4 +1,4 @@
-"""PySyncObj from PyPI as a peer: the same protocol as `lognode`, so that the same generator loads it.
+"""Runs PySyncObj for comparison, behind the protocol of `lognode`, so that the same load generator can drive it.
 
     python -m benches.system.pysyncobj NUMBER CLIENT_PORT DIRECTORY PEER_PORT PEER_PORT PEER_PORT
 
@@ -34,7 +34,7 @@ def why_not() -> str:
 
 
 class PySyncObj:
-    """Three processes."""
+    """A cluster of three PySyncObj processes."""
 
     def __init__(self, directory: Path) -> None:
         ports = free_ports(6)
@@ -44,10 +44,10 @@ class PySyncObj:
         self._running: list[subprocess.Popen[bytes]] = []
 
     def begin(self) -> None:
-        """Start all; return when each knows a leader.
+        """Start all nodes and wait until each knows a leader.
 
         Raises:
-            BenchFailed: one does not.
+            BenchFailed: a node did not start.
         """
         self._directory.mkdir(exist_ok=True)
         for number, port in enumerate(self.client_ports):
@@ -60,10 +60,10 @@ class PySyncObj:
                 raise BenchFailed("PySyncObj did not start")
 
     def leader_port(self) -> int:
-        """Return where the clients of the leader go.
+        """Return the leader's client port.
 
         Raises:
-            BenchFailed: there is none.
+            BenchFailed: there is no leader.
         """
         for port in self.client_ports:
             with socket.create_connection(("127.0.0.1", port), timeout=START_S) as client:
@@ -73,11 +73,11 @@ class PySyncObj:
         raise BenchFailed("PySyncObj has no leader")
 
     def cpu_s(self) -> float:
-        """Return the CPU of all of them since they started."""
+        """Return the total CPU seconds of all nodes since their start."""
         return sum(cpu_seconds(process.pid) for process in self._running)
 
     def end(self) -> None:
-        """Stop all of them."""
+        """Stop all nodes."""
         for process in self._running:
             process.kill()
             process.wait()
@@ -87,7 +87,7 @@ class PySyncObj:
 
 
 def main() -> None:
-    """Be a node until killed."""
+    """Run one node until killed."""
     from pysyncobj import SyncObj, SyncObjConf, replicated
 
     class Map(SyncObj):  # type: ignore[misc]

@@ -1,4 +1,4 @@
-"""Debian's test programs for SMTP: `smtp-source` sends, `smtp-sink` takes."""
+"""Wrappers for Postfix's test programs `smtp-source` and `smtp-sink`."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _START_S: Final = 5.0
 
 
 def why_not() -> str:
-    """Return why there is no such program here, "" if there is."""
+    """Return why the programs cannot be used here, "" if they can."""
     missing = [name for name in ("smtp-source", "smtp-sink") if shutil.which(name) is None]
     return f"{' and '.join(missing)} missing: install Debian's postfix package" if missing else ""
 
@@ -62,7 +62,7 @@ def send(ports: Sequence[int], recipient: str, sessions: int, messages: int, siz
 
 @contextmanager
 def sink(port: int) -> Iterator[None]:
-    """Take mail at `port` and throw it away."""
+    """Run `smtp-sink`, which discards all mail, on `port`."""
     as_user = ["-u", "nobody"] if os.geteuid() == 0 else []
     command = ["setpriv", "--pdeathsig", "KILL", "smtp-sink", *as_user, f"127.0.0.1:{port}", "1000"]
     process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
@@ -75,10 +75,10 @@ def sink(port: int) -> Iterator[None]:
 
 
 def wait_listening(address: tuple[str, int], process: subprocess.Popen[bytes], name: str, seconds: float) -> None:
-    """Return when somebody listens at `address`.
+    """Wait until `address` accepts connections.
 
     Raises:
-        BenchFailed: the process ended, or took too long.
+        BenchFailed: the process exited, or the wait timed out.
     """
     deadline = time.monotonic() + seconds
     while True:

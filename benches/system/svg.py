@@ -1,4 +1,4 @@
-"""Pictures as SVG, written by hand: lines over an axis that counts in powers of ten, and bars in parts. No script."""
+"""Draws static SVG charts: line charts with logarithmic axes, and stacked bar charts."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ Points = Sequence[tuple[float, float]]
 
 
 def lines(title: str, across: str, up: str, curves: Mapping[str, Points], *, log_x: bool = True) -> str:
-    """Return a picture of curves; upwards it counts in powers of ten, across too unless told otherwise.
+    """Return a line chart. The y axis is logarithmic, and so is the x axis if `log_x` is True.
 
     Raises:
         ValueError: there is nothing to draw.
@@ -63,7 +63,7 @@ def lines(title: str, across: str, up: str, curves: Mapping[str, Points], *, log
 
 
 def bars(title: str, unit: str, stacks: Mapping[str, Mapping[str, float]]) -> str:
-    """Return a picture with a bar for each of `stacks`, in parts.
+    """Return a bar chart with one stacked bar for each of `stacks`.
 
     Raises:
         ValueError: there is nothing to draw.

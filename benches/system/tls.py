@@ -1,4 +1,4 @@
-"""Mail in clear text and inside TLS: to another server, by our nodes and Postfix; and from clients, to them."""
+"""Compares smtpraft and Postfix with and without TLS, for relaying and for accepting mail from clients."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ ANEW: Final = 10
 
 
 def relay_inside_tls(plan: BenchPlan) -> None:
-    """One after the other, round after round. No certificate is checked, as with most mail on the internet."""
+    """Measure relaying with and without TLS. No certificate is verified, as with most mail on the internet."""
     plain_port, tls_port, postfix_port = free_ports(3)
     with ExitStack() as stack:
         place = stack.enter_context(plan.place("tls"))
@@ -48,7 +48,7 @@ def relay_inside_tls(plan: BenchPlan) -> None:
             targets["postfix.relay-clear"] = PostfixTarget(instance, "relay")
             targets["postfix.relay-tls"] = PostfixTarget(instance, "tls")
         for number in range(plan.rounds + 1):
-            plan.say(f"round {number}/{plan.rounds}" if number else "once, for the caches")
+            plan.say(f"round {number}/{plan.rounds}" if number else "warm-up")
             for name, target in targets.items():
                 relayed(plan, f"{name}.4k.100", target, note=number > 0)
                 if number and name.endswith("-tls"):
@@ -57,7 +57,7 @@ def relay_inside_tls(plan: BenchPlan) -> None:
 
 
 def _relayed_from_tls(plan: BenchPlan, name: str, target: Target) -> None:
-    """As `relayed`, from clients inside TLS; their handshakes are over when the time begins."""
+    """Like `relayed`, but the clients use TLS. Their handshakes are not timed."""
     load = Load(target.ports(), target.recipient, SIZE_BYTES, trusting_all(), anew=False)
     found = rate(load, KEPT, plan.seconds(CLIENTS_S), target.wait_delivered)
     plan.figures.add(f"{name}.rate", found)
@@ -66,7 +66,7 @@ def _relayed_from_tls(plan: BenchPlan, name: str, target: Target) -> None:
 
 
 def clients_inside_tls(plan: BenchPlan) -> None:
-    """100 kept sessions with and without TLS at our nodes; a new TLS session for each message there and at Postfix."""
+    """Measure 100 open sessions with and without TLS; and a TLS session per message, also against Postfix."""
     (port,) = free_ports(1)
     with ExitStack() as stack:
         place = stack.enter_context(plan.place("clients"))
@@ -90,7 +90,7 @@ def clients_inside_tls(plan: BenchPlan) -> None:
             **{f"{name}.clients-tls.4k.{ANEW}.anew": (server, context, True) for name, server in servers.items()},
         }
         for number in range(plan.rounds + 1):
-            plan.say(f"round {number}/{plan.rounds}" if number else "once, for the caches")
+            plan.say(f"round {number}/{plan.rounds}" if number else "warm-up")
             for name, (target, tls, anew) in loads.items():
                 load = Load(target.ports(), target.recipient, SIZE_BYTES, tls, anew)
                 found = rate(load, ANEW if anew else KEPT, plan.seconds(CLIENTS_S))

@@ -1,7 +1,7 @@
-"""Clients that send mail in clear text or inside TLS, over sessions that they keep or with a new one for each message.
+"""A load generator for SMTP with or without TLS, over persistent sessions or with a new session per message.
 
-Postfix's `smtp-source` speaks no TLS, and neither does the generator of `smtpraft bench`. Plain sockets in threads:
-what they cost is the same whoever takes the mail, and OpenSSL works without the interpreter's lock.
+Neither Postfix's `smtp-source` nor the generator of `smtpraft bench` supports TLS. This one uses blocking sockets in
+threads: its cost is the same for every server, and OpenSSL releases the GIL.
 """
 
 from __future__ import annotations
@@ -24,19 +24,19 @@ _LINE: Final = b"x" * 78 + b"\r\n"
 
 @dataclass(frozen=True)
 class Load:
-    """What each client does."""
+    """The load that each client generates."""
 
     ports: Sequence[int]
     recipient: str
     size_bytes: int
     context: ssl.SSLContext | None
-    """How to speak TLS; None: clear text."""
+    """The TLS context, or None for clear text."""
     anew: bool
-    """Does each message get a session of its own?"""
+    """True if each message gets a new session."""
 
 
 def trusting_all() -> ssl.SSLContext:
-    """Return how a client speaks TLS that asks nobody for a certificate, as most mail servers do."""
+    """Return a client TLS context that verifies no certificate, like most mail servers."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
@@ -44,10 +44,10 @@ def trusting_all() -> ssl.SSLContext:
 
 
 def rate(load: Load, clients: int, seconds: float, finish: Callable[[], None] = lambda: None) -> float:
-    """Return messages a second that were answered with 250, by so many clients at once; `finish` is timed too.
+    """Return the messages per second that `clients` concurrent clients got a 250 for. `finish` is timed too.
 
     Raises:
-        BenchFailed: a server said something else, or nothing.
+        BenchFailed: a reply was wrong or missing.
     """
     ready = Barrier(clients + 1)
     with ThreadPoolExecutor(clients) as threads:
@@ -61,7 +61,7 @@ def rate(load: Load, clients: int, seconds: float, finish: Callable[[], None] = 
             return count / (time.monotonic() - began)
         except (OSError, BrokenBarrierError, _Refused) as error:
             ready.abort()
-            raise BenchFailed(f"a client of ports {load.ports} broke off: {error!r}") from None
+            raise BenchFailed(f"a client of ports {load.ports} failed: {error!r}") from None
 
 
 class _Refused(Exception):
@@ -69,7 +69,7 @@ class _Refused(Exception):
 
 
 class _Session:
-    """One connection, after EHLO."""
+    """One client connection, ready for MAIL."""
 
     def __init__(self, load: Load, port: int) -> None:
         self._socket = socket.create_connection(("127.0.0.1", port), TIMEOUT_S)
@@ -82,12 +82,12 @@ class _Session:
             self.ask(b"EHLO bench.example\r\n", b"250")
 
     def ask(self, said: bytes, *codes: bytes) -> None:
-        """Say something, and hear so many replies."""
+        """Send `said`, and expect one reply for each of `codes`."""
         self._socket.sendall(said)
         self._expect(*codes)
 
     def close(self) -> None:
-        """Leave in good order."""
+        """Send QUIT and close the connection."""
         self.ask(b"QUIT\r\n", b"221")
         self._socket.close()
 

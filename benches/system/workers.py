@@ -1,4 +1,4 @@
-"""What SMTP workers cost and bring: nodes with `smtp.workers` 0 and 1 in turn, the same load, medians of the rounds.
+"""Measures the effect of SMTP workers, by alternating the same load between `smtp.workers` 0 and 1.
 
 python -m benches.system.workers [--rounds N] [--write docs/figures.md]
 """
@@ -31,24 +31,24 @@ _TRIP: Final = re.compile(
 
 @dataclass(slots=True)
 class Runs:
-    """One row: what each round found."""
+    """The results of all rounds for one row of the table."""
 
     rates: list[float] = field(default_factory=list)
     p50s_ms: list[float] = field(default_factory=list)
     p99s_ms: list[float] = field(default_factory=list)
     cpus_us: list[float] = field(default_factory=list)
     lags_ms: list[float] = field(default_factory=list)
-    """Of all samples of all rounds."""
+    """The event loop's lag, from all samples of all rounds."""
     trips: dict[float, float] = field(default_factory=dict)
-    """Heartbeats to a peer and back: cumulative counts by upper bound in seconds."""
+    """Heartbeat round-trip times: cumulative counts by upper bound in seconds."""
 
 
 Found = dict[tuple[int, int, int], Runs]
-"""By nodes, workers, sessions."""
+"""The results by number of nodes, workers and sessions."""
 
 
 def measure(rounds: int) -> Found:
-    """Run all setups in turn, in the other order every second time."""
+    """Run all setups in each round, reversing their order every second round."""
     found: Found = {}
     for number in range(rounds):
         for nodes, workers in SETUPS if number % 2 == 0 else SETUPS[::-1]:
@@ -100,7 +100,7 @@ def _trips(leader: DemoNode) -> dict[float, float]:
 
 
 def quantile_ms(trips: dict[float, float], share: float) -> float | None:
-    """Return a quantile of a histogram, in ms, as Prometheus does: evenly spread within its bucket."""
+    """Return a quantile of a histogram in ms, interpolated within its bucket as Prometheus does."""
     wanted = share * trips.get(math.inf, 0.0)
     below, count = 0.0, 0.0
     for bound in sorted(trips):
@@ -135,7 +135,7 @@ def table(found: Found) -> str:
 
 
 def main() -> None:
-    """Measure, print."""
+    """Run the measurement and print its table."""
     parser = argparse.ArgumentParser(prog="python -m benches.system.workers", description=__doc__)
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--write", type=Path, metavar="PAGE", help="put the table into this page")

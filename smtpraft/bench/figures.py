@@ -67,6 +67,6 @@ def read(path: Path) -> Figures:
     """
     content = json.loads(path.read_text("utf-8"))
     if not isinstance(content, dict) or content.get("format") != FORMAT:
-        raise ValueError(f"{path} has no figures of this version")
+        raise ValueError(f"{path} does not contain figures in a known format")
     shapes = {name: [(float(x), float(y)) for x, y in points] for name, points in content["shapes"].items()}
     return Figures(content["facts"], content["values"], shapes, content["reasons"], content["warnings"])

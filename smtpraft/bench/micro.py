@@ -39,7 +39,7 @@ def measure(figures: Figures, rounds: int, say: Callable[[str], None]) -> None:
     """Record `micro.compiled.*`, `micro.pure.*`, `micro.cycle.*` and `micro.call`, one value per round."""
     halves = [(name, import_module(module)) for name, module in _HALVES if find_spec(module) is not None]
     if len(halves) < 2:
-        figures.reasons["micro.compiled."] = "the compiled half is not built"
+        figures.reasons["micro.compiled."] = "the compiled extensions are not built"
     for number in range(1, rounds + 1):
         gc.collect()
         gc.disable()

@@ -45,9 +45,9 @@ _OF_SUITE: Final = {
     "drain": ("drain.",),
     "queue": ("queue.",),
 }
-NOT_ASKED: Final = "not asked for"
+NOT_ASKED: Final = "not selected"
 WITH_PEERS: Final = "`make bench-peers` of a source tree measures this"
-_NO_SYNC: Final = ("tmpfs", "ramfs", "overlay on tmpfs")
+_NO_SYNC: Final = ("tmpfs", "ramfs")
 _RED, _GREEN, _BOLD, _PLAIN = "\033[31m", "\033[32m", "\033[1m", "\033[0m"
 
 
@@ -83,7 +83,7 @@ def choose(only: str | None, suites: Mapping[str, Suite]) -> dict[str, Suite]:
     """
     names = only.split(",") if only else list(suites)
     if unknown := [name for name in names if name not in suites]:
-        raise CommandError(Exit.USAGE, f"no suite {', '.join(unknown)}; there are {', '.join(suites)}")
+        raise CommandError(Exit.USAGE, f"unknown suite {', '.join(unknown)}; choose from {', '.join(suites)}")
     return {name: suites[name] for name in suites if name in names}
 
 
@@ -113,7 +113,7 @@ def run(
     if (kind := figures.facts["file system"]) in _NO_SYNC:
         figures.warnings.append(f"NOTHING IS SYNCED: {place} is on {kind}, whose syncs do nothing; use --directory")
     if not load.COMPILED:
-        figures.warnings.append("the load generator is the plain one: it takes more of the CPU that it measures")
+        figures.warnings.append("the load generator is the pure-Python one: it takes CPU time from the nodes")
     tell = say or _say
     for warning in figures.warnings:
         tell(_coloured(warning, _RED, sys.stderr.isatty()))
@@ -175,7 +175,7 @@ def show(figures: Figures, verdicts: Sequence[TargetResult], style: str) -> None
     print_rows(("ROW", "MEASURED", "TARGET", ""), shown, style)
     words = [verdict.word for verdict in verdicts]
     print(
-        f"\n{words.count('PASS')} hold, {words.count('FAIL')} fail; + : beyond the target, as far as was hoped for. "
+        f"\n{words.count('PASS')} pass, {words.count('FAIL')} fail; + : stretch goal met. "
         f"{words.count('-')} of {len(words)} not measured"
     )
     for warning in figures.warnings:

@@ -86,7 +86,7 @@ def rows(path: Path | None = None) -> list[Row]:
     found = []
     for table in tomllib.loads(text).get("row", []):
         if set(table) - _KNOWN or "what" not in table or "figure" not in table:
-            raise ValueError(f"a row with {sorted(table)}; known are {sorted(_KNOWN)}")
+            raise ValueError(f"a row has the keys {sorted(table)}; valid keys are {sorted(_KNOWN)}")
         if ("least" in table) == ("most" in table):
             raise ValueError(f"{table['what']}: give either `least` or `most`")
         take = table.get("take", "median")

@@ -223,7 +223,7 @@ class _Demo:
                 break
             await asyncio.sleep(0.1)
         else:
-            self.note = self.note or "the nodes did not come to rest"
+            self.note = self.note or "the nodes did not converge"
         return digests, compiled
 
     async def _progress(self) -> None:
@@ -276,4 +276,4 @@ def _print_verdict(verdict: DemoResult, style: str) -> None:
     if verdict.note:
         print(f"smtpraft: {verdict.note}", file=sys.stderr)
     if not verdict.good:
-        print("smtpraft: a promise was broken", file=sys.stderr)
+        print("smtpraft: a check failed", file=sys.stderr)

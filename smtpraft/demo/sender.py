@@ -130,7 +130,7 @@ class DemoClient:
             replies = [await self._reply() for _ in range(len(commands) + 1)]
             refusals = [reply for reply in replies if not reply.startswith(("2", "3"))]
             if refusals and replies[-1].startswith("3"):
-                raise EOFError("some were refused, and it waits for content: only hanging up says no")
+                raise EOFError("a command was refused but DATA was accepted: disconnecting to abort")
             if refusals:
                 raise _Refused(refusals[0])
             outcome = MessageFate.UNKNOWN

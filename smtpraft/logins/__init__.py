@@ -1,1 +1,1 @@
-"""Who may send: people and their passwords, and what guessing costs."""
+"""SMTP authentication: user accounts, password checks, and bans for password guessing."""

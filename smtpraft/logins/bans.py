@@ -1,7 +1,7 @@
-"""Addresses that guessed passwords, and until when nobody there may log in: records of the cluster.
+"""Login bans for client addresses that guessed passwords, stored as replicated records.
 
-Record, in the space BANS: `192.0.2.1` or `2001:db8::/64` → MessagePack of `_Stored`. A ban ends by itself, by cluster
-time. Its record stays for a week, or until there are too many: who comes back in that time is banned for twice as long.
+Record, in the space BANS: `192.0.2.1` or `2001:db8::/64` → MessagePack of `_Stored`. A ban expires by cluster time. Its
+record stays for a week, or until there are too many; a further ban in that time lasts twice as long.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ log = logging.getLogger(__name__)
 FIRST_MS: Final = 60 * 60 * 1000
 LONGEST_MS: Final = 24 * 60 * 60 * 1000
 REMEMBERED_MS: Final = 7 * 24 * 60 * 60 * 1000
-COMMIT_AGAIN_S: Final = 1.0  # while there is no majority
+COMMIT_AGAIN_S: Final = 1.0  # the retry interval while there is no majority
 UNCOMMITTED_MAX: Final = 1000  # each has a task that retries; beyond it the oldest is forgotten
-IPV6_PREFIX: Final = 64  # what one customer has, at least
+IPV6_PREFIX: Final = 64  # the smallest network that providers assign to one customer
 
 
 class BanError(ValueError):
-    """Nothing was changed; the text tells an operator what to do."""
+    """A ban command was rejected and nothing changed. The message tells the operator what to do."""
 
 
 class UnknownBan(BanError):
@@ -38,16 +38,16 @@ class UnknownBan(BanError):
 
 
 class Ban(msgspec.Struct, frozen=True):
-    """One address, or one customer's network."""
+    """A login ban on one IPv4 address or one IPv6 /64."""
 
     network: str
     """`192.0.2.1` or `2001:db8::/64`."""
     until_ms: int
     since_ms: int
     failures: int
-    """How many guesses led to it."""
+    """The number of failed logins that caused the ban."""
     times: int
-    """Which ban it is of late."""
+    """The number of consecutive bans on this network, including this one."""
 
 
 class _Stored(msgspec.Struct, array_like=True, frozen=True):
@@ -64,10 +64,10 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 
 
 def network_of(client: str) -> str:
-    """Return what is banned for what `client` does: an IPv4 address, or the /64 of an IPv6 address.
+    """Return the ban key of the address `client`: an IPv4 address itself, or the /64 of an IPv6 address.
 
     Raises:
-        ValueError: it is no address.
+        ValueError: `client` is not an IP address.
     """
     address = ipaddress.ip_address(client)
     if isinstance(address, ipaddress.IPv4Address):
@@ -78,10 +78,10 @@ def network_of(client: str) -> str:
 
 
 class Bans:
-    """All of them. One per node; see also `guesses.py`."""
+    """A node's view of all login bans. `FailedLogins` decides when a ban begins."""
 
     def __init__(self, records: Records, *, now_ms: Callable[[], int], spares: Callable[[str], bool]) -> None:
-        """`now_ms` is the cluster's time. `spares` tells which clients are never banned; it may change its mind."""
+        """`now_ms` returns cluster time. `is_exempt(client)` is True for clients that are never banned; it may vary."""
         self._records = records
         self._now_ms = now_ms
         self._spares = spares
@@ -91,7 +91,7 @@ class Bans:
         records.subscribe(lambda space: self._tell() if space is Space.BANS else None)
 
     def list(self) -> list[Ban]:
-        """Return those that hold now, the newest first. Call it in a thread: 10,000 bans take 0.1 s."""
+        """Return the active bans, newest first. Call it in a thread: 10,000 bans take 0.1 s."""
         now_ms = self._now_ms()
         uncommitted = self._uncommitted.copy()  # first: a ban is a record before it leaves this table
         committed = self._records.of(Space.BANS).copy()
@@ -104,16 +104,16 @@ class Bans:
         return sorted(bans, key=lambda ban: -ban.since_ms)
 
     async def delete(self, network: str) -> None:
-        """Let those in `network`, an address or what `Ban` shows, log in again. Their earlier bans are forgotten.
+        """Lift the ban on `network`, given as an address or as in `Ban.network`, and forget its earlier bans.
 
         Raises:
-            BanError: it is not banned.
+            BanError: `network` is invalid or not banned.
             NotYet, NotReplicated, OutcomeUnknown, Stopped: see `Records.write`.
         """
         try:
             network = network_of(network.strip().partition("/")[0])
         except ValueError:
-            raise BanError(f"{network!a} is no address: write it as in 192.0.2.1 or 2001:db8::/64") from None
+            raise BanError(f"{network!a} is not an IP address: write it as in 192.0.2.1 or 2001:db8::/64") from None
         await self._records.catch_up()
         known = self._uncommitted.pop(network, None) is not None
         if network in self._records.of(Space.BANS):
@@ -124,7 +124,7 @@ class Bans:
             raise UnknownBan(f"{network} is not banned")
 
     def holds(self, client: str) -> bool:
-        """True if nobody at this address may log in now."""
+        """True if logins from the address `client` are banned now."""
         if not self._uncommitted and not self._records.of(Space.BANS):
             return False
         try:
@@ -135,11 +135,11 @@ class Bans:
         return ban is not None and ban.until_ms > self._now_ms() and not self._spares(client)
 
     def subscribe(self, changed: Callable[[], None]) -> None:
-        """Have `changed` called after bans have changed, by whatever node; not when one ends by itself."""
+        """Register a callback for changes of the bans, made on any node. It is not called when a ban expires."""
         self._subscribers.append(changed)
 
     def begin(self, client: str, failures: int) -> None:
-        """Ban the network of `client`: here at once, elsewhere as soon as it is committed."""
+        """Ban the network of `client`: on this node at once, on the others when the record commits."""
         network, now_ms = network_of(client), self._now_ms()
         last = self._known(network)
         times = last.times + 1 if last is not None and now_ms < last.until_ms + REMEMBERED_MS else 1
@@ -156,7 +156,7 @@ class Bans:
         task.add_done_callback(self._tasks.discard)
 
     def close(self) -> None:
-        """Commit nothing more."""
+        """Cancel the pending commits."""
         for task in self._tasks:
             task.cancel()
 
@@ -171,7 +171,7 @@ class Bans:
         return None if value is None else _decode(value)
 
     async def _commit(self, network: str, ban: _Stored) -> None:
-        """Tell all nodes, for as long as it takes: this one may be gone before the ban is over."""
+        """Replicate a ban, retrying until it commits or expires, so that it outlives this node."""
         is_told = False
         while self._uncommitted.get(network) is ban and ban.until_ms > self._now_ms():
             revision = self._records.revision(Space.BANS, network)

@@ -1,10 +1,10 @@
-"""Logins of users that the cluster knows: PLAIN (RFC 4616), LOGIN and SCRAM-SHA-256.
+"""Authenticates the cluster's own users with PLAIN (RFC 4616), LOGIN or SCRAM-SHA-256.
 
-Each is judged by an account that is as new as all finished changes, on whatever node they were made: that takes a round
-to a majority, and no entry of the log. So a new user is known everywhere at once, and an old password nowhere any more.
+Each login reads the account linearizably, which takes a round trip to a majority but no log entry. A new user or
+password therefore takes effect on all nodes at once.
 
-Judging a password takes 25 ms. One that was right is remembered, as an HMAC under a key that this process has made,
-for as long as its account is the same revision.
+Checking a password takes 25 ms. A correct one is cached until the account changes, as an HMAC under a random key of
+this process.
 """
 
 from __future__ import annotations
@@ -31,13 +31,13 @@ from smtpraft.spool.recordclient import Records
 from smtpraft.spool.records import Space
 
 REMEMBERED_MAX: Final = 10_000  # names of real accounts only: 5 MB at most
-WRONG_PASSWORD, UNKNOWN, ACTS = "wrong password", "no such user", "nobody may log in for another"
+WRONG_PASSWORD, UNKNOWN, ACTS = "wrong password", "no such user", "cannot log in as another user"
 NO_NAME, LONG_PASSWORD = "the name is empty or too long", "the password is too long"
 _NO_KEYS: Final = (ScramKeys(bytes(32), bytes(32)),)
 
 
 class ClusterLogins:
-    """See `conversation.Logins`."""
+    """Implements `conversation.Logins` for the accounts stored in the cluster."""
 
     mechanisms: Final = ("PLAIN", "LOGIN", "SCRAM-SHA-256")
 
@@ -50,17 +50,17 @@ class ClusterLogins:
         self._tasks: set[asyncio.Task[Any]] = set()
 
     def converse(self, mechanism: str, client: str) -> Conversation:
-        """See `conversation.Logins`."""
+        """Start an authentication exchange; see `conversation.Logins`."""
         side = {"PLAIN": self._plain, "LOGIN": self._login, "SCRAM-SHA-256": self._scram}[mechanism]
         return Talk(partial(side, client), self._tasks, partial(self._guesses.failed, client))
 
     def is_valid(self, user: str, credential: bytes, found: Callable[[bool | None], None]) -> None:
-        """See `conversation.Logins`. Other changes of the account, such as a new app password, end no session."""
+        """Check that the password of a login still exists. Other changes to the account do not end a session."""
         value = self._records.of(Space.USERS).get(user)
         found(value is not None and credential in map(_credential, _passwords(decode_account(value))))
 
     async def close(self) -> None:
-        """End what is being said."""
+        """Cancel the authentication exchanges in progress."""
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -68,7 +68,7 @@ class ClusterLogins:
     async def _plain(self, client: str, said: bytes | None, ask: Ask) -> Step:
         parts = (await ask(b"") if said is None else said).split(b"\0")
         if len(parts) != 3:
-            raise Malformed("no message of PLAIN")
+            raise Malformed("not a PLAIN message")
         acts_for, name, password = map(_text, parts)
         return await self._judge(client, name, password, acts_for)
 
@@ -78,7 +78,7 @@ class ClusterLogins:
         return await self._judge(client, _text(name), _text(password))
 
     def _name_or_refusal(self, client: str, typed: str, acts_for: str) -> str | Step:
-        """Return the account name that a client means, or the refusal if there is no need to look at its password."""
+        """Return the canonical account name, or a refusal if the login fails regardless of the password."""
         if self._guesses.refuses(client):
             return refused(client, typed, BANNED)
         name = _login_name(typed)
@@ -127,7 +127,7 @@ class ClusterLogins:
         account, _ = await self._account(name)
         salt, rounds = (account.scram_salt, account.scram_rounds) if account else (self._decoy(name), SCRAM_ROUNDS)
         answer = await ask(exchange.challenge(salt, rounds))
-        account, _ = await self._account(name)  # it may have been minutes
+        account, _ = await self._account(name)  # read again: the client may have taken minutes to respond
         if self._guesses.refuses(client):
             return refused(client, name, BANNED)
         passwords = _passwords(account)
@@ -135,7 +135,7 @@ class ClusterLogins:
         if signature is None:
             self._guesses.failed(client)
             return refused(client, name, WRONG_PASSWORD if account is not None else UNKNOWN)
-        await ask(signature)  # RFC 4954 §4: a success carries nothing, so this goes as a last challenge
+        await ask(signature)  # RFC 4954 §4: the 235 carries no data, so this is sent as a last challenge
         return _welcome(name, next(each for each in passwords if each.scram is exchange.proven))
 
     async def _account(self, name: str) -> tuple[Account | None, int]:
@@ -144,7 +144,7 @@ class ClusterLogins:
         return (None if value is None else decode_account(value)), self._records.revision(Space.USERS, name)
 
     def _decoy(self, name: str) -> bytes:
-        """Return a salt for a user who does not exist: the same at each try and on each node, as others' are."""
+        """Return a fake salt for an unknown user. Like a real salt, it is the same on every attempt and every node."""
         key = self._records.of(Space.SECRETS).get(DECOY, self._key)
         return hmac.digest(key, name.encode(), "sha256")[:SALT_BYTES]
 
@@ -165,7 +165,7 @@ def _welcome(name: str, password: Hash | AppHash) -> Step:
 
 
 def _text(said: bytes) -> str:
-    """Old programs write the character set of their machine: for most, the first 256 characters of Unicode."""
+    """Decode a name or password as UTF-8, or else as Latin-1, which most legacy clients send."""
     try:
         return said.decode()
     except UnicodeDecodeError:
@@ -173,7 +173,7 @@ def _text(said: bytes) -> str:
 
 
 def _login_name(text: str) -> str:
-    """Return the name under which an account is kept; "" if `text` is empty or too long, before or after SASLprep."""
+    """Return the canonical account name; "" if `text` is empty or too long, before or after SASLprep."""
     if len(text.encode()) > NAME_BYTES_MAX:
         return ""
     name = prepared(text.strip())

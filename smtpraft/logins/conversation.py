@@ -1,4 +1,4 @@
-"""What a client and a server say to each other until it is certain who the client is (RFC 4954)."""
+"""The interface between an SMTP session and an authentication backend, for the AUTH exchange (RFC 4954)."""
 
 from __future__ import annotations
 
@@ -10,57 +10,58 @@ import msgspec
 
 
 class LoginResult(enum.IntEnum):
-    """Where a conversation stands."""
+    """The state of an authentication exchange after a step."""
 
     CHALLENGE = 0
-    """The client has to answer `Step.challenge`."""
+    """The client must respond to `Step.challenge`."""
     WELCOME = 1
-    """It is `Step.user`."""
+    """The client is authenticated as `Step.user`."""
     WRONG = 2
-    """Unknown user or wrong password: nobody is told which."""
+    """Unknown user or wrong password; the client does not learn which."""
     MALFORMED = 3
-    """What the client said is nothing that this mechanism knows."""
+    """The client's response is not valid for this mechanism."""
     UNAVAILABLE = 4
-    """Nobody can say now: the client is to come again."""
+    """A temporary failure; the client should try again later."""
 
 
 class Step(msgspec.Struct, array_like=True, frozen=True):
-    """What a client is told."""
+    """The server's answer to one client response in an authentication exchange."""
 
     outcome: LoginResult
     challenge: bytes = b""
-    """As it is: whoever sends it writes it in base64."""
+    """The raw challenge; the SMTP session encodes it in base64."""
     user: str = ""
-    """A full address, as it was added."""
+    """The account name, a full address."""
     credential: bytes = b""
     """Identifies the password that was used, for `Logins.is_valid`. It reveals nothing of the password."""
 
 
 class Conversation(Protocol):
-    """One attempt of one client."""
+    """One authentication exchange with one client."""
 
     def hear(self, response: bytes | None, heard: Callable[[Step], None]) -> None:
-        """Take what the client said; None: it began without a word.
+        """Process the client's next response; None if AUTH had no initial response.
 
-        `heard` is called once, on the loop, perhaps before this returns. After any outcome but CHALLENGE it is over.
+        `on_step` is called once, on the loop, possibly before this returns. Any outcome but CHALLENGE ends the
+        exchange.
         """
 
     def end(self) -> None:
-        """The client gave up, or left. `heard` may still be called."""
+        """Abort the exchange because the client cancelled or disconnected. `on_step` may still be called."""
 
 
 class Logins(Protocol):
-    """Where people are known."""
+    """An authentication backend: the cluster's own accounts, or Dovecot."""
 
     @property
     def mechanisms(self) -> tuple[str, ...]:
-        """What EHLO offers: PLAIN, LOGIN, SCRAM-SHA-256. None: nobody can log in now."""
+        """The SASL mechanisms that EHLO offers, out of PLAIN, LOGIN and SCRAM-SHA-256. Empty if AUTH is off."""
 
     def converse(self, mechanism: str, client: str) -> Conversation:
-        """Begin with one of `mechanisms`; `client` is the address it comes from, `192.0.2.1` or `2001:db8::1`."""
+        """Start an exchange with one of `mechanisms`. `client` is the IP address, `192.0.2.1` or `2001:db8::1`."""
 
     def is_valid(self, user: str, credential: bytes, found: Callable[[bool | None], None]) -> None:
         """Check that the account and the password of an earlier login still exist, from the node's memory.
 
-        `found` is called once, on the loop, perhaps before this returns; with None if a worker has lost its node.
+        `found` is called once, on the loop, possibly before this returns; with None if a worker has lost its node.
         """

@@ -1,4 +1,4 @@
-"""Logins of users that Dovecot knows, and whatever it asks: LDAP, SQL, PAM."""
+"""Authenticates users through Dovecot, and thus through any of its backends: LDAP, SQL, PAM."""
 
 from __future__ import annotations
 
@@ -23,21 +23,21 @@ log = logging.getLogger(__name__)
 OFFERED: Final = ("PLAIN", "LOGIN", "SCRAM-SHA-256")
 RETRY_S: Final = 1.0
 CONNECT_S: Final = 10.0
-RENEW_S: Final = 60.0  # a Dovecot that was started anew serves old connections by its old settings, for ever
-PATIENCE_S: Final = 5.0  # a login waits so long for a Dovecot that starts again
+RENEW_S: Final = 60.0  # after a restart, Dovecot serves old connections with its old settings indefinitely
+PATIENCE_S: Final = 5.0  # how long a login waits for a restarting Dovecot
 NO_LOGIN: Final = ("nologin", "proxy", "proxy_maybe")
 """An `OK` with one of these fields is not a login: the account is suspended, or another server checks the password."""
 
 
 class DovecotLogins:
-    """See `conversation.Logins`. `start` it on the loop."""
+    """Implements `conversation.Logins` by relaying each exchange to Dovecot. Call `start` on the loop."""
 
     def __init__(self, place: Address | str, guesses: Guesses, *, home: Callable[[], str]) -> None:
-        """`place` is an address, or the path of a Unix socket. `home` completes a user who has no domain."""
+        """`place` is an address or a Unix socket's path. `home` returns the domain for user names that lack one."""
         self._place = place
         self._guesses = guesses
         self._home = home
-        self._mechanisms: tuple[str, ...] = OFFERED[:1]  # Dovecot's own default, until it has said
+        self._mechanisms: tuple[str, ...] = OFFERED[:1]  # Dovecot's default, until it announces its own
         self._link: DovecotConnection | None = None
         self._linked = asyncio.Event()
         self._keeping: asyncio.Task[None] | None = None
@@ -45,34 +45,34 @@ class DovecotLogins:
 
     @property
     def mechanisms(self) -> tuple[str, ...]:
-        """See `conversation.Logins`. While Dovecot is away, those that it named last: clients are to come again."""
+        """The mechanisms that Dovecot announced last. They stay on offer while it is down, so that clients retry."""
         return self._mechanisms
 
     def start(self) -> None:
-        """Connect, and again whenever the connection ends."""
+        """Start the task that connects to Dovecot, and reconnects whenever the connection ends."""
         self._keeping = asyncio.get_running_loop().create_task(self._keep(), name="dovecot")
 
     async def close(self) -> None:
-        """End what is being said, and the connection."""
+        """Cancel the exchanges in progress and close the connection."""
         tasks = [*self._tasks, *([self._keeping] if self._keeping is not None else [])]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
     def converse(self, mechanism: str, client: str) -> Conversation:
-        """See `conversation.Logins`."""
+        """Start an authentication exchange; see `conversation.Logins`."""
         return Talk(partial(self._converse, mechanism, client), self._tasks, partial(self._guesses.failed, client))
 
     def is_valid(self, user: str, credential: bytes, found: Callable[[bool | None], None]) -> None:
-        """See `conversation.Logins`. Always True: Dovecot does not report changes, and we keep no password to retry."""
+        """Report every earlier login as valid: Dovecot does not announce changes, and we keep no password to retry."""
         found(True)
 
     async def _converse(self, mechanism: str, client: str, said: bytes | None, ask: Ask) -> Step:
         if self._guesses.refuses(client):
             return refused(client, "", BANNED)
         link = await self._connection()
-        first = [] if said is None else [f"resp={_encoded(said)}"]  # the last field: it may have anything in it
-        about = "service=smtp", "secured", "no-penalty", f"rip={escaped(client)}"  # who guesses is banned here
+        first = [] if said is None else [f"resp={_encoded(said)}"]  # must be the last field
+        about = "service=smtp", "secured", "no-penalty", f"rip={escaped(client)}"  # we do the banning
         with link.login() as id:
             reply = await link.ask(id, "AUTH", mechanism, *about, *first)
             while reply.verb == CONT:
@@ -82,16 +82,16 @@ class DovecotLogins:
                 reply = await link.ask(id, CONT, _encoded(answer))
         if reply.verb == FAIL:
             if reply.value("temp") is not None or reply.value("code") == "temp_fail":
-                raise DovecotAway("Dovecot cannot say now: its log has the reason")
+                raise DovecotAway("Dovecot reports a temporary failure: see its log")
             self._guesses.failed(client)
-            return refused(client, reply.value("user") or "", "Dovecot does not let them in: its log may say why")
+            return refused(client, reply.value("user") or "", "refused by Dovecot: see its log")
         user = reply.value("user") or ""
         for field in NO_LOGIN:
             if reply.value(field) is not None:
                 self._guesses.failed(client)
                 return refused(client, user, f"Dovecot answers with the field {field}")
         if not user:
-            raise DovecotAway("Dovecot names no user")
+            raise DovecotAway("Dovecot's reply lacks the user name")
         if len(user.encode()) > NAME_BYTES_MAX:
             self._guesses.failed(client)
             return refused(client, user, "the name is too long")
@@ -112,7 +112,7 @@ class DovecotLogins:
             try:
                 async with asyncio.timeout(CONNECT_S):
                     link = await open_link(self._place)
-            except (DovecotAway, OSError) as error:  # a TimeoutError is one
+            except (DovecotAway, OSError) as error:  # includes TimeoutError
                 ended: str | None = str(error) or type(error).__name__
             else:
                 ended = await self._use(link, log_it=bool(said) or self._link is None)
@@ -125,7 +125,7 @@ class DovecotLogins:
                 await asyncio.sleep(RETRY_S)
 
     async def _use(self, link: DovecotConnection, *, log_it: bool) -> str | None:
-        """Have new logins go to `link` until it is to be renewed, or has ended: return why."""
+        """Send new logins to `link`. Return why the connection ended, or None when it is due for renewal."""
         if self._link is not None:
             self._link.retire()
         self._link = link
@@ -148,4 +148,4 @@ def _decoded(text: str) -> bytes:
     try:
         return base64.b64decode(text, validate=True)
     except (binascii.Error, ValueError):
-        raise DovecotAway("Dovecot's challenge is no base64") from None
+        raise DovecotAway("Dovecot's challenge is not valid base64") from None

@@ -1,10 +1,10 @@
-"""A connection to Dovecot's authentication server, which many logins share.
+"""A connection to Dovecot's authentication server, shared by concurrent logins.
 
-Lines of fields with tabs between them, as of version 1 of its protocol for clients:
+Version 1 of its client protocol consists of lines of tab-separated fields:
 
     both       VERSION 1 minor
-    Dovecot    MECH name flag…                what it knows; then DONE
-    we         CPID number                    unlike any other client's
+    Dovecot    MECH name flag…                one line per mechanism; then DONE
+    we         CPID number                    unique among its clients
     we         AUTH id mechanism service=smtp secured no-penalty rip=address resp=base64
     Dovecot    CONT id base64                 a challenge; we answer CONT id base64
                OK id user=name …              or
@@ -28,23 +28,23 @@ from smtpraft.errors import SmtpRaftError
 OK: Final = "OK"
 CONT: Final = "CONT"
 FAIL: Final = "FAIL"
-REPLY_S: Final = 60.0  # it may ask others
-LINE_BYTES_MAX: Final = 8192  # whoever sends a longer one is cut off, and all who share the connection
+REPLY_S: Final = 60.0  # Dovecot may have to query a slow backend
+LINE_BYTES_MAX: Final = 8192  # on a longer line Dovecot closes the connection, which other logins share
 _ESCAPES: Final = {"0": "\0", "1": "\x01", "t": "\t", "r": "\r", "n": "\n"}
 
 
 class DovecotAway(SmtpRaftError):
-    """Nobody can say now who a client is."""
+    """Dovecot is unreachable or reports a temporary failure, so the login cannot be checked."""
 
 
 class DovecotReply(NamedTuple):
-    """OK, CONT or FAIL."""
+    """One reply of Dovecot to a login: its verb (OK, CONT or FAIL) and the fields after the id."""
 
     verb: str
     fields: list[str]
 
     def value(self, name: str) -> str | None:
-        """Return a parameter: "" if it has no value, None if it is not there."""
+        """Return the value of a parameter: "" if it has no value, None if it is absent."""
         for field in self.fields:
             key, _, value = field.partition("=")
             if key == name:
@@ -53,7 +53,7 @@ class DovecotReply(NamedTuple):
 
 
 class DovecotConnection:
-    """Make it with `open_link`."""
+    """One connection to Dovecot's authentication server. Create it with `open_link`."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.mechanisms: list[str] = []
@@ -66,18 +66,18 @@ class DovecotConnection:
         self._retired = False
 
     async def begin(self) -> None:
-        """Greet each other."""
-        # By its number Dovecot tells clients apart. That of a process is not enough: in containers many have the same.
+        """Perform the handshake and record the announced mechanisms."""
+        # Dovecot identifies clients by this number. The pid would not do: in containers many clients share one.
         number = secrets.randbelow(2**31 - 2**22) + 2**22
         self._writer.write(f"VERSION\t1\t1\nCPID\t{number}\n".encode())
         while (fields := await self._line())[0] != "DONE":
             if fields[0] == "VERSION" and fields[1:2] != ["1"]:
-                raise DovecotAway(f"it speaks version {fields[1:2]} of its protocol, not 1")
+                raise DovecotAway(f"unsupported protocol version {fields[1:2]}, expected 1")
             if fields[0] == "MECH" and len(fields) > 1:
                 self.mechanisms.append(fields[1].upper())
 
     async def serve(self) -> str:
-        """Hand out replies until the connection ends; return why it did."""
+        """Dispatch replies to the waiting logins until the connection ends; return the reason."""
         try:
             while True:
                 verb, *fields = await self._line()
@@ -104,7 +104,7 @@ class DovecotConnection:
 
     @contextmanager
     def login(self) -> Iterator[str]:
-        """Return a name for a login on this connection. If it has not ended after this, it is cancelled."""
+        """Yield a request id for one login. If the login is unfinished on exit, it is cancelled."""
         id = str(next(self._ids))
         self._logins += 1
         try:
@@ -120,10 +120,10 @@ class DovecotConnection:
                 self.retire()
 
     async def ask(self, id: str, *fields: str) -> DovecotReply:
-        """Send a line about a login, return what is said to it.
+        """Send one request line for the login `id`, and return Dovecot's reply.
 
         Raises:
-            DovecotAway: nothing came, or the connection ended.
+            DovecotUnavailable: the request timed out, or the connection ended.
         """
         if self._writer.is_closing():
             raise DovecotAway("the connection to Dovecot ended")
@@ -146,10 +146,10 @@ class DovecotConnection:
 
 
 async def open_link(place: Address | str) -> DovecotConnection:
-    """Return a connection to an address, or to the Unix socket of that path.
+    """Connect to Dovecot at a TCP address or a Unix socket's path, and perform the handshake.
 
     Raises:
-        DovecotAway, OSError: there is none.
+        DovecotUnavailable, OSError: the connection or the handshake failed.
     """
     if isinstance(place, str):
         reader, writer = await asyncio.open_unix_connection(place)
@@ -165,7 +165,7 @@ async def open_link(place: Address | str) -> DovecotConnection:
 
 
 def escaped(text: str) -> str:
-    """Return a value as it may stand in a line."""
+    """Escape `text` for use as a field of Dovecot's protocol."""
     return re.sub("[\0\x01\t\r\n]", lambda match: "\x01" + "01trn"["\0\x01\t\r\n".index(match[0])], text)
 
 

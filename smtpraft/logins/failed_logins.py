@@ -1,4 +1,4 @@
-"""Wrong passwords, counted on each node in memory: a failure costs the log nothing, only a ban is committed."""
+"""Counts failed logins in each node's memory. Only a resulting ban is written to the log."""
 
 from __future__ import annotations
 
@@ -11,27 +11,27 @@ from smtpraft.logins.bans import Bans, network_of
 
 A_MINUTE: Final = 10
 A_DAY: Final = 50
-NETWORKS_MAX: Final = 20_000  # with 50 failures each, 10 MB; then who has failed longest ago is forgotten
+NETWORKS_MAX: Final = 20_000  # 10 MB at 50 failures each; beyond it the least recently failed is dropped
 _MINUTE_S: Final = 60.0
 _DAY_S: Final = 86_400.0
 
 
 class Guesses:
-    """One per node."""
+    """Counts a node's failed logins by client network, and bans networks that exceed a limit."""
 
     def __init__(self, bans: Bans, *, spares: Callable[[str], bool], now_s: Callable[[], float]) -> None:
-        """`spares` tells whose failures do not count, `now_s` how much time has passed."""
+        """Failures of clients for which `is_exempt` is True are not counted. `now_s` is a monotonic clock."""
         self._bans = bans
         self._spares = spares
         self._now_s = now_s
         self._failures: dict[str, array[float]] = {}
 
     def refuses(self, client: str) -> bool:
-        """True if `client` gets no further try."""
+        """True if `client` is banned from logging in."""
         return self._bans.holds(client)
 
     def failed(self, client: str) -> None:
-        """Count a wrong password, and ban whoever has too many."""
+        """Count a failed login, and ban the client's network if it has reached a limit."""
         if self._spares(client):
             return
         try:
@@ -43,7 +43,7 @@ class Guesses:
         del times[: bisect_left(times, now_s - _DAY_S)]
         times.append(now_s)
         if len(times) >= A_DAY or len(times) - bisect_left(times, now_s - _MINUTE_S) >= A_MINUTE:
-            if not self.refuses(client):  # several were on their way
+            if not self.refuses(client):  # a concurrent attempt may have started the ban
                 self._bans.begin(client, len(times))
             return
         self._failures[network] = times

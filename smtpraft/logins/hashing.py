@@ -1,6 +1,6 @@
-"""Two threads for what takes long with passwords: never more at once, and never the event loop.
+"""Runs password hashing on two threads, so that it never blocks the event loop.
 
-Clients take turns, so a flood of guesses from one address delays only that address.
+Clients are served round-robin, so a flood of guesses from one address delays only that address.
 """
 
 from __future__ import annotations
@@ -21,64 +21,64 @@ _T = TypeVar("_T")
 
 
 class Busy(SmtpRaftError):
-    """Too much waits already: the client is to come again."""
+    """Too many password checks are queued; the client should try again later."""
 
 
 class Hashing:
-    """One per node."""
+    """A node's thread pool for password hashing, with a fair queue in front of it."""
 
     def __init__(self) -> None:
-        self._threads = ThreadPoolExecutor(THREADS, "passwords")  # none before somebody logs in
+        self._threads = ThreadPoolExecutor(THREADS, "passwords")  # threads start on first use
         self._busy = 0
         self._waiting: dict[str, deque[asyncio.Future[None]]] = {}
         self._waiting_count = 0
 
     def close(self) -> None:
-        """Begin nothing more."""
+        """Shut the threads down and cancel queued work."""
         self._threads.shutdown(wait=False, cancel_futures=True)
 
     @asynccontextmanager
-    async def turn(self, who: str) -> AsyncIterator[None]:
-        """Wait until it is the turn of `who`; `work` within.
+    async def turn(self, client: str) -> AsyncIterator[None]:
+        """Wait for a free thread, round-robin by `client`. Call `work` inside the block.
 
         Raises:
-            Busy: too much waits.
+            Busy: the queue is full.
         """
         if self._busy < THREADS:
             self._busy += 1
         else:
-            await self._wait(who)
+            await self._wait(client)
         try:
             yield
         finally:
             self._pass_on()
 
     async def work(self, work: Callable[[], _T]) -> _T:
-        """Return what `work` returns on a thread."""
+        """Run `work` on a hashing thread and return its result."""
         return await asyncio.get_running_loop().run_in_executor(self._threads, work)
 
-    async def _wait(self, who: str) -> None:
+    async def _wait(self, client: str) -> None:
         if self._waiting_count >= WAITING_MAX:
-            raise Busy("too many passwords wait to be checked")
+            raise Busy("too many password checks are queued")
         turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._waiting.setdefault(who, deque()).append(turn)
+        self._waiting.setdefault(client, deque()).append(turn)
         self._waiting_count += 1
         try:
             await turn
         except asyncio.CancelledError:
-            if not turn.cancelled():  # it had come
+            if not turn.cancelled():  # the slot was already granted
                 self._pass_on()
             raise
 
     def _pass_on(self) -> None:
-        """Give the place on a thread to the next who waits for one."""
+        """Hand the freed thread to the next waiting client."""
         while self._waiting:
-            who, turns = next(iter(self._waiting.items()))
-            del self._waiting[who]
+            client, turns = next(iter(self._waiting.items()))
+            del self._waiting[client]
             turn = turns.popleft()
             self._waiting_count -= 1
             if turns:
-                self._waiting[who] = turns  # behind all others
+                self._waiting[client] = turns  # to the back of the queue
             if not turn.done():
                 turn.set_result(None)
                 return

@@ -1,4 +1,4 @@
-"""What one node needs to know who may send: people, bans, and the door at which clients log in."""
+"""Assembles a node's login service from its settings: accounts, bans, and the backend that `auth.users` selects."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ log = logging.getLogger(__name__)
 
 
 class NodeLogins:
-    """Make it before the node starts; `start` it after."""
+    """A node's accounts, bans and authentication backend. Create it before the node starts; call `start` after."""
 
     def __init__(self, config: Config, records: Records, *, now_ms: Callable[[], int]) -> None:
         """`now_ms` is the cluster's time (`SpoolClient.now_ms`).
 
         Raises:
-            ConfigError: `auth.users` is no source of users.
+            ConfigError: `auth.users` is invalid.
         """
         self.reload(config)
         self._hashing = Hashing()
@@ -48,7 +48,7 @@ class NodeLogins:
                 log.error("%s", error)
 
     def reload(self, config: Config) -> None:
-        """Follow new settings; `auth.users` waits for a restart."""
+        """Apply new settings. A change of `auth.users` needs a restart."""
         smtp = config.smtp
         self._networks = [ipaddress.ip_network(text) for text in (*smtp.relay_networks, *smtp.proxy_protocol)]
         domains = (*smtp.local_domains, smtp.hostname)
@@ -56,12 +56,12 @@ class NodeLogins:
         self._domains = frozenset(map(canonical_domain, domains))
 
     def start(self) -> None:
-        """Connect to Dovecot, if it is asked."""
+        """Connect to Dovecot, if it is the configured backend."""
         if self._dovecot is not None:
             self._dovecot.start()
 
     async def close(self) -> None:
-        """End what is being said; commit no more bans."""
+        """Cancel the logins in progress and the pending commits of bans."""
         if self._dovecot is not None:
             await self._dovecot.close()
         await self._cluster.close()
@@ -72,7 +72,7 @@ class NodeLogins:
         return canonical_domain(domain) in self._domains
 
     def _spares(self, client: str) -> bool:
-        """True for clients that are never banned: others' mail comes from there, too."""
+        """True for clients that are never banned because senders share their address: loopback, relays, proxies."""
         try:
             address = ipaddress.ip_address(client)
         except ValueError:

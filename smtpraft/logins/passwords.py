@@ -1,11 +1,11 @@
-"""What is kept of a password, and how one is judged by it. All that takes milliseconds: on a thread of `hashing.py`.
+"""Password hashing and verification. Slow functions must run on the threads of `hashing.py`.
 
-    chosen by people    argon2id (RFC 9106), and the keys of SCRAM-SHA-256 (RFC 5802): 19 MiB and 100,000 rounds for
-                        each guess of who has stolen them
-    app passwords       130 random bits, made here: nobody guesses them, so SHA-256 is enough, and microseconds
+    user passwords      argon2id (RFC 9106), and the keys of SCRAM-SHA-256 (RFC 5802): with stolen hashes, a guess
+                        costs 19 MiB or 100,000 rounds
+    app passwords       130 random bits that we generate: they cannot be guessed, so SHA-256 is enough
 
-All passwords of a user have SCRAM's salt and rounds in common. The server names these before it can know which of them
-the client has, and so takes any.
+All passwords of a user share one SCRAM salt and round count. The server must send these before it knows which password
+the client has, and can then accept any of them.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ SALT_BYTES: Final = 16
 HASH_BYTES: Final = 32
 MEMORY_KIB: Final = 19 * 1024  # with two passes, the least that OWASP recommends: 25 ms
 PASSES: Final = 2
-SCRAM_ROUNDS: Final = 100_000  # RFC 7677: 4096 at least. Each login takes the client as long: 0.1 to 0.3 s
+SCRAM_ROUNDS: Final = 100_000  # RFC 7677 requires 4096. The client pays this at each login: 0.1 to 0.3 s
 
-APP_ALPHABET: Final = "abcdefghijkmnopqrstuvwxyz"  # no `l`, which looks like 1; one keyboard of a phone has them all
+APP_ALPHABET: Final = "abcdefghijkmnopqrstuvwxyz"  # no `l`, which looks like 1; letters only, for phone keyboards
 APP_GROUPS: Final = 7  # of four letters: 130 bits
 _APP_PASSWORD: Final = re.compile(rf"[{APP_ALPHABET}]{{{4 * APP_GROUPS}}}")
 
@@ -43,21 +43,21 @@ class NoArgon2(SmtpRaftError):
 
 
 class Hidden(msgspec.Struct, array_like=True, frozen=True):
-    """What no log and no exception shows. It is stored: fields are only ever appended, each with a default."""
+    """Base of stored secrets, whose repr hides the fields. Fields are only ever appended, each with a default."""
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}(...)"
 
 
 class ScramKeys(Hidden, frozen=True):
-    """RFC 5802 §3."""
+    """The StoredKey and ServerKey of a SCRAM password (RFC 5802 §3)."""
 
     stored: bytes
     server: bytes
 
 
 class Hash(Hidden, frozen=True):
-    """A password that a person chose."""
+    """The stored hash of a password that the user chose."""
 
     salt: bytes
     digest: bytes
@@ -67,7 +67,7 @@ class Hash(Hidden, frozen=True):
 
 
 class AppHash(Hidden, frozen=True):
-    """A password that was made here, for one device."""
+    """The stored hash of a generated password for one device."""
 
     label: str
     created_ms: int
@@ -76,33 +76,33 @@ class AppHash(Hidden, frozen=True):
 
 
 def scram_keys(password: str, salt: bytes, rounds: int) -> ScramKeys:
-    """Return what proves to a server that a client knows `password`, and the other way round."""
+    """Derive the SCRAM keys of `password` (RFC 5802 §3)."""
     salted = hashlib.pbkdf2_hmac("sha256", prepared(password).encode(), salt, rounds)
     client_key = hmac.digest(salted, b"Client Key", "sha256")
     return ScramKeys(hashlib.sha256(client_key).digest(), hmac.digest(salted, b"Server Key", "sha256"))
 
 
 def hashed(password: str, scram_salt: bytes, scram_rounds: int) -> Hash:
-    """Return what is kept of a password that a person chose."""
+    """Hash a user's password for storage, with a fresh salt."""
     salt = secrets.token_bytes(SALT_BYTES)
     digest = _argon2id(password, salt, MEMORY_KIB, PASSES)
     return Hash(salt, digest, MEMORY_KIB, PASSES, scram_keys(password, scram_salt, scram_rounds))
 
 
 def matches(password: str, kept: Hash) -> bool:
-    """True if `kept` is of this password."""
+    """True if `kept` is the hash of `password`."""
     return hmac.compare_digest(_argon2id(password, kept.salt, kept.memory_kib, kept.passes), kept.digest)
 
 
 NOBODY: Final = Hash(bytes(SALT_BYTES), bytes(HASH_BYTES), MEMORY_KIB, PASSES, ScramKeys(b"", b""))
-"""Of no password. To judge one by it takes as long as by any other."""
+"""A hash that matches no password. Checking against it takes the normal time, which hides that a user is unknown."""
 
 
 def check_argon2() -> None:
-    """Compute the smallest possible hash.
+    """Check that Argon2id is available, by computing the smallest possible hash.
 
     Raises:
-        NoArgon2: this installation cannot.
+        NoArgon2: it is not available.
     """
     _argon2id("", bytes(SALT_BYTES), memory_kib=8, passes=1)
 
@@ -120,12 +120,12 @@ def _argon2id(password: str, salt: bytes, memory_kib: int, passes: int) -> bytes
 
 
 def new_app_password() -> str:
-    """Return seven groups of four letters."""
+    """Generate an app password: seven groups of four random letters."""
     groups = ("".join(secrets.choice(APP_ALPHABET) for _ in range(4)) for _ in range(APP_GROUPS))
     return "-".join(groups)
 
 
 def app_digest(password: str) -> bytes | None:
-    """Return what is kept of an app password, however its groups are typed; None: it is none."""
+    """Hash an app password, ignoring case, spaces and hyphens. Return None if it lacks the form of an app password."""
     letters = re.sub(r"[\s-]", "", password).lower()
     return hashlib.sha256(letters.encode()).digest() if _APP_PASSWORD.fullmatch(letters) else None

@@ -1,4 +1,4 @@
-"""A conversation whose side here is a coroutine: it asks, and returns when it is certain who the client is."""
+"""Runs a SASL mechanism, written as a coroutine, behind the callback interface `conversation.Conversation`."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from smtpraft.logins.users import NAME_BYTES_MAX
 log = logging.getLogger("smtpraft.logins.talk")
 
 Ask: TypeAlias = Callable[[bytes], Awaitable[bytes]]
-"""Sends a challenge, returns the client's answer."""
+"""Sends a challenge and returns the client's response."""
 Side: TypeAlias = Callable[[bytes | None, Ask], Coroutine[None, None, Step]]
-"""Gets what the client said first, or None. May raise Malformed, or a SmtpRaftError: nobody can say now."""
+"""A mechanism's server side. Takes the initial response, or None. Raises Malformed, or SmtpRaftError if unavailable."""
 
 MESSAGE_BYTES_MAX: Final = 4096
-"""Of one SASL message. PLAIN needs 767 at most (RFC 4616 §2); in base64 it must fit a line of Dovecot's protocol."""
+"""The limit of one SASL message. PLAIN needs 767 at most (RFC 4616 §2); in base64 it must fit a line to Dovecot."""
 
 WRONG = Step(LoginResult.WRONG)
 BANNED = "banned"
@@ -29,16 +29,16 @@ UNAVAILABLE = Step(LoginResult.UNAVAILABLE)
 
 
 def refused(client: str, name: str, reason: str) -> Step:
-    """Return that nobody is let in, and log why: the client is not told.
+    """Log why a login is refused, and return the refusal. The client does not learn the reason.
 
-    A name that is no address is left out: it may be a password in the wrong field.
+    A name that is not an address is not logged: it may be a password typed into the wrong field.
     """
     log.info("login refused client=%s user=%r reason=%r", client, name[:NAME_BYTES_MAX] if "@" in name else "", reason)
     return WRONG
 
 
 class Talk:
-    """See `conversation.Conversation`."""
+    """Implements `conversation.Conversation` by running a mechanism's coroutine in a task."""
 
     def __init__(self, side: Side, tasks: set[asyncio.Task[Any]], on_malformed: Callable[[], None]) -> None:
         """The conversation's task is kept in `tasks`, whose owner may cancel it.
@@ -53,19 +53,19 @@ class Talk:
         self._heard: Callable[[Step], None]
 
     def hear(self, response: bytes | None, heard: Callable[[Step], None]) -> None:
-        """See `conversation.Conversation`."""
+        """Start the mechanism with `response`, or pass `response` on as the answer to its pending challenge."""
         self._heard = heard
         if self._task is None:
             self._task = asyncio.get_running_loop().create_task(self._run(response), name="login")
             self._tasks.add(self._task)
             self._task.add_done_callback(self._tasks.discard)
         else:
-            assert self._answer is not None, "the client was asked nothing"
+            assert self._answer is not None, "no challenge is pending"
             if not self._answer.done():
                 self._answer.set_result(response or b"")
 
     def end(self) -> None:
-        """See `conversation.Conversation`. A guess that is being judged is judged, and counts."""
+        """Abort the exchange. A password check in progress still finishes, and counts if it fails."""
         if self._answer is not None and not self._answer.done():
             self._answer.cancel()
 

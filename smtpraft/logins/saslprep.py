@@ -1,4 +1,4 @@
-"""One form for user names and passwords, however a keyboard composes them (SASLprep, RFC 4013)."""
+"""Normalises user names and passwords, so that equivalent Unicode input compares equal (SASLprep, RFC 4013)."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Final
 from unicodedata import ucd_3_2_0
 
 _PROHIBITED: Final = (
-    stringprep.in_table_a1,  # what Unicode 3.2 did not have: nobody can say what its form is
+    stringprep.in_table_a1,  # unassigned in Unicode 3.2, so the normal form is undefined
     stringprep.in_table_c12,
     stringprep.in_table_c21_c22,
     stringprep.in_table_c3,
@@ -21,9 +21,9 @@ _PROHIBITED: Final = (
 
 
 def prepared(text: str) -> str:
-    """Return the form of `text` that is compared and hashed.
+    """Return the normalised form of `text`, which is what gets compared and hashed.
 
-    What RFC 4013 prohibits stays as it is, as in other servers: a password may well have an emoji in it.
+    Text that RFC 4013 prohibits is returned unchanged, as in other servers: a password may contain an emoji.
     """
     if text.isascii():
         return text
@@ -39,7 +39,7 @@ def prepared(text: str) -> str:
 
 
 def _reads_one_way(text: str) -> bool:
-    """RFC 3454 §6: right-to-left text is not mixed with left-to-right, and stands at both ends."""
+    """True if `text` meets RFC 3454 §6: any right-to-left text is at both ends, and not mixed with left-to-right."""
     if not any(map(stringprep.in_table_d1, text)):
         return True
     ends = stringprep.in_table_d1(text[0]) and stringprep.in_table_d1(text[-1])

@@ -5,8 +5,8 @@
     client   c=biws,r=ABCdef,p=PROOF                              finish
     server   v=SIGNATURE
 
-Channel binding would need what Python's `ssl` does not tell of TLS 1.3, so no `-PLUS` is offered. A client that says
-`y` (it could, and thinks that we cannot) is right then.
+Channel binding needs TLS 1.3 data that Python's `ssl` does not expose, so no `-PLUS` mechanism is offered. The flag `y`
+(the client supports binding and thinks that we do not) is therefore valid.
 """
 
 from __future__ import annotations
@@ -30,21 +30,21 @@ _ESCAPES: Final = re.compile("=(2C|3D)?")
 
 
 class Malformed(ValueError):
-    """What the client said is not of this mechanism. The text tells nothing that it said."""
+    """The client's message is not valid for the mechanism. The error text never quotes it."""
 
 
 class Exchange:
-    """One, with one client."""
+    """The server's state in one SCRAM exchange."""
 
     def __init__(self, message: bytes, nonce: str) -> None:
-        """`message` is the client's first; `nonce` is the server's part: printable, no comma, never used before.
+        """`message` is the client-first message; `nonce` is the server's part: printable, no comma, never reused.
 
         Raises:
-            Malformed: it is none, or asks for channel binding or an extension.
+            Malformed: `message` is invalid, or requests channel binding or an extension.
         """
         first = _FIRST.fullmatch(_text(message))
         if first is None:
-            raise Malformed("no first message of SCRAM-SHA-256")
+            raise Malformed("not a SCRAM-SHA-256 client-first message")
         self._header = first["header"]
         self._bare = first[0][len(self._header) :]
         self._nonce = first["nonce"] + nonce
@@ -55,19 +55,19 @@ class Exchange:
         self.authzid = _unescaped(first["authzid"] or "")
 
     def challenge(self, salt: bytes, rounds: int) -> bytes:
-        """Return what to say to the client."""
+        """Return the server-first message."""
         self._challenge = f"r={self._nonce},s={base64.b64encode(salt).decode()},i={rounds}"
         return self._challenge.encode()
 
     def finish(self, message: bytes, keys: Iterable[ScramKeys]) -> bytes | None:
-        """Return what proves to the client that we know its password; None: it is none of those that `keys` are of.
+        """Verify the client's proof against each of `keys`. Return the server-final message, or None if none matches.
 
         Raises:
-            Malformed: `message` is no answer to the challenge.
+            Malformed: `message` is not a client-final message of this exchange.
         """
         last = _LAST.fullmatch(_text(message))
         if last is None or last["nonce"] != self._nonce or _decoded(last["header"]) != self._header.encode():
-            raise Malformed("no final message of SCRAM-SHA-256, or of another exchange")
+            raise Malformed("not the client-final message of this SCRAM-SHA-256 exchange")
         proof = _decoded(last["proof"])
         signed = f"{self._bare},{self._challenge},{last['unproven']}".encode()
         for each in keys:
@@ -85,14 +85,14 @@ def _text(message: bytes) -> str:
     try:
         return message.decode()
     except UnicodeDecodeError:
-        raise Malformed("no UTF-8") from None
+        raise Malformed("invalid UTF-8") from None
 
 
 def _decoded(text: str) -> bytes:
     try:
         return base64.b64decode(text, validate=True)
     except (binascii.Error, ValueError):
-        raise Malformed("no base64") from None
+        raise Malformed("invalid base64") from None
 
 
 def _unescaped(name: str) -> str:

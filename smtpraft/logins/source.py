@@ -11,10 +11,10 @@ _DOVECOT: Final = "dovecot:"
 
 
 def parse_users(text: str) -> Address | str | None:
-    """Return where Dovecot is asked: at an address, or at the path of a Unix socket. None: the cluster knows them.
+    """Parse `auth.users`. Return Dovecot's TCP address or socket path, or None for the cluster's own accounts.
 
     Raises:
-        ConfigError: it is none of these.
+        ConfigError: the value is invalid.
     """
     if text == CLUSTER:
         return None

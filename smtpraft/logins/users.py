@@ -1,9 +1,8 @@
-"""People who may send, as operators see and change them: records of the cluster, the same on every node.
+"""User accounts, stored as replicated records, and the operator's commands that change them.
 
 Record, in the space USERS: full address in its canonical form → MessagePack of `Account`.
 
-No two operators overwrite each other: each change is made to the newest account, and counts only if that still is the
-newest when the change is committed.
+Concurrent changes never overwrite each other: each is a compare-and-set on the account's revision.
 """
 
 from __future__ import annotations
@@ -39,13 +38,13 @@ PASSWORD_BYTES_MAX: Final = 255
 APP_PASSWORDS_MAX: Final = 100
 LABEL_CHARS_MAX: Final = 64
 TRIES: Final = 10
-OPERATOR: Final = ""  # takes turns with clients
+OPERATOR: Final = ""  # the operator's key in the hashing queue
 DECOY: Final = "decoy"
-"""In the space SECRETS: what the salts of users come from who do not exist, so that these are as steady as others'."""
+"""The name, in the space SECRETS, of the key from which the fake SCRAM salts of unknown users are derived."""
 
 
 class UserError(ValueError):
-    """Nothing was changed; the text tells an operator what to do."""
+    """A user command was rejected and nothing changed. The message tells the operator what to do."""
 
 
 class UnknownUser(UserError):
@@ -53,29 +52,29 @@ class UnknownUser(UserError):
 
 
 class UserExists(UserError):
-    """There is one of that name already."""
+    """A user or app password of that name already exists."""
 
 
 class AppPassword(msgspec.Struct, frozen=True):
-    """A password of one device."""
+    """The public facts about an app password, which is generated for one device."""
 
     label: str
     created_ms: int
 
 
 class Person(msgspec.Struct, frozen=True):
-    """Who may send. Nothing in it is secret."""
+    """The public view of a user account; it contains no secrets."""
 
     name: str
-    """A full address, in canonical form: it is the login."""
+    """The login name: a full address, in canonical form."""
     has_password: bool
-    """False: only app passwords count."""
+    """False if the user can log in only with app passwords."""
     app_passwords: list[AppPassword]
     created_ms: int
 
 
 class Account(Hidden, frozen=True):
-    """What is kept of a person."""
+    """The stored record of a user, with the password hashes."""
 
     created_ms: int
     scram_salt: bytes
@@ -89,10 +88,10 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 
 
 class Users:
-    """All of them. What `list` returns may be some milliseconds old.
+    """All user accounts. Reads come from memory and may be some milliseconds old.
 
-    Whatever changes something raises `UserError`, or what `Records.write` raises: NotYet, SpaceFull, NotReplicated,
-    OutcomeUnknown, Stopped.
+    Changes raise `UserError`, or the errors of `Records.write`: NotYet, SpaceFull, NotReplicated, OutcomeUnknown,
+    Stopped.
     """
 
     def __init__(
@@ -103,28 +102,28 @@ class Users:
         now_ms: Callable[[], int],
         serves: Callable[[str], bool] = lambda domain: True,
     ) -> None:
-        """`now_ms` is the cluster's time. `serves` tells whether a domain is one of those served here."""
+        """`now_ms` returns cluster time. `serves(domain)` is True for a local domain."""
         self._records = records
         self._hashing = hashing
         self._now_ms = now_ms
         self._serves = serves
 
     def list(self) -> list[Person]:
-        """Return all of them, sorted by domain and name."""
+        """Return all users, sorted by domain and name."""
         known = self._records.of(Space.USERS)
         return [_person(name, known[name]) for name in sorted(known, key=lambda name: name.rpartition("@")[::-1])]
 
     def names(self) -> Sequence[str]:
-        """Return the names of all of them, unordered; see `Records.keys`."""
+        """Return all user names, unordered; see `Records.keys`."""
         return self._records.keys(Space.USERS)
 
     def get(self, name: str) -> Person | None:
-        """Return the user of a name that `names` has, or None. Any thread may ask."""
+        """Return the user with the canonical name `name`, or None. Thread-safe."""
         value = self._records.of(Space.USERS).get(name)
         return None if value is None else _person(name, value)
 
     async def add(self, name: str, password: str) -> None:
-        """Let `name` send. Without a password only app passwords log in."""
+        """Create an account. If `password` is empty, only app passwords can log in."""
         name = _name(name)
         domain = split(name)[1]
         if not self._serves(domain):
@@ -143,9 +142,9 @@ class Users:
             raise UserExists(f"{name} was added by somebody else meanwhile") from None
 
     async def change_password(self, name: str, password: str) -> None:
-        """Have `password` count from now on, on all nodes, and the old one no more. App passwords stay.
+        """Replace a user's password on all nodes. App passwords stay valid.
 
-        Without a password only these count.
+        If `password` is empty, only app passwords can log in afterwards.
         """
         name = _name(name)
         _check_password(password)
@@ -164,14 +163,14 @@ class Users:
         await self._change(_name(name), lambda _: None)
 
     async def add_app_password(self, name: str, label: str) -> str:
-        """Return a new password for one device of a user. It is shown this once."""
+        """Create and return an app password for one device of a user. It cannot be retrieved later."""
         name, label = _name(name), label.strip()
         if not label or len(label) > LABEL_CHARS_MAX or not label.isprintable():
             raise UserError(f"an app password needs a label of 1 to {LABEL_CHARS_MAX} characters, as in 'phone'")
         account, _ = await self._account(name)
         password = new_app_password()
         digest = app_digest(password)
-        assert digest is not None, "as it is made, so it is read"
+        assert digest is not None, "a generated app password is well-formed"
         async with self._hashing.turn(OPERATOR):
             keys = await self._hashing.work(lambda: scram_keys(password, account.scram_salt, account.scram_rounds))
         app = AppHash(label, self._now_ms(), digest, keys)
@@ -189,7 +188,7 @@ class Users:
         return password
 
     async def delete_app_password(self, name: str, label: str) -> None:
-        """Have an app password count no more."""
+        """Revoke the app password with this label."""
         name, label = _name(name), label.strip()
 
         def change(newest: Account) -> Account:
@@ -215,8 +214,8 @@ class Users:
             try:
                 return await self._records.write(Space.USERS, name, value, expected=revision)
             except KeyConflict:
-                continue  # somebody else changed something of it: both changes are to count
-        raise UserError(f"{name} is being changed by others all the time: try again")
+                continue  # a concurrent change; apply ours on top of it
+        raise UserError(f"{name} keeps being changed concurrently: try again")
 
     async def _hashed(self, password: str, salt: bytes, rounds: int) -> Hash | None:
         if not password:
@@ -252,16 +251,16 @@ def _name(text: str) -> str:
 
 
 def _check_password(password: str) -> None:
-    """No text here repeats the password."""
+    """Raise UserError if a new password is unacceptable. The error never quotes the password."""
     if not password:
         return
     if len(password) < PASSWORD_CHARS_MIN:
         raise UserError(f"the password is too short: {PASSWORD_CHARS_MIN} characters at least")
     if any(character < " " or character == "\x7f" for character in password):
-        raise UserError("the password has a line end or another control character in it: nobody can type that")
+        raise UserError("the password contains a line ending or another control character")
     try:
         size_bytes = len(password.encode())
     except UnicodeEncodeError:
-        raise UserError("the password is no valid text in UTF-8") from None
+        raise UserError("the password is not valid UTF-8 text") from None
     if size_bytes > PASSWORD_BYTES_MAX:
         raise UserError(f"the password is too long: {PASSWORD_BYTES_MAX} bytes at most")

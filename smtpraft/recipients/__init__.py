@@ -1,1 +1,1 @@
-"""Whom mail is for: addresses that exist here, aliases, and senders that are rewritten when mail is forwarded."""
+"""Recipient lookup for local domains: users, aliases, send-as grants, and sender rewriting for forwarded mail."""

@@ -1,8 +1,8 @@
-"""Addresses that stand for others: records of the cluster, the same on every node.
+"""Aliases, stored as replicated records, and the operator's commands that change them.
 
     sales@example.org   → anna@example.org, bert@example.org, shop@example.com
-    anna@example.org    → anna@example.org, archive@example.org      she keeps a copy
-    @example.org        → anna@example.org                           whoever is not known there otherwise
+    anna@example.org    → anna@example.org, archive@example.org      Anna keeps a copy
+    @example.org        → anna@example.org                           the domain's catch-all
 
 Record, in the space ALIASES: canonical name → MessagePack `[name, [target, …]]`, both as they were typed.
 """
@@ -28,18 +28,18 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 
 
 class AliasError(ValueError):
-    """The alias cannot be written, or is not there; the text tells an operator what to do."""
+    """An alias command was rejected and nothing changed. The message tells the operator what to do."""
 
 
 class UnknownAlias(AliasError):
-    """There is no such alias, or it does not lead there."""
+    """There is no such alias, or it has no such target."""
 
 
 class Alias(msgspec.Struct, frozen=True):
-    """An address and whom it stands for."""
+    """An alias: an address and the addresses that receive its mail."""
 
     name: str
-    """A full address, or `@example.org`: all others of that domain."""
+    """A full address, or `@example.org` for the domain's catch-all."""
     targets: list[str]
 
 
@@ -52,20 +52,20 @@ _decode: Final = msgspec.msgpack.Decoder(_Stored).decode
 
 
 class Aliases:
-    """All aliases. What is read may be some milliseconds old."""
+    """All aliases. Reads come from memory and may be some milliseconds old."""
 
     def __init__(self, records: Records, *, serves: Callable[[str], bool] = lambda domain: True) -> None:
-        """`serves` tells whether mail for a domain is taken here: nobody would ever ask for an alias of another."""
+        """`serves(domain)` is True for a local domain; aliases in other domains would never be looked up."""
         self._records = records
         self._known = records.of(Space.ALIASES)
         self._serves = serves
 
     def list(self) -> list[Alias]:
-        """Return all of them, sorted by domain and name."""
+        """Return all aliases, sorted by domain and name."""
         return [_read(self._known[key]) for key in sorted(self._known, key=lambda key: key.rpartition("@")[::-1])]
 
     def names(self) -> Sequence[str]:
-        """Return the canonical names of all of them, unordered; see `Records.keys`."""
+        """Return the canonical names of all aliases, unordered; see `Records.keys`."""
         return self._records.keys(Space.ALIASES)
 
     def __len__(self) -> int:
@@ -76,24 +76,24 @@ class Aliases:
         return key in self._known
 
     def targets(self, key: str) -> Sequence[str]:
-        """Return whom an alias stands for, by its canonical name. Raises KeyError: there is none."""
+        """Return the direct targets of the alias with the canonical name `key`. Raises KeyError if there is none."""
         return _decode(self._known[key]).targets
 
     def get(self, name: str) -> Alias | None:
-        """Return the alias of that name, as people write it, or None. Any thread may ask.
+        """Return the alias `name`, which need not be canonical, or None. Thread-safe.
 
         Raises:
-            AliasError: it is no name of an alias.
+            AliasError: `name` is not a valid alias name.
         """
         value = self._known.get(canonical_address(_name(name)))
         return None if value is None else _read(value)
 
     async def put(self, name: str, targets: Sequence[str]) -> None:
-        """Have `name` stand for `targets` from now on, whoever it stood for before.
+        """Create the alias `name`, or replace its targets.
 
         Raises:
-            AliasError: the name, or a target, is no address.
-            KeyConflict: somebody else has changed it at this moment.
+            AliasError: the name or a target is invalid, or the alias would exceed a limit or reach no mailbox.
+            KeyConflict: the alias was changed concurrently.
             NotYet, NotReplicated, OutcomeUnknown, Stopped: see `Records.write`.
         """
         name = _name(name)
@@ -102,7 +102,7 @@ class Aliases:
             raise AliasError(f"no mail is taken for {domain}: add it to smtp.local_domains first")
         found = list(dict.fromkeys(map(_address, targets)))
         if not found:
-            raise AliasError(f"{name} needs somebody to stand for")
+            raise AliasError(f"{name} needs at least one target")
         if len(found) > TARGETS_MAX:
             raise AliasError(f"{name} has {len(found)} targets: an address may reach {TARGETS_MAX} at most")
         value = _encode(_Stored(name, found))
@@ -114,11 +114,11 @@ class Aliases:
             raise AliasError(f"there are {KEPT_RECORDS_MAX} aliases, and no more fit: delete some first") from None
 
     async def delete(self, name: str) -> None:
-        """Have `name` stand for nobody.
+        """Delete the alias `name`.
 
         Raises:
             UnknownAlias: there is no such alias.
-            KeyConflict: somebody else has changed it at this moment.
+            KeyConflict: the alias was changed concurrently.
             NotYet, NotReplicated, OutcomeUnknown, Stopped: see `Records.write`.
         """
         key = canonical_address(_name(name))
@@ -127,7 +127,7 @@ class Aliases:
         await self._write(key, None)
 
     async def _write(self, key: str, value: bytes | None) -> None:
-        """Write what the caller made of the alias as this node knows it."""
+        """Write the record, provided that it is still at the revision that this node knows."""
         await self._records.write(Space.ALIASES, key, value, expected=self._records.revision(Space.ALIASES, key))
 
 
@@ -140,7 +140,7 @@ def _name(text: str) -> str:
     text = text.strip()
     if text.startswith("@"):
         if not _DOMAIN.fullmatch(text[1:]):
-            raise AliasError(f"{text!a} is no domain: write @example.org for all others of a domain")
+            raise AliasError(f"{text!a} is not a domain: write @example.org for a domain's catch-all")
         return text
     return _address(text)
 

@@ -1,11 +1,11 @@
-"""An address book whose refusals hold everywhere: whoever is refused for good does not come again.
+"""Confirms permanent recipient refusals with the cluster, because a sender does not retry after a 5yz.
 
-A node's own records may be old: it has just started, or is cut off, or another node took an alias a moment ago. So
+A node's records may be stale: it has just started, is partitioned, or another node has just added an alias. So:
 
-    nothing is answered    before the node has caught up with the cluster once
-    5yz                    is answered only if the book says so after it has caught up anew: a round to a majority, and
-                           no entry of the log
-    4yz                    if no majority can be asked
+    no answer              before the node has caught up with the cluster once
+    5yz                    only if the lookup still refuses after a linearizable read (a round trip to a majority, but
+                           no log entry)
+    4yz                    if no majority is reachable
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ UNCERTAIN: Final = RecipientAnswer("451 4.3.0 Error: the address cannot be looke
 
 
 class ConfirmedBook:
-    """One for a node; see `found.Recipients`."""
+    """Implements `result.Recipients` on top of an `AddressBook`, and confirms its refusals with a majority."""
 
     def __init__(self, book: AddressBook, records: Records) -> None:
         self._book = book
@@ -37,15 +37,15 @@ class ConfirmedBook:
 
     @property
     def is_needed(self) -> bool:
-        """See `found.Recipients`."""
+        """True if recipients must be looked up. Always True until the node has caught up."""
         return not self._records.has_caught_up or self._book.is_needed
 
     def is_plain_mailbox(self, address: str) -> bool:
-        """See `found.Recipients`."""
+        """True if the node has caught up and `address` needs no lookup; see `result.Recipients`."""
         return self._records.has_caught_up and self._book.is_plain_mailbox(address)
 
     def find(self, address: str, sender: str, found: Callable[[RecipientAnswer], None]) -> None:
-        """See `found.Recipients`."""
+        """Look up a recipient, and confirm a permanent refusal before reporting it; see `result.Recipients`."""
 
         def confirmed(is_current: bool) -> None:
             if is_current:
@@ -65,7 +65,7 @@ class ConfirmedBook:
             self._confirm(confirmed)
 
     def may_send_as(self, user: str, address: str, found: Callable[[bool | None], None]) -> None:
-        """See `found.Recipients`."""
+        """Check whether `user` may send as `address`, and confirm a refusal before reporting it."""
 
         def confirmed(is_current: bool) -> None:
             if is_current:
@@ -85,17 +85,17 @@ class ConfirmedBook:
             self._confirm(confirmed)
 
     def close(self) -> None:
-        """Whoever waits is told that nobody can say."""
+        """Answer all pending lookups with a temporary failure."""
         if self._confirming is not None:
             self._confirming.cancel()
         self._answer(self._waiting, is_current=False)
 
     def _confirm(self, confirmed: Callable[[bool], None]) -> None:
-        """Call `confirmed` once the records are as new as every change that has finished by now.
+        """Call `confirmed(True)` once the local records include every change committed before this call.
 
-        With False if no majority can be asked: they may be old.
+        Call `confirmed(False)` if no majority is reachable.
 
-        All who come while one round is under way share the next: strangers choose how many they are.
+        All calls made during one round share the next, because remote clients control how many calls there are.
         """
         self._waiting.append(confirmed)
         if self._confirming is None:

@@ -1,11 +1,11 @@
-"""Whom an alias reaches in the end: its targets, and those of the aliases among them.
+"""Expands an alias recursively into its final recipients.
 
     sales → anna, info, shop@far.example        anna → anna, archive       info → bert, sales
 
-    sales reaches anna, archive, bert and shop@far.example: each once, and the way back to sales leads to nobody new
+    sales reaches anna, archive, bert and shop@far.example: each once, and the loop back to sales adds nothing
 
-A target that names the alias itself is the mailbox behind it. One that is no alias is taken as it is, `+tag` included;
-a catch-all is not asked again, for somebody has named that very address.
+A target that names the alias itself means the mailbox of that name. A target that is not an alias is kept as it is,
+`+tag` included; the catch-all does not apply to it, because the operator chose that exact address.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ REACHED_MAX: Final = 1000
 
 
 class Endless(Exception):
-    """The alias reaches nobody, too many, or goes through too many others: its operator has to look at it."""
+    """An alias reaches no address, too many addresses, or is nested too deeply. The operator must fix it."""
 
 
 def without_tag(key: str) -> str:
-    """Return a canonical address without what follows the first `+` of its local part; itself if there is none."""
+    """Return a canonical address without its `+tag`: the first `+` of the local part and what follows it."""
     local_part, at, domain = key.rpartition("@")
     name, plus, _ = local_part.partition("+")
     return f"{name}{at}{domain}" if plus and name else key
@@ -36,10 +36,10 @@ def expanded(
     targets_of: Callable[[str], Sequence[str]],
     serves: Callable[[str], bool],
 ) -> tuple[str, ...]:
-    """Return whom the alias `name`, in its canonical form, reaches, in the order in which it names them.
+    """Return the final recipients of the alias with the canonical name `name`, in the order of its targets.
 
-    `is_alias` and `targets_of` take canonical names; `serves` tells domains that are served here from others, in whose
-    local parts case may matter.
+    `is_alias` and `targets_of` take canonical names. `serves(domain)` is True for local domains; in other domains the
+    local part may be case-sensitive.
 
     Raises:
         Endless: more than 10 aliases deep, more than 1000 addresses, or none.

@@ -28,7 +28,7 @@ _DOMAIN: Final = re.compile(rf"{LABEL_CHARACTER}+(?:\.{LABEL_CHARACTER}+)*\.?")
 
 
 class GrantError(ValueError):
-    """Nothing was changed; the text tells an operator what to do."""
+    """A grant command was rejected and nothing changed. The message tells the operator what to do."""
 
 
 class UnknownGrant(GrantError):

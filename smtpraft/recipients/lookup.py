@@ -1,21 +1,21 @@
-"""Whom mail is for: what a node knows of the addresses of its domains, asked at each RCPT.
+"""Resolves a recipient in a local domain at RCPT time. The first matching row applies:
 
-    SRS address of ours        the sender whom a notification is for, wherever he is
-    alias                      whom it reaches
-    user, mailbox              himself; an LMTP server is asked for both
+    SRS address of ours        the original sender, local or remote (bounces only)
+    alias                      its expansion
+    user, mailbox              the address itself; an LMTP server is asked in both cases
     the same without +tag      the same
-    @domain                    whom the catch-all reaches
-    postmaster, abuse          himself, or `smtp.postmaster`
-    anybody else               550 5.1.1 where it is known who exists, else himself
+    @domain                    the catch-all's expansion
+    postmaster, abuse          the address itself, or `smtp.postmaster`
+    any other address          550 5.1.1 if the domain's recipients are known, else the address itself
 
-Who exists is known (`smtp.recipients`) of a domain that
+How a domain's recipients are known (`smtp.recipients`) depends on its route:
 
-    an LMTP server keeps       by asking it, once the node has a certificate, a user or an alias
-    is kept in Maildirs        by its users, once it has one: there is no other list
-    nothing keeps              by its aliases and users, once it has one; before that its mail has to wait outside
-    another server keeps       never: that server judges
+    LMTP                       by asking the server, once the node has a certificate, a user or an alias
+    Maildir                    from its users, once it has one: there is no other list
+    no route                   from its aliases and users, once it has one; until then its mail gets a 451
+    SMTP                       never: the next server checks them
 
-It does not decide who may relay, and is asked for domains that are served here only.
+This module does not decide who may relay.
 """
 
 from __future__ import annotations
@@ -53,10 +53,10 @@ _CACHE_ENTRY_BYTES: Final = 200  # besides the text
 
 
 class AddressBook:
-    """One for a node; see `found.Recipients`."""
+    """Resolves recipients and send-as permissions from the node's local records; see `result.Recipients`."""
 
     def __init__(self, config: Config, *, records: Records, store: MailStore, now_ms: Callable[[], int]) -> None:
-        """`now_ms` is the cluster's time: nodes must agree on which day it is."""
+        """`now_ms` returns cluster time, because nodes must agree on the date in SRS addresses."""
         self._records = records
         self._store = store
         self._mailboxes = KnownMailboxes(store)
@@ -73,7 +73,7 @@ class AddressBook:
         records.subscribe(self._on_records)
 
     def reload(self, config: Config) -> None:
-        """Follow new settings."""
+        """Apply new settings."""
         settings = config.smtp
         self._listed = tuple(map(canonical_domain, settings.local_domains))
         self._domains = frozenset((*self._listed, canonical_domain(settings.hostname)))
@@ -85,7 +85,7 @@ class AddressBook:
         self._forget_expansions()
 
     def serves(self, domain: str) -> bool:
-        """True if mail for a domain is taken here."""
+        """True if `domain` is a local domain."""
         return canonical_domain(domain) in self._domains
 
     def _on_records(self, space: Space) -> None:
@@ -97,15 +97,15 @@ class AddressBook:
         self._reached.clear()
         self._reached_bytes = 0
 
-    # --- Whom mail is for
+    # --- Recipient lookup
 
     @property
     def is_needed(self) -> bool:
-        """See `found.Recipients`."""
+        """True if recipients must be looked up; False if every address is accepted unchanged."""
         return self._is_strict or bool(self._users) or bool(self.aliases) or self._key.known is not None
 
     def is_plain_mailbox(self, address: str) -> bool:
-        """See `found.Recipients`: a user, a mailbox that the store has named lately, or anybody of an open domain."""
+        """True for a user, a mailbox that the store confirmed recently, or any address of an unrestricted domain."""
         key = canonical_address(address)
         domain = key.rpartition("@")[2]
         name = self._named(key)
@@ -120,7 +120,7 @@ class AddressBook:
         return bool(self._store.keeper(domain)) and not (f"@{domain}" in self.aliases or self._is_limited(domain))
 
     def find(self, address: str, sender: str, found: Callable[[RecipientAnswer], None]) -> None:
-        """As `found.Recipients.find`; a bare `postmaster` is an address, too."""
+        """Look up a recipient as `result.Recipients.find` does. A bare `postmaster` is valid too."""
         local_part, domain = split(address)
         if not domain:
             self._to_postmaster(f"postmaster@{self._home}", sender, found)
@@ -140,7 +140,7 @@ class AddressBook:
             self._find_others(key, address, sender, found, limited=self._is_limited(key.rpartition("@")[2]))
 
     def _returned(self, local_part: str, sender: str) -> RecipientAnswer | None:
-        """Return where a notification goes that comes back for forwarded mail; None: the address is no such one."""
+        """Return the answer for a bounce of forwarded mail, or None if `local_part` is not one of our SRS addresses."""
         key = self._key.known
         if key is None:
             return None
@@ -153,14 +153,14 @@ class AddressBook:
         return NOTIFICATIONS_ONLY if sender else RecipientAnswer(addresses=(address,))
 
     def _named(self, key: str) -> str | None:
-        """Return the alias or user that an address names, with its `+tag` or without; None: there is none."""
+        """Return the alias or user that an address names, with or without its `+tag`; None if there is none."""
         if key in self.aliases or key in self._users:
             return key
         name = without_tag(key)
         return name if name != key and (name in self.aliases or name in self._users) else None
 
     def _mailbox(self, address: str, name: str) -> str:
-        """Return the address that delivery gets for the mailbox `name`: a store reads a tag, a Maildir's name does not.
+        """Return the address to deliver to for the mailbox `name`. A Maildir gets it without its `+tag`.
 
         `address` is what the client wrote.
         """
@@ -171,7 +171,7 @@ class AddressBook:
     def _ask_store(
         self, key: str, address: str, sender: str, found: Callable[[RecipientAnswer], None], *, is_user: bool
     ) -> None:
-        """Have the store say whether there is a mailbox: for the address as it is, then without its `+tag`."""
+        """Ask the mail store whether the mailbox exists: first as given, then without its `+tag`."""
         name = without_tag(key)
 
         def heard(known: bool | None) -> None:
@@ -196,7 +196,7 @@ class AddressBook:
     def _find_others(
         self, key: str, address: str, sender: str, found: Callable[[RecipientAnswer], None], *, limited: bool
     ) -> None:
-        """Look for an address that has no mailbox that we know of; `limited`: we know them all."""
+        """Resolve an address that has no known mailbox. `limited` is True if all mailboxes of the domain are known."""
         domain = key.rpartition("@")[2]
         is_postmaster = _is_always_there(key)
         if is_postmaster and self._is_strict and not self._store.keeper(domain):
@@ -214,7 +214,7 @@ class AddressBook:
             found(UNKNOWN)
 
     def _to_postmaster(self, address: str, sender: str, found: Callable[[RecipientAnswer], None]) -> None:
-        """Take what is for `postmaster` or `abuse` somewhere, who must be there and have no mailbox."""
+        """Resolve `postmaster` or `abuse` in a domain where it has no mailbox; these addresses must always exist."""
         domain = canonical_domain(split(address)[1])
         postmaster = self._postmaster
         if not postmaster:
@@ -234,7 +234,7 @@ class AddressBook:
             self._forward((postmaster,), not self.serves(split(postmaster)[1]), domain, sender, found)
 
     def _postmasters_home(self) -> str:
-        """Return the domain whose postmaster has the mail of all others: of this node's name, if that has a route."""
+        """Return the domain whose postmaster serves all others: the hostname, else the first local one with a route."""
         return next((domain for domain in (self._home, *self._listed) if self._store.keeper(domain)), self._home)
 
     def _to_alias(self, name: str, sender: str, found: Callable[[RecipientAnswer], None]) -> None:
@@ -245,9 +245,9 @@ class AddressBook:
             self._forward(*reached, name.rpartition("@")[2], sender, found)
 
     def _reached_by(self, name: str) -> tuple[tuple[str, ...], bool] | None:
-        """Return the addresses that an alias reaches, and whether any is outside our domains; None: it is `Endless`.
+        """Return an alias's final recipients and whether any is remote; None if the alias cannot be expanded.
 
-        Failures are cached too: they cost the most, and a stranger can repeat them.
+        Failures are cached too: they cost the most, and any client can repeat them.
         """
         if name in self._reached:
             return self._reached[name]
@@ -266,7 +266,7 @@ class AddressBook:
         return reached
 
     def _as_delivered(self, address: str) -> str:
-        """Return the address that delivery gets for one that an alias reaches."""
+        """Return the address to deliver to for one final recipient of an alias."""
         name = self._named(canonical_address(address)) if self.serves(split(address)[1]) else None
         return address if name is None else self._mailbox(address, name)
 
@@ -278,13 +278,13 @@ class AddressBook:
         sender: str,
         found: Callable[[RecipientAnswer], None],
     ) -> None:
-        """Answer with `addresses`. Mail of a stranger that `leaves` our domains does so from an address in `domain`."""
+        """Answer with `addresses`. If a remote sender's mail `leaves` our domains, use an SRS sender in `domain`."""
         if not leaves or not sender or self.serves(split(sender)[1]):
             found(RecipientAnswer(addresses=addresses))
             return
 
         def got(key: bytes | None) -> None:
-            if key is None:  # as it is, other servers might take it for a forgery
+            if key is None:  # with the original sender, the mail might fail SPF
                 found(NOT_REWRITTEN)
                 return
             rewritten = srs.rewritten(sender, domain, key, self._now_ms()) if key != NO_KEY else sender
@@ -292,19 +292,19 @@ class AddressBook:
 
         self._key.get(got)
 
-    # --- Who exists
+    # --- Which mailboxes exist
 
     def _is_asked(self, domain: str) -> bool:
-        """True if an LMTP server knows the mailboxes of a domain, and is to be asked."""
+        """True if the mailboxes of `domain` must be verified with an LMTP server."""
         if self._store.keeper(domain) != "lmtp":
             return False
         if f"@{domain}" in self.aliases:
-            return True  # else it would take everybody's mail
+            return True  # otherwise the catch-all would get the mail of existing mailboxes
         return self._is_strict
 
     @property
     def _is_strict(self) -> bool:
-        """True if strangers are to reach only who exists: not in a configuration that the first release would take."""
+        """True if unknown recipients are refused. By default False for any configuration valid in the first release."""
         match self._recipients:
             case "any":
                 return False
@@ -314,7 +314,7 @@ class AddressBook:
                 return self._has_certificate or bool(self._users) or bool(self.aliases)
 
     def _has_no_route(self, domain: str) -> bool:
-        """True if mail for a domain would only wait here, and be returned to senders who may be forged."""
+        """True if `domain` has no route, so that its mail would only bounce, possibly to forged senders."""
         if not self._is_strict or self._store.keeper(domain):
             return False
         self._complain_once(domain, "no route for domain=%r, its mail is refused for now", domain)
@@ -326,7 +326,7 @@ class AddressBook:
             log.error(text, *values)
 
     def _is_limited(self, domain: str) -> bool:
-        """True if an address is unknown that is no user and no alias."""
+        """True if the users and aliases of `domain` are its only recipients."""
         if self._recipients == "any":
             return False
         match self._store.keeper(domain):
@@ -346,10 +346,10 @@ class AddressBook:
             self._inhabited[space] = domains
         return domains
 
-    # --- Who may send as whom
+    # --- Send-as permissions
 
     def may_send_as(self, user: str, address: str, found: Callable[[bool | None], None]) -> None:
-        """As `found.Recipients.may_send_as`; the null reverse-path is everybody's."""
+        """Check whether `user` may send as `address`; see `result.Recipients`. Anyone may use the null reverse-path."""
         key, name = canonical_address(address), canonical_address(user)
         domain = key.rpartition("@")[2]
         owner = self._named(key) or without_tag(key)  # `ann+shop@` is Ann's unless it is an account or alias itself
@@ -372,7 +372,7 @@ class AddressBook:
             found(True)
 
     def _leads_to(self, alias: str, user: str) -> bool:
-        """True if `user`, in his canonical form, is among those whom `alias` reaches."""
+        """True if `alias` reaches the user with the canonical name `user`."""
         if alias not in self.aliases:
             return False  # it is another user
         reached = self._reached_by(alias)

@@ -1,4 +1,4 @@
-"""Who has a mailbox in the mail store, as it said lately: so mail for them is taken while it is down."""
+"""Caches the mail store's answers about mailboxes, so that mail for known ones is accepted while it is down."""
 
 from __future__ import annotations
 
@@ -8,30 +8,30 @@ from collections.abc import Callable
 from typing import Final, Protocol
 
 YES_S: Final = 7 * 86_400.0
-YES_FRESH_S: Final = 3600.0  # then it is asked again, and nobody waits for that answer
+YES_FRESH_S: Final = 3600.0  # an older answer is refreshed in the background
 NO_S: Final = 600.0
-YES_BYTES_MAX: Final = 24 * 1024 * 1024  # over 100,000 addresses of usual length
-NO_BYTES_MAX: Final = 2 * 1024 * 1024  # strangers choose how many there are
+YES_BYTES_MAX: Final = 24 * 1024 * 1024  # over 100,000 addresses of typical length
+NO_BYTES_MAX: Final = 2 * 1024 * 1024  # remote clients control how many there are
 _ENTRY_BYTES: Final = 180  # besides the characters of the address
 
 Answered = Callable[[bool | None], None]
 
 
 class MailStore(Protocol):
-    """Where the mailboxes are: `delivery.mailboxes.Mailboxes`."""
+    """The interface to the local mailboxes, implemented by `delivery.mailboxes.Mailboxes`."""
 
     def keeper(self, domain: str) -> str:
-        """Return what keeps the mail of a domain: `lmtp`, `maildir`, `smtp`, `discard`, or "" for nothing."""
+        """Return the kind of a domain's route: `lmtp`, `maildir`, `smtp`, `discard`, or "" if it has none."""
 
     def ask(self, address: str, answered: Answered) -> None:
-        """Ask an LMTP server whether an address has a mailbox; None: nobody can say now.
+        """Ask the LMTP server whether `address` has a mailbox. The answer is None on a temporary failure.
 
-        `answered` is called once, on the loop, perhaps before this returns.
+        `answered` is called once, on the loop, possibly before this returns.
         """
 
 
 class KnownMailboxes:
-    """What a store's LMTP servers said."""
+    """A cache of which addresses the LMTP servers have a mailbox for."""
 
     def __init__(self, store: MailStore, *, clock: Callable[[], float] = time.monotonic) -> None:
         self._store = store
@@ -40,12 +40,12 @@ class KnownMailboxes:
         self._no = _Answers(NO_BYTES_MAX)
 
     def is_fresh(self, key: str) -> bool:
-        """True if the store has named this mailbox so lately that `ask` would not ask it again."""
+        """True if the store confirmed this mailbox so recently that `ask` would not query it again."""
         said_at = self._yes.said_at.get(key)
         return said_at is not None and self._clock() - said_at < YES_FRESH_S
 
     def ask(self, key: str, address: str, answered: Answered) -> None:
-        """As `MailStore.ask`, of the address whose canonical form is `key`."""
+        """Like `MailStore.ask`, but cached under `key`, the canonical form of `address`."""
         now = self._clock()
         said_at = self._yes.said_at.get(key)
         if said_at is not None and now - said_at < YES_S:
@@ -73,7 +73,7 @@ class KnownMailboxes:
 
 
 class _Answers:
-    """When an answer was given, by canonical address. Beyond `bytes_max` the oldest are dropped."""
+    """The time of each cached answer, by canonical address. Beyond `bytes_max` the oldest are dropped."""
 
     def __init__(self, bytes_max: int) -> None:
         self.said_at: OrderedDict[str, float] = OrderedDict()

@@ -1,4 +1,4 @@
-"""What is known of an address, before mail for it is taken."""
+"""The interface and the result type of recipient lookups."""
 
 from __future__ import annotations
 
@@ -12,24 +12,24 @@ from smtpraft.spool.types import Forwarded
 
 
 class RecipientAnswer(msgspec.Struct, array_like=True, frozen=True):
-    """Where mail for an address goes."""
+    """The result of looking up one recipient: a refusal, or the addresses to deliver to."""
 
     refusal: str = ""
-    """The reply to its RCPT, if no mail for it is taken: `550 5.1.1 Error: …`."""
+    """The reply to RCPT if the recipient is refused, such as `550 5.1.1 Error: …`; otherwise empty."""
     addresses: tuple[str, ...] = ()
-    """Whom it reaches: the address itself, or those that its alias stands for.
+    """The final recipients: the address itself, or the expansion of its alias.
 
-    With a refusal that is for now (4yz): whom to take it for from clients of our own, for devices do not come again. If
-    it cannot be delivered, the notification stays in the house.
+    With a 4yz refusal, these are the recipients to accept anyway from our own clients, because devices do not retry. If
+    delivery then fails, the bounce goes to a local sender.
     """
     sender: str = ""
-    """Who the sender is for recipients outside the domains served here; empty: the sender of MAIL."""
+    """The rewritten reverse-path for remote recipients; empty to keep the sender of MAIL."""
 
 
 def forwarded(sender: str, recipients: Sequence[str], serves: Callable[[str], bool]) -> Forwarded | None:
-    """Return what the envelope says of mail that leaves with `sender`: the `RecipientAnswer.sender` of its recipients.
+    """Return the envelope's record of which `recipients` are remote and get the rewritten `sender`, if any.
 
-    `serves` tells whether a domain is served here.
+    `sender` is a `RecipientAnswer.sender`. `serves(domain)` is True for a local domain.
     """
     if not sender:
         return None
@@ -38,23 +38,23 @@ def forwarded(sender: str, recipients: Sequence[str], serves: Callable[[str], bo
 
 
 class Recipients(Protocol):
-    """What knows the addresses of the domains served here."""
+    """The recipient lookup for local domains, as an SMTP session uses it."""
 
     @property
     def is_needed(self) -> bool:
-        """False: every address is taken as it is, so `find` need not be asked."""
+        """True if `find` must be called; False if every address is accepted unchanged."""
 
     def is_plain_mailbox(self, address: str) -> bool:
         """True if `find` would answer at once with this very address, for any sender. False also if in doubt.
 
-        It asks nobody and changes nothing.
+        It does no I/O and has no side effects.
         """
 
     def find(self, address: str, sender: str, found: Callable[[RecipientAnswer], None]) -> None:
-        """Look up an address of a domain served here, for mail of `sender` ("" for the null reverse-path).
+        """Look up an address in a local domain, for mail from `sender` ("" for the null reverse-path).
 
-        `found` is called once, on the loop, perhaps before this returns.
+        `found` is called once, on the loop, possibly before this returns.
         """
 
     def may_send_as(self, user: str, address: str, found: Callable[[bool | None], None]) -> None:
-        """Find out whether `user`, who has logged in, may send as `address`. As `find`; None: nobody can say now."""
+        """Check whether the authenticated `user` may send as `address`. `found` gets None on a temporary failure."""

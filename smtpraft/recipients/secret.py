@@ -1,4 +1,4 @@
-"""The key with which senders are rewritten: one for the cluster, made by the node that needs it first."""
+"""The cluster-wide key for sender rewriting (SRS). The first node that needs it creates it."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ NO_KEY: Final = b""
 
 
 class ClusterKey:
-    """The key, or nobody's yet."""
+    """Reads the SRS key from the cluster's records, and creates it on first use."""
 
     def __init__(self, records: Records) -> None:
         self._records = records
@@ -30,13 +30,13 @@ class ClusterKey:
 
     @property
     def known(self) -> bytes | None:
-        """The key; None: no sender was ever rewritten."""
+        """The key, or None if no sender has been rewritten yet."""
         return self._records.of(Space.SECRETS).get(NAME)
 
     def get(self, got: Callable[[bytes | None], None]) -> None:
-        """Have `got` called with the key, which is made if there is none.
+        """Call `got` with the key, creating the key first if necessary.
 
-        With `NO_KEY` while an older release takes part, which knows none; with None if nobody can say now.
+        It gets `NO_KEY` while a member runs a release without SRS, and None on a temporary failure.
         """
         if (key := self.known) is not None:
             got(key)

@@ -1,11 +1,11 @@
-"""Senders of forwarded mail, rewritten so that SPF finds us (Sender Rewriting Scheme), and notifications the way back.
+"""The Sender Rewriting Scheme (SRS): rewrites the sender of forwarded mail so that SPF passes, and routes bounces back.
 
     anna@far.example            →  SRS0=MMMMMMMM=DD=far.example=anna@example.org
     SRS0=…=…@other.example      →  SRS1=MMMMMMMMDD=other.example==…=…@example.org     its forwarder knows the rest
 
-M is an HMAC over the day, the domain and the local part, D the day; both in base 32, for a server on the way may change
-the case. So nobody can have us send to an address that he made up. Only we read what is behind `SRS0` and `=`, other
-forwarders read the parts of SRS1.
+M is an HMAC over the day, the domain and the local part, so a forged address cannot make us relay. D is the day. Both
+are in base 32, because a server on the way may change the case. Only we parse the fields of SRS0; other forwarders also
+parse those of SRS1.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from smtpraft.mail.mailbox import canonical_domain, or_beyond_ascii, split
 
 KEY_BYTES: Final = 32
 VALID_DAYS: Final = 21
-LOCAL_PART_BYTES_MAX: Final = 64  # RFC 5321 §4.5.3.1.1: what everybody must be able to take
+LOCAL_PART_BYTES_MAX: Final = 64  # RFC 5321 §4.5.3.1.1: the length that every server must accept
 DAY_MS: Final = 24 * 60 * 60 * 1000
 
 _MAC_CHARS: Final = 8  # 40 bits
@@ -34,17 +34,17 @@ _OURS: Final = (
 )
 _REWRITTEN: Final = re.compile(r"SRS0(?P<rest>[=+-].+)", _ANY_CASE)
 _REWRITTEN_AGAIN: Final = re.compile(r"SRS1[=+-][^=]+=(?P<domain>[^=]+)=(?P<rest>.+)", _ANY_CASE)
-# `%` and `!` could be a route: an address with one would be refused when a notification comes back.
+# No `%` or `!`: they can denote a source route, so a bounce to such an address would be refused.
 _ATOM: Final = or_beyond_ascii("[A-Za-z0-9#$&'*+/=?^_`{|}~-]") + "+"
 _DOT_STRING: Final = re.compile(rf"{_ATOM}(?:\.{_ATOM})*")
 
 
 class Expired(ValueError):
-    """The address is one of ours, and older than 21 days."""
+    """The SRS address is authentic, but older than 21 days."""
 
 
 def rewritten(sender: str, domain: str, key: bytes, now_ms: int) -> str:
-    """Return the address in `domain` that stands for `sender`; `sender` itself if it has no such form."""
+    """Return the SRS address in `domain` for `sender`, or `sender` unchanged if it cannot be encoded."""
     local_part, home = split(sender)
     if not home:
         return sender
@@ -65,10 +65,10 @@ def rewritten(sender: str, domain: str, key: bytes, now_ms: int) -> str:
 
 
 def original(local_part: str, key: bytes, now_ms: int) -> str | None:
-    """Return whom an address of ours stands for; None: it is none that we have made.
+    """Decode one of our SRS addresses into the original sender. Return None if we did not create it.
 
     Raises:
-        Expired: it is, and notifications for it come too late.
+        Expired: we created it, but it is too old.
     """
     kind = int(local_part[3:4] == "1")
     match = _OURS[kind].fullmatch(local_part)
@@ -80,7 +80,7 @@ def original(local_part: str, key: bytes, now_ms: int) -> str | None:
     if not hmac.compare_digest(_mac(key, kind, day, home, rest), match["mac"].upper()):
         return None
     age_days = (now_ms // DAY_MS - day) % _DAYS
-    if VALID_DAYS < age_days < _DAYS - 1:  # a day ahead: midnight has come to another node
+    if VALID_DAYS < age_days < _DAYS - 1:  # one day ahead is valid: another node may be past midnight
         raise Expired(local_part)
     return f"SRS0{rest}@{home}" if kind else f"{rest}@{home}"
 

@@ -58,7 +58,7 @@ class Drills:
             term += 1
             self._wait(2 * world.plan.election_ticks * world.plan.tick_us + ELECTION_US)
         if [led for led, _ in self._leaders()] != [term + 1]:
-            raise Violation("L9", f"{leader.id} was killed, and nobody leads term {term + 1}")
+            raise Violation("L9", f"{leader.id} was killed, and there is no leader in term {term + 1}")
         self._wait(3 * S)
 
     def _is_split(self, term: int) -> bool:
@@ -76,7 +76,7 @@ class Drills:
         write = self._workload.write(follower, 2 * BROKEN_LINK_S)
         self._wait(1 * S)
         if self._leaders() != [(term, leader)]:
-            raise Violation("L10", f"{leader.id} has lost its place to a reset at {follower.id}")
+            raise Violation("L10", f"{leader.id} lost leadership to a connection reset at {follower.id}")
         assert follower.process is not None
         if not self._wait((BROKEN_LINK_S - 1) * S, follower.process.contact.has_quorum):
             raise Violation("L11", f"{follower.id} reaches all but {leader.id}, and has no leader")
@@ -103,7 +103,7 @@ class Drills:
 
     def _leader(self) -> tuple[int, Host]:
         if not (leaders := self._leaders()):
-            raise Violation("L1", "a cluster that is well has no leader")
+            raise Violation("L1", "a healthy cluster has no leader")
         return max(leaders, key=lambda pair: pair[0])
 
     def _wait(self, duration_us: int, stop: Callable[[], bool] | None = None) -> bool:

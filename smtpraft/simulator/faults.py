@@ -1,4 +1,4 @@
-"""What breaks, and when; what a seed allows is in its plan."""
+"""The fault injector: triggers, at random times, the faults that a run's plan allows."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ AIMED: Final = frozenset({"crash-persist", "crash-send", "crash-apply", "crash-r
 STANDING: Final = frozenset(
     {"delay", "loss", "repeat", "reorder", "slow", "drift", "snapshot", "crawl", "late-mail", "again", "mail"}
 ) | {"drills", "exile", "slow-copy", "poison"}
-"""What is there all day, and not an event."""
+"""Faults that are conditions of a whole run rather than events."""
 
 
 class Faults:
-    """The nemesis of one cluster."""
+    """The fault injector of one simulated cluster."""
 
     def __init__(self, world: Cluster, workload: Workload) -> None:
         self.world = world
@@ -63,7 +63,7 @@ class Faults:
         self._acts = [(name, act) for name, act in acts.items() if world.plan.has(name)]
 
     def start(self) -> None:
-        """Begin to break things; what a former round broke for good is whole again."""
+        """Start injecting faults, and restart the nodes that the previous round left down."""
         self.world.network.storm(self.world.plan)
         for host in self.world.hosts.values():
             host.stays_down = False
@@ -83,17 +83,17 @@ class Faults:
         act()
 
     def led(self, host: Host) -> None:
-        """A node has just become leader: what is asked of it now finds it at its weakest."""
+        """Sometimes schedule a membership change right after `host` becomes leader, when it is most vulnerable."""
         if self.world.plan.has("membership") and self.random.random() < 0.4 and not self.world.calm:
             self.world.timeline.after(self.random.randrange(50 * MS), self._change_at, host)
 
-    # Who.
+    # Choosing victims.
 
     def _up(self) -> list[Host]:
         return [host for host in self.world.hosts.values() if host.process is not None]
 
     def _some(self) -> Host | None:
-        """Return a node that runs; the leader more often than others."""
+        """Return a random running node, biased towards leaders; None if no node is running."""
         now = self.world.timeline.now
         up = [host for host in self._up() if host.paused_until <= now]
         leaders = [host for host in up if host.process is not None and host.process.core.role is Role.LEADER]
@@ -137,7 +137,7 @@ class Faults:
             return
         others = [host.id for host in self.world.hosts.values()]
         if leader.process is not None and self.random.random() < 0.5:
-            # Whoever must not count stays with it (thesis §4.2.1).
+            # The learners stay connected to it, because they must not count towards a quorum (thesis §4.2.1).
             learners = leader.process.core.conf_state.learners
             others = [node for node in others if node not in learners]
         both_ways = self.random.random() < 0.6
@@ -150,7 +150,7 @@ class Faults:
         self._heal_later()
 
     def _stale_leader(self) -> None:
-        """A leader is asked that nobody hears any more, while what they said before still comes in (thesis §6.4)."""
+        """Send reads to a leader whose frames are dropped while delayed acknowledgements still arrive (thesis §6.4)."""
         leader = self._some()
         if leader is None:
             return
@@ -166,8 +166,10 @@ class Faults:
         world.fault(leader.id, "stale-leader", f"{late // MS} ms")
 
     def _lag(self) -> None:
-        """What is said to a leader comes later and later, so slowly that it does not notice. When it is silenced, and
-        another leads already, it still hears answers: none is to what it asks now (thesis §6.4).
+        """Delay the frames to a leader gradually, so that it does not notice; then drop its outgoing frames.
+
+        It keeps receiving old acknowledgements after a successor is elected; they must not confirm a read (thesis
+        §6.4).
         """
         world, random, plan = self.world, self.random, self.world.plan
         leaders = [host for host in self._up() if host.process is not None and host.process.core.role is Role.LEADER]
@@ -196,7 +198,7 @@ class Faults:
         self._mend(node)
 
     def _bridge(self) -> None:
-        """Two halves that reach each other only through one node (openraft#2080)."""
+        """Split the cluster into two groups whose only common peer is one node (openraft#2080)."""
         hosts = list(self.world.hosts.values())
         if len(hosts) < 3:
             return
@@ -209,7 +211,7 @@ class Faults:
         self._heal_later()
 
     def _swizzle(self) -> None:
-        """Cut the links of some nodes one by one, mend them one by one in another order (FoundationDB's best)."""
+        """Disconnect some nodes one by one, then reconnect them in another order, as FoundationDB's simulator does."""
         hosts = [host.id for host in self.world.hosts.values()]
         some = self.random.sample(hosts, self.random.randint(1, len(hosts)))
         timeline = self.world.timeline
@@ -287,7 +289,7 @@ class Faults:
             self.world.fault(host.id, "eio", f"the next {host.fail_next}")
 
     def _damage(self) -> None:
-        """A disk loses what it had: of a minority only, and not before a former one is whole again."""
+        """Damage a node's log, provided that the damaged and replaced nodes remain a minority."""
         world = self.world
         hurt = sum(host.damaged or host.replaced for host in world.hosts.values())
         host = self._some()
@@ -299,7 +301,7 @@ class Faults:
             world.fault(host.id, "damage", what)
 
     def _rot(self) -> None:
-        """What a node has promised is damaged where it is kept a second time, while the node is down."""
+        """Crash a node and damage the second copy of its hard state."""
         world = self.world
         hurt = sum(host.damaged or host.replaced for host in world.hosts.values())
         host = self._some()
@@ -311,15 +313,17 @@ class Faults:
     # Raft.
 
     def _usurp(self) -> None:
-        """Leaders in quick succession, each of whom reaches few with its entries (Raft Figure 8). One node hears them
-        all, so entries are replaced there and replaced back; often before its disk has written the first of them.
+        """Elect leaders in quick succession, each of which replicates to only a few nodes (Raft Figure 8).
+
+        One victim receives from all of them, so its entries are overwritten and restored, often before its disk has
+        written the first version.
         """
         world, random, plan = self.world, self.random, self.world.plan
         hosts = self._up()
         if len(hosts) < 2:
             return
         random.shuffle(hosts)
-        if random.random() < 0.4:  # The one who leads hears of it in the middle of what it was about to send.
+        if random.random() < 0.4:  # Make the current leader the victim, with sends still pending.
             hosts.sort(key=lambda host: host.process is None or host.process.core.role is not Role.LEADER)
         victim, usurpers = hosts[0], hosts[1 : random.choice((3, 3, len(hosts)))]
         steps = random.randint(2, 5)
@@ -363,7 +367,7 @@ class Faults:
             to = self.random.choice(list(self.world.hosts))
             self.world.fault(host.id, "transfer", to)
             if self.random.random() < 0.5:
-                # It gives leadership away, and hears no more of what became of it.
+                # The old leader receives nothing more, so it never learns the outcome of the transfer.
                 delay = 2 * (self.world.network.delay_us + self.world.network.jitter_us)
                 others = list(self.world.hosts)
                 at = self.random.choice((0, self.random.randrange(delay)))
@@ -372,7 +376,7 @@ class Faults:
             host.run(host.process, host.process.transfer, to)
 
     def _strand(self) -> None:
-        """Leadership is to go to one whom nobody hears from then on: it is in a later term than all others, alone."""
+        """Transfer leadership to a node whose frames are then dropped, leaving it alone in a later term."""
         world, random = self.world, self.random
         leaders = [host for host in self._up() if host.process is not None and host.process.core.role is Role.LEADER]
         others = [host for host in self._up() if host not in leaders]
@@ -392,9 +396,9 @@ class Faults:
         self.world.timeline.after(self.random.choice((500, 1000, 3000)) * MS, self._mend, to.id)
 
     def _outrun(self) -> None:
-        """All that one node says to its leader comes late, so that one knows too little of what it has; and connections
-        break, though all that went over them arrives. So it is sent a snapshot, and has all that is in it, and more, by
-        the time that it is there.
+        """Delay one follower's replies to the leader, and report its connection as broken without losing frames.
+
+        The leader underestimates the follower's log and sends a snapshot, which is obsolete when it arrives.
         """
         world, random = self.world, self.random
         leaders = [host for host in self._up() if host.process is not None and host.process.core.role is Role.LEADER]
@@ -417,9 +421,10 @@ class Faults:
         self.world.network.late_link = None
 
     def _forgetful(self) -> None:
-        """Nobody wants anything, so all logs are alike. One node has not heard the leader for long, and stands for
-        election when the others come back from a crash, who do not remember what they promised that leader just now
-        (thesis §6.4.1); and the leader hears nothing of it.
+        """Test that restarted voters still respect a leader's read lease (thesis §6.4.1).
+
+        Writes pause, so that all logs are equal. One node is cut off from the leader, and campaigns just as the others
+        restart from a crash, having forgotten the lease that they granted. The leader receives none of this.
         """
         world, random, plan = self.world, self.random, self.world.plan
         leaders = [host for host in self._up() if host.process is not None and host.process.core.role is Role.LEADER]
@@ -463,7 +468,7 @@ class Faults:
             host.run(host.process, host.process.forget_leader)
 
     def _change_members(self) -> None:
-        """Let somebody in or out, promote or demote; at times two at once, jointly (thesis §4.3)."""
+        """Add, remove, promote or demote a member; sometimes two at once, through joint consensus (thesis §4.3)."""
         host = self._some()
         if host is not None and self.random.random() < 0.3:
             self._command_at(host)
@@ -471,7 +476,7 @@ class Faults:
             self._change_at(host)
 
     def _command_at(self, host: Host) -> None:
-        """As `_change_at`, with an operator's command, which any node takes, and the leader checks."""
+        """Change the membership with an operator command, which any node accepts and the leader validates."""
         assert host.process is not None
         other = self.random.choice(list(self.world.hosts.values()))
         command = self.random.choice(("remove", "add", "add", "promote", "transfer"))
@@ -490,7 +495,7 @@ class Faults:
             singles: list[ChangeSingle] = []
             joining = []
             for _ in range(random.choice((1, 1, 2))):
-                # Often the leader itself: it goes on until the change is committed (thesis §4.2.2).
+                # Often pick the leader itself, which keeps leading until the change commits (thesis §4.2.2).
                 node = host.id if random.random() < 0.2 else random.choice(list(self.world.hosts))
                 kinds = [ChangeType.ADD_NODE, ChangeType.ADD_LEARNER]
                 if node in state.voters or node in state.learners:
@@ -512,32 +517,32 @@ class Faults:
         text = ", ".join(f"{single.type.name} {single.node}" for single in change.changes) or "leave"
         self.world.fault(host.id, "membership", text)
         if any(single.node == host.id for single in change.changes) and random.random() < 0.5:
-            # Its own writes are under way when it learns that it is a member no more.
+            # Have its own writes in flight when it learns that it is no longer a member.
             plan = self.world.plan
             at = 2 * plan.disk_us + random.randrange(plan.apply_us + 2 * (plan.delay_us + plan.jitter_us))
             self.world.timeline.after(at, self._stall_for, host, 1 * S)
             self.workload.ask_often(host, 2 * at)
         elif random.random() < 0.3:
-            # One who knows that it is committed, and has not applied it, is a candidate (thesis §4.1).
+            # Have a node campaign that knows the change is committed but has not applied it (thesis §4.1).
             slow = random.choice(self._up())
             slow.apply_stalled_until = self.world.timeline.now + 1 * S
             self.world.timeline.after(random.randrange(100 * MS, 900 * MS), self._campaign_at, slow)
         host.run(process, process.change_members, change)
 
-    # The second phase.
+    # The recovery phase.
 
     def heal_a_majority(self) -> list[Host]:
-        """Heal a random majority and return it. The others may be down, deaf or mute, and stay so."""
+        """Heal a random majority and return it. The others stay down, or disconnected in one or both directions."""
         world, random = self.world, self.random
         hosts = list(world.hosts.values())
         random.shuffle(hosts)
         core = hosts[: len(hosts) // 2 + 1 + random.randrange(len(hosts) - len(hosts) // 2)]
         if world.plan.faults & {"membership", "wipe", "drills", "poison"}:
-            core = hosts  # Which majority is asked for may be changing right now; a drill breaks one more thing.
+            core = hosts  # The membership may be changing right now, and a drill injects one more fault.
         if world.plan.has("damage") or world.plan.has("rot"):
-            core = [host for host in hosts if not host.refused]  # Who lost something elects nobody yet.
+            core = [host for host in hosts if not host.refused]  # A node that lost data cannot vote yet.
         if not world.plan.faults:
-            core = hosts  # On a day without faults nothing breaks here either.
+            core = hosts  # A run without faults has none in this phase either.
         rest = [host for host in hosts if host not in core]
         world.network.heal()
         everybody = [host.id for host in hosts]
@@ -557,7 +562,7 @@ class Faults:
         world.network.calm()
         for host in core:
             host.stays_down = False
-            host.stalled_until = host.apply_stalled_until = 0  # Who stands still wakes by itself, all at once.
+            host.stalled_until = host.apply_stalled_until = 0  # A paused process resumes by itself.
             host.fail_next = ""
             host.disk.capacity_bytes = None
             if host.process is None:

@@ -1,4 +1,4 @@
-"""A machine: what outlives the process on it. Its disk, its spool's file, its clock, and how it crashes."""
+"""A simulated machine: the disk, spool file and clock that outlive a node's process, and the ways it crashes."""
 
 from __future__ import annotations
 
@@ -44,13 +44,13 @@ MILLION: Final = 1_000_000
 CALM_US: Final = 1 * MS
 FULL_RESTART_US: Final = 200 * MS
 PROMISES: Final = "data"
-"""The directory of the file of promises."""
+"""The data directory, which holds the second copy of the hard state."""
 LOG: Final = f"{PROMISES}/wal"
 EPOCH_S: Final = 1_700_000_000
 
 
 class Host:
-    """One machine of the cluster, `number` 0 and up."""
+    """One simulated machine of the cluster. Machines are numbered from 0."""
 
     def __init__(self, world: Cluster, node: NodeId, number: int, conf_state: ConfState) -> None:
         self.world = world
@@ -61,7 +61,7 @@ class Host:
         self.disk = SimulatedDisk(self.random.getrandbits(32))
         self.disk.make_directory(PROMISES)
         self.directory = os.path.join(world.directory, node)
-        """Of the few files that are no matter of the simulated disk."""
+        """A real directory, for the few files that are not on the simulated disk."""
         os.mkdir(self.directory)
         self.spool = SpoolFile(f"{self.directory}/spool")
         self.mirror = Mirror()
@@ -72,35 +72,35 @@ class Host:
         self.member = self._new_member()
         self.applied = 0
         self.replays_to = 0
-        """Up to here its machine is given entries again: its log had lost some of what it has."""
+        """Entries up to this index are applied again, because the log lost some that the state machine has."""
         self.vouched = ("", 0)
-        """The segment and the offset up to which the log vouches for what is in it."""
+        """The segment and offset up to which the log itself records that it was synced."""
         self.received = ("", 0)
-        """The same for the receipt beside the promises, which a loss of power may take along."""
+        """The same position according to the receipt in the hard state copy, which a power loss may erase."""
         self.write_failed = False
         self.fail_next = ""
-        """Which operation of the log's fails next: write, sync, or none."""
+        """The log operation that fails next: "write", "sync", or "" for none."""
         self.damaged = False
-        """Its disk lost something by itself, and not all of it is back."""
+        """True from disk damage until the lost entries are restored."""
         self.refused = False
-        """The node does not start on what is left of its disk: somebody must come and replace it."""
+        """True if the node refuses to start on its damaged disk, so that an operator must replace it."""
         self.rotten = False
-        """Its promises were damaged, and it has not been started since."""
+        """True if the hard state copy was damaged and the node has not started since."""
         self.stranger = False
-        """Its directory is none that it has ever read of as a member's."""
+        """True if the node has a new data directory and has not yet seen it in the membership."""
         self.replaced = False
-        """It lost its directory, and does not vote with the new one yet."""
+        """True if the node lost its data directory and is not yet a voter with the new one."""
         self.removed = False
-        """The cluster has let it go, and it knows."""
+        """True if the node knows that it was removed from the cluster."""
         self.stays_down = False
         self.paused_until = 0
         self.stalled_until = 0
         self.apply_stalled_until = 0
         self._writes_left = 0
         self._again = False
-        """The last crash was the process's alone."""
+        """True if the last crash killed only the process, without a power loss."""
         self._killed = True
-        """True if the spool's file is as the last process left it. Not after a loss of power."""
+        """True if the spool file is as the last process left it; False after a power loss."""
         plan = world.plan
         self._rate_ppm = MILLION + (self.random.randrange(-40_000, 40_001) if plan.has("drift") else 0)
         self._drifts = self._rate_ppm != MILLION
@@ -110,7 +110,7 @@ class Host:
         self._starts = 1
 
     def _identify(self) -> Identity:
-        """Read whose data directory this is, as a start does."""
+        """Read or create the identity of the data directory, as a starting node does."""
         wanted = Facts(self.world.cluster_id, self.id, ELECTION_RAFT)
         return Identity(-1, self.disk, PROMISES, claim_directory(self.disk, PROMISES, wanted))
 
@@ -118,14 +118,14 @@ class Host:
         return Member(self.id, self.identity.facts.incarnation, "127.0.0.1", 1000 + self.number)
 
     def found(self, founders: Mapping[NodeId, Member]) -> None:
-        """Be one of these who found the cluster: they have met."""
+        """Initialise the disk as that of a founding member which has met all `founders`."""
         wal, _ = self.open_log(Log(), heal=False)
         wal.close()
         self.identity.record(Standing.FOUNDER, {node: member.incarnation for node, member in founders.items()})
         self.identity.note_company(len(founders) > 1)
 
     def open_log(self, log: Log, *, heal: bool) -> tuple[ObservedWal, Recovery]:
-        """Open the write-ahead log as a start does."""
+        """Open the write-ahead log as a starting node does."""
         plan = self.world.plan
         wal, recovery = ObservedWal.open(
             self.disk,
@@ -147,7 +147,7 @@ class Host:
             and recovery.damage is None
             and any(last.file.pread(recovery.torn_bytes, last.end_offset))
         ):
-            raise Violation("D5", f"{self.id} leaves a torn tail in place, which a later start may take for damage")
+            raise Violation("D5", f"{self.id} leaves a torn tail in place, which a later start may mistake for damage")
         return wal, recovery
 
     def open_spool(self) -> ObservedMachine:
@@ -158,35 +158,35 @@ class Host:
 
     @property
     def spool_path(self) -> str:
-        """Where it keeps its file now."""
+        """The current path of the spool file."""
         return self.spool.path
 
     @property
     def internet(self) -> VirtualInternet:
-        """Who is outside."""
+        """The simulated network of SMTP clients and destinations."""
         return self.world.internet
 
     # Clocks.
 
     def monotonic_s(self) -> float:
-        """Return this machine's monotonic time, in seconds; its rate is not quite everybody's."""
+        """Return this machine's monotonic time in seconds. Its rate may drift from the other machines'."""
         now = self.timeline.now
         return (self._offset_us + (now * self._rate_ppm // MILLION if self._drifts else now)) / 1e6
 
     def wall_s(self) -> float:
-        """Return what this machine takes for the time of day."""
+        """Return this machine's wall-clock time in POSIX seconds."""
         return EPOCH_S + (self.world.timeline.now + self._skew_us) / 1e6
 
     def jump(self, skew_us: int) -> None:
-        """Somebody sets the clock."""
+        """Step the wall clock by `skew_us`."""
         self._skew_us += skew_us
 
     def start_id(self) -> str:
-        """Return what names this start of the machine."""
+        """Return the machine's boot id, which changes with each power loss."""
         return f"start {self._starts}"
 
     def timeline_us(self, seconds: float) -> int:
-        """Return how long the timeline takes for so many seconds of this machine's."""
+        """Convert a duration on this machine's clock to microseconds of the timeline."""
         return max(0, round(seconds * 1e6) * MILLION // self._rate_ppm)
 
     # Latencies.
@@ -211,7 +211,7 @@ class Host:
         return 1 + self.random.randrange(CALM_US if self.world.calm else self.world.plan.disk_us)
 
     def room(self) -> Room:
-        """Return what a look at the file system says."""
+        """Return the free space of the simulated file system."""
         return Room(0 if self.disk.capacity_bytes is not None else 1 << 40, 2 * INODES_MIN, read_only=False)
 
     # Running.
@@ -242,7 +242,7 @@ class Host:
             loop.abandon()
             self.spool.close()
             if isinstance(error, OSError) and error.errno == errno.ENOSPC:
-                # A damaged log cannot be put aside on a full disk: whoever watches over the node starts it again.
+                # A damaged log cannot be set aside on a full disk; the service manager restarts the node.
                 self.world.note(self.id, "refuses", str(error))
                 self.world.timeline.after(FULL_RESTART_US, self.start)
                 return
@@ -252,17 +252,17 @@ class Host:
             self.world.note(self.id, "refuses", str(error))
 
     def run(self, process: Process, act: Callable[..., object], *arguments: object) -> None:
-        """Let `process` do something, unless it is gone; if it stands still, later."""
+        """Call `act` inside `process`. The call is dropped if the process is dead, and delayed if it is paused."""
         self.enter(process.loop, act, *arguments)
 
     def enter(self, loop: VirtualLoop, act: Callable[..., object], *arguments: object) -> None:
-        """As `run`, for the process of `loop`; then what that has made ready."""
+        """Like `run`, for the process that owns `loop`; then run the callbacks that became ready."""
         if loop.closed:
             return
         if self.paused_until > self.timeline.now:
             self.timeline.after(self.paused_until - self.timeline.now, self.enter, loop, act, *arguments)
             return
-        set_running_loop(loop.face)  # Until another one enters: nothing else runs meanwhile.
+        set_running_loop(loop.face)  # Valid until the next `enter`: nothing else runs meanwhile.
         try:
             act(*arguments)
             if loop.put_off:
@@ -280,11 +280,11 @@ class Host:
             self.world.stopped(self.id, error)
 
     def fail(self, error: BaseException) -> None:
-        """The process stops itself.
+        """Handle a fatal error with which the process stops itself.
 
         Raises:
-            Crash: as it should.
-            Violation: it had no reason to.
+            Crash: an injected fault or the node's removal explains the error.
+            Violation: nothing explains the error.
         """
         if isinstance(error, ENDS):
             raise error
@@ -300,12 +300,12 @@ class Host:
     # Crashes.
 
     def aim(self, fault: str, *, times: int = 1) -> None:
-        """Crash here, perhaps."""
+        """A crash point: raise Crash at random, if the plan enables `fault`."""
         if self.world.plan.has(fault) and self.aimed(fault, times=times):
             raise Crash(fault)
 
     def aimed(self, fault: str, *, times: int = 1) -> bool:
-        """True if a crash that is aimed here, `times` as often as usual, comes now."""
+        """True if the crash point of `fault` fires now. `times` multiplies its probability."""
         plan = self.world.plan
         if not plan.has(fault) or self.world.calm:
             return False
@@ -313,8 +313,9 @@ class Host:
 
     @contextlib.contextmanager
     def aiming(self, fault: str, *, operations: int = 4, times: int = 1, early: bool = True) -> Iterator[None]:
-        """Crash at one of the next operations of the disk, perhaps; or let one fail, if that was asked for. `early`:
-        most often between a write and its sync.
+        """Inside the block, possibly crash at one of the next disk operations, or fail one as `fail_next` says.
+
+        With `early`, the crash most often falls between a write and its sync.
         """
         disk = self.disk
         if self.aimed(fault, times=times):
@@ -341,11 +342,11 @@ class Host:
             raise OSError(errno.EIO, os.strerror(errno.EIO), operation.path)
 
     def crash(self, fault: str, *, power: bool | None = None, back_us: int | None = None) -> None:
-        """Lose all that is in memory, and, with the power, some of what was not synced. It is back after `back_us`."""
+        """Kill the process; with `power`, lose some unsynced writes too. The node restarts after `back_us`."""
         process = self.process
         plan, random = self.world.plan, self.random
         if power is None:
-            # What a loss of power does to a write under way is worth the most.
+            # A power loss during a write is the most valuable case.
             writes = process is not None and process.log_writer.in_flight is not None
             power = (plan.has("power") or plan.has("torn")) and random.random() < (0.9 if writes else 0.5)
             if plan.has("again"):
@@ -369,11 +370,11 @@ class Host:
         if not self.world.calm or not self.stays_down:
             delay = random.choice((20, 100, 500, 1500)) * MS if back_us is None else back_us
             self.world.timeline.after(delay, self.start)
-            # Once more, when it has written once or twice: what the first crash left must not come back.
+            # Crash again after one or two writes: the remains of the first crash must not reappear.
             self._writes_left = random.choice((1, 1, 2)) if power and random.random() < 0.5 else 0
             self._again = not power
             if self._again and plan.has("again"):
-                # What the next process found was in memory only, unless it has synced that: now the memory goes, too.
+                # The next process may read data that is only in the page cache. Cut the power, to see if it synced.
                 self.world.timeline.after(delay + random.randrange(3 * MS), self._lose_power)
 
     def _lose_power(self) -> None:
@@ -381,10 +382,10 @@ class Host:
             self.crash("again", power=True)
 
     def wrote(self) -> None:
-        """The log was written and synced.
+        """Record that the log was written and synced.
 
         Raises:
-            Crash: this was what the last crash had left it to do.
+            Crash: the previous crash scheduled another one after this write.
         """
         if self._writes_left:
             self._writes_left -= 1
@@ -392,7 +393,7 @@ class Host:
                 raise Crash("crash")
 
     def _write_half(self, process: Process) -> None:
-        """What was being written is written, but not synced; or some operations of it are done."""
+        """Possibly carry out part of the log write that is in flight at a crash, without its sync."""
         group = process.log_writer.in_flight
         if group is None or group[0].job is not None or process.log_writer.begun or self.random.random() < 0.3:
             return
@@ -407,9 +408,9 @@ class Host:
             write_group(process.wal, group)
 
     def damage(self) -> str:
-        """Let the disk lose or change something that was synced, while the node is down; return what.
+        """Corrupt or delete synced log data while the node is down; return a description, or "" if there is none.
 
-        Nothing behind what log and receipt vouch for: a last batch may be torn, and nobody could tell.
+        Only data recorded as synced is damaged: damage to the last batch is indistinguishable from a torn write.
         """
         random, disk = self.random, self.disk
         name, safe_bytes = max(self.vouched, self.received)
@@ -423,7 +424,7 @@ class Host:
         if used <= 0:
             return ""
         self.damaged = True
-        # What was written last has the least behind it that tells of it; and behind a batch's entries are only zeros.
+        # Prefer the last batches, where damage is hardest to detect, and their starts, since the rest is padding.
         first = max(0, used - 4 * BATCH_ALIGN_BYTES) if random.random() < 0.6 else 0
         offset = random.randrange(first, used)
         if random.random() < 0.8:
@@ -446,29 +447,29 @@ class Host:
                 return f"loses {chosen}"
 
     def rot(self) -> str:
-        """Damage the file of promises, while the node is down; return how."""
+        """Damage the hard state copy while the node is down; return a description."""
         random, disk = self.random, self.disk
         path = f"{PROMISES}/{PROMISES_FILE}"
         if not disk.list_directory(PROMISES).count(PROMISES_FILE):
-            return "nothing: there are no promises yet"
+            return "nothing: there is no hard state copy yet"
         self.rotten = True
         slots = random.choice(([0], [1], [0, 1]))
         match random.choice(("flip", "zeros", "gone" if len(slots) > 1 else "flip")):
             case "gone":
                 disk.lose(path)
                 self.received = ("", 0)
-                return "loses the promises"
+                return "loses the hard state copy"
             case "zeros":
                 for slot in slots:
                     disk.damage(path, slot * SLOT_BYTES, bytes(512))
-                return f"zeros in the promises, slots {slots}"
+                return f"zeros in the hard state copy, slots {slots}"
             case _:
                 for slot in slots:
                     disk.flip(path, 8 * (slot * SLOT_BYTES + random.randrange(128)) + random.randrange(8))
-                return f"flips a bit of the promises, slots {slots}"
+                return f"flips a bit of the hard state copy, slots {slots}"
 
     def wipe(self) -> None:
-        """Lose the data directory: what comes back has its name, and nothing else of it."""
+        """Delete the data directory. The node comes back with its name and nothing else."""
         self.crash("wipe", power=False)
         old = self.mirror
         self.disk = SimulatedDisk(self.random.getrandbits(32))
@@ -484,42 +485,44 @@ class Host:
         self._killed = True
 
     def admitted(self) -> None:
-        """A member speaks to the new directory: the old one is let go, and all that was committed is elsewhere."""
+        """Record that a member accepts the new directory. The old one's entries are no longer needed from then on."""
         if self.replaced and (self.mirror.lost_base or self.mirror.lost):
             self.world.note(self.id, "admitted", "")
             self.mirror.lost.clear()
             self.mirror.lost_base = 0
 
     def healed(self) -> None:
-        """The process says that what the disk had lost is back."""
+        """Record that the process reports its lost entries as restored."""
         self.world.note(self.id, "healed", "")
         self.world.invariants.healed(self)
         self.damaged = False
 
     def make_room(self) -> None:
-        """There is room on the disk again."""
+        """Lift the disk's capacity limit."""
         self.disk.capacity_bytes = None
 
-    # What the process reports.
+    # Reports from the process.
 
     def applying(self, entries: Iterator[Committed]) -> None:
-        """The process is about to apply these."""
+        """Check the entries that the process is about to apply."""
         assert self.process is not None
         self.world.applying(self.process, list(entries))
 
     def compacting(self, to_index: int) -> None:
-        """The log is about to be cut at `to_index`."""
+        """Check that the log may be compacted up to `to_index` (D8)."""
         if self.process is not None and to_index > cast(SpecifiedNode, self.process.core).compacted_index:
-            raise Violation("D8", f"{self.id} cuts its log at {to_index}, and its core may still name those entries")
+            raise Violation("D8", f"{self.id} compacts its log to {to_index}, but its core may still use those entries")
         if to_index > self.mirror.applied_durable:
-            raise Violation("D8", f"{self.id} cuts its log at {to_index}, its spool has {self.mirror.applied_durable}")
-        # A snapshot that is about to be installed has taken the place of the log in memory, not yet of that on disk.
+            raise Violation(
+                "D8", f"{self.id} compacts to {to_index}, but its spool is at {self.mirror.applied_durable}"
+            )
+        # A snapshot that is about to be installed has replaced the log in memory, but not yet on disk.
         mark = self.mirror.log.get(to_index) or self.mirror.durable.get(to_index)
         if mark is not None:
             self.world.invariants.compacted(self, to_index, mark)
 
     def put_in_place(self, index: int = 0) -> None:
-        """The spool is that of a snapshot as of `index`; 0: of the one that is being installed."""
+        """Record that the spool was replaced by a snapshot at `index`; 0 means the one being installed."""
         if not index:
             assert self.mirror.installing is not None
             index = self.mirror.installing[0]
@@ -527,16 +530,16 @@ class Host:
         self.spool.replaced()
 
     def resumes(self, info: SnapshotInfo, marked: HardState, found: HardState) -> None:
-        """The process completes an install that a crash has interrupted."""
+        """Record that the process resumes a snapshot install that a crash interrupted."""
         self.mirror.installing = (info.index, info.term, marked if marked.term >= found.term else found)
 
     def installed(self) -> None:
-        """State and log are those of a snapshot."""
+        """Record and check that a snapshot has replaced the state and the log."""
         self.world.note(self.id, "snapshot", f"to {self.mirror.installing[0] if self.mirror.installing else 0}")
         self.world.invariants.installed(self)
 
     def tell_removed(self, peer: NodeId, directory: int, index: int) -> None:
-        """This node does not let `peer` in, which is no member any more since the entry at `index`, and says so."""
+        """Notify `peer`, whose connection this node refuses, that the entry at `index` removed it."""
         other = self.world.hosts[peer]
         if other.process is not None and other.member.incarnation == directory:
             self.timeline.after(
@@ -544,20 +547,20 @@ class Host:
             )
 
     async def ask(self, _: object, host: str, port: int, timeout_s: float) -> NodeAnswer:
-        """Ask whoever listens at an address who it is, as `cluster.operations.identify`."""
+        """Ask the node at an address for its identity, as `cluster.operations.identify` does."""
         await asyncio.sleep(2 * self.world.network.delay_us / 1e6)
         other = next(each for each in self.world.hosts.values() if each.member.port == port)
         if other.process is not None and self.world.network.connected(self.id, other.id):
             return other.process.describe()
-        raise NoAnswer(f"nobody answers at {host}:{port}")
+        raise NoAnswer(f"no answer from {host}:{port}")
 
     def members_are(self, index: int, conf_state: ConfState, members: Mapping[NodeId, Member]) -> None:
-        """The process knows these members, from the entry at `index`."""
+        """Record the membership that the process has applied, as of the entry at `index`."""
         self.conf_index, self.conf_state = index, conf_state
         self.stranger = self.stranger and members.get(self.id) != self.member
 
     def reopened(self, machine: StateMachine, applied: int) -> None:
-        """The spool was opened, and says how far it is (R6, D7)."""
+        """Check the applied index and the contents of a spool that was just opened (R6, D7)."""
         vouched = self.mirror.applied_durable
         if applied > self.applied or applied < vouched or (self._killed and applied != self.applied):
             text = f"{self.id}: its spool is at {applied}; it had applied {self.applied}, synced {vouched}"
@@ -568,6 +571,6 @@ class Host:
         self.world.compare(self.id, machine, applied)
 
     def checkpointed(self, machine: SpoolMachine, index: int) -> None:
-        """The spool says that all up to `index` would survive a loss of power."""
+        """Record that the spool has made everything up to `index` durable."""
         self.spool.look(machine)
         self.mirror.applied_durable = max(self.mirror.applied_durable, index)

@@ -1,11 +1,11 @@
-"""One bad day, drawn from its seed: how large the cluster, how slow the network, which faults and how many of each.
+"""The plan of one simulation run, drawn from its seed: cluster size, latencies, and the kinds and rates of faults.
 
-Every seed has few kinds of faults, each often ("swarm testing"): all of them at once would drown one another, and a
-cluster that never commits proves nothing. Four days of seven are about what is worst together (`THEMES`) with little
-besides, one has one to three kinds of faults and nothing else, the others a part of all.
+Each seed enables a few kinds of faults and triggers them often ("swarm testing"). All at once would mask one another,
+and a cluster that never commits proves nothing. Of seven runs, four use a dangerous combination (`THEMES`) and little
+else, one uses one to three kinds, and two use a random subset.
 
-Every second day is none of those: it is one of the `SHARP`, each in its turn, which are about a narrow window, with
-everything else of the day such that the window opens often.
+Odd seeds instead cycle through the `TARGETED` plans. Each aims at one narrow race, with parameters that make it
+frequent.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ LATE: Final = (
     "mute",
     "poison",
 )
-"""Drawn apart: all else on a day without them is as it would be if they did not exist."""
+"""Kinds drawn from a separate random stream, so that they do not affect the runs that lack them."""
 
 KINDS: Final = (*NETWORK, *PROCESS, *DISK, *TIME, *RAFT)
 FAULTS: Final = (*KINDS, *LATE)
@@ -79,7 +79,7 @@ THEMES: Final = (
     "power crash crash-persist crash-recovery",
     "full crash-recovery power slow",
 )
-"""What is worst together, each for one part of the whole."""
+"""Dangerous combinations of faults, each aimed at one subsystem."""
 
 LATE_THEMES: Final = (
     "power crash crash-persist",
@@ -106,13 +106,13 @@ LATE_THEMES: Final = (
     "wipe power crash-persist isolate-leader",
     "wipe snapshot usurp",
 )
-"""The same, drawn apart, with nothing besides."""
+"""Further combinations, drawn from a separate random stream and used without other faults."""
 
 MAIL_SHARE: Final = 0.5
-"""Of the days that are not sharp, on how many there is mail."""
+"""The share of untargeted runs that have mail traffic."""
 
 POISON_SHARE: Final = 0.25
-"""Of those with mail, how many end with a poison message."""
+"""The share of runs with mail that end with a poison message."""
 
 Choices = Mapping[str, tuple[int, ...]]
 
@@ -149,7 +149,7 @@ _REPLACED: Final[Choices] = {
     "lazy_ppm": (0,),
     "fault_every_us": (500_000,),
 }
-"""Logs differ by few entries, so that one append replaces all that a disk is still writing."""
+"""Logs differ by few entries, so that one append overwrites everything that a disk is still writing."""
 _WAKING: Final[Choices] = {
     "nodes": (3,),
     "lazy_ppm": (950_000,),
@@ -162,7 +162,7 @@ _WAKING: Final[Choices] = {
     "apply_us": (2_000,),
     "fault_every_us": (500_000,),
 }
-"""A leader wakes, and takes in acknowledgements and its successor's entries in one turn."""
+"""A paused leader resumes, and receives acknowledgements and its successor's entries in one turn."""
 _AIMED: Final[Choices] = {"aimed_ppm": (50_000,), "nodes": (3, 4, 5)}
 
 SHARP: Final[tuple[tuple[str, Choices], ...]] = (
@@ -197,22 +197,21 @@ SHARP: Final[tuple[tuple[str, Choices], ...]] = (
     ("exile mail", {"nodes": (3,), "rounds": (1,), "mail_every_us": (200_000,)}),
     ("membership snapshot stall slow-copy", {"nodes": (3,), "fault_every_us": (200_000,), "keep_entries": (3, 20)}),
 )
-"""What opens one window, and what the day is like besides: its values, of which one is drawn. The narrowest stand
-here twice."""
+"""The faults of each targeted plan, and the choices for its parameters. The rarest races are listed twice."""
 
 MUTED: Final = frozenset({"pause", "forgetful"})
-"""Every second of these sharp days is about the fault `mute` instead."""
+"""Every second targeted run with these faults uses the fault `mute` instead."""
 
 LEASES: Final = frozenset({"stale-leader", "forgetful"})
-"""What is worst for leases to read."""
+"""The faults that are most dangerous for read leases."""
 
 MODIFIERS: Final = frozenset({"power", "torn", "delay"})
-"""What changes how others work and does nothing alone."""
+"""Kinds that only modify other faults and have no effect alone."""
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """The day. Durations in microseconds, rates a million operations or in mean microseconds between two."""
+    """The parameters of one simulation run. `_ppm` is per million operations; `_every_us` is a mean interval."""
 
     seed: int
     nodes: int
@@ -231,30 +230,30 @@ class Plan:
     read_every_us: int
     fault_every_us: int
     aimed_ppm: int
-    """Of the operations that a crash is aimed at, how many in a million meet one."""
+    """The probability of a crash at each enabled crash point."""
     lazy_ppm: int
-    """How often a node takes more in before it does something."""
+    """The probability that a node takes in more input before it processes what it has."""
     vouch_us: int
-    """An idle log says so long after its last write that this one was synced."""
+    """The idle time after which the log records that its last write was synced."""
     segment_bytes: int
     keep_entries: int
     compact_every: int
     cache_bytes: int
     lease_reads: bool
     rounds: int
-    """How often the day breaks and is healed again."""
+    """The number of fault phases, each followed by a recovery phase."""
     inflight_messages: int
     append_bytes: int
     piece_bytes: int
-    """Of entries in one write of the log: more is written in pieces."""
+    """The size limit of the entries in one log write; more is written in several pieces."""
     mail_every_us: int
-    """Between two clients that bring mail."""
+    """The mean interval between SMTP clients."""
 
     @classmethod
     def draw(
         cls, seed: int, *, nodes: int | None = None, seconds: int = 60, only: frozenset[str] | None = None
     ) -> Plan:
-        """Return the plan of `seed`; `nodes` and `only` (kinds of faults) override what it would be."""
+        """Return the plan of `seed`. `nodes` and `only` (kinds of faults) override the drawn values."""
         draw = Random(seed)
         size = draw.choice((1, 2, 3, 3, 3, 3, 3, 3, 4, 5, 5, 5, 6, 7))
         theme: list[str] = []
@@ -281,7 +280,7 @@ class Plan:
             if kinds in MUTED and seed // 2 // len(SHARP) % 2:
                 drawn = frozenset({"mute"})
         faults = drawn if only is None else only
-        # Some as the product has it by default, most with coarser ticks: that is more days an hour.
+        # Some runs use the product's default tick; most use coarser ones, which simulate faster.
         tick_ms, election_ticks, heartbeat_ticks = draw.choice(
             ((10, 15, 5), (25, 6, 2), *[(50, 5, 2)] * 4, *[(50, 8, 2)] * 2, *[(100, 5, 1)] * 4)
         )
@@ -329,7 +328,7 @@ class Plan:
         return replace(day, **wanted)  # type: ignore[arg-type]
 
     def has(self, fault: str) -> bool:
-        """True if this kind of fault happens on this day."""
+        """True if this kind of fault is enabled in the run."""
         return fault in self.faults
 
     def __str__(self) -> str:

@@ -174,8 +174,8 @@ class Workload:
         process.look()
         commit = process.core.commit_index
         if write.outcome != "open" or write.certain_by:
-            before = f"{write.outcome}, certain by {write.certain_by}"
-            raise Violation("Q8", f"{write.node} calls write {write.number} committed at {commit}; it was {before}")
+            before = f"{write.outcome}, committed by {write.certain_by}"
+            raise Violation("Q8", f"{write.node} reports write {write.number} committed at {commit}; it was {before}")
         write.certain_at, write.certain_by = self.world.timeline.now, commit
         self._seen_index = max(self._seen_index, commit)
         self.world.invariants.answered_at(process, commit)
@@ -187,7 +187,7 @@ class Workload:
         if write.outcome != "open":
             raise Violation("Q8", f"{write.node} answers write {write.number} again, which was {write.outcome}")
         if write.certain_by and error is not None and not (isinstance(error, OutcomeUnknown) and process.forgets):
-            raise Violation("Q8", f"{write.node} called write {write.number} committed, and then says {error!r}")
+            raise Violation("Q8", f"{write.node} reported write {write.number} committed, and then {error!r}")
         match error:
             case None:
                 write.outcome, write.answer = "done", answer
@@ -209,7 +209,7 @@ class Workload:
             case OutcomeUnknown():
                 write.outcome = "unknown"
             case _:
-                raise Violation("Q2", f"a client of {write.node} is told {error!r}")
+                raise Violation("Q2", f"a client of {write.node} gets {error!r}")
         if write.wanted.key and write.outcome != "refused":
             self._changed(write)
         self.world.mix(255, write.number, len(write.outcome), len(self._known.messages))
@@ -304,13 +304,15 @@ class Workload:
             if number_in(write.wanted.command) is None:
                 continue
             if write.outcome == "done" and write.number not in applied:
-                raise Violation("Q1", f"write {write.number} was answered with {write.answer!r}, and is not there")
+                raise Violation("Q1", f"write {write.number} was answered with {write.answer!r}, but is not applied")
             if write.outcome == "refused" and write.number in applied:
                 at = applied[write.number]
                 raise Violation("Q2", f"write {write.number} was refused at {write.node}, and is applied at {at}")
             if write.certain_by and not 0 < applied.get(write.number, 0) <= write.certain_by:
                 at = applied.get(write.number, 0)
-                raise Violation("Q8", f"write {write.number} was certain by {write.certain_by}, and is applied at {at}")
+                raise Violation(
+                    "Q8", f"write {write.number} was committed by {write.certain_by}, and is applied at {at}"
+                )
         try:
             broken = check(KeyValueModel(), self._history, steps_max=STEPS_MAX)
         except Undecided:
@@ -335,4 +337,4 @@ class Workload:
                 else:
                     found = process.machine.reader.bodies([part]).get(part.number, b"?")
                 if found != expected:
-                    raise Violation("Q6", f"{process.id} has not the body of {message.id}, from entry {index}")
+                    raise Violation("Q6", f"{process.id} lacks the body of {message.id}, from entry {index}")

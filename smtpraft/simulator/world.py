@@ -118,7 +118,7 @@ class World(Cluster):
     def _deliver(self, post: Post) -> None:
         """Check M1: every accepted message reaches a final state."""
         if not self.timeline.run_until(self.timeline.now + DELIVERED_S * S, stop=lambda: post.settled):
-            raise Violation("M1", f"after {DELIVERED_S} s nobody has heard of the letter to {post.judge.owed_text()}")
+            raise Violation("M1", f"after {DELIVERED_S} s there is no final state for {post.judge.owed_text()}")
 
     def _hand_over_to_nobody(self, core: list[Host]) -> None:
         """If the plan has transfers, request one to a permanently broken node. It may stall the leader only briefly."""

@@ -1,5 +1,7 @@
-"""TLS, as servers and clients of ours share it.
+"""The TLS code that our SMTP server and client share.
 
-certificates  what this node shows its clients: read from files, and found fit for use
-certificate   what a certificate says
+certificate   reads names and the public key from a certificate
+certificates  loads and validates the node's own certificates
+layer         a TLS transport for asyncio protocols
+server        selects a certificate by SNI and runs the server's handshake
 """

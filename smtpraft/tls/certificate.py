@@ -1,4 +1,4 @@
-"""What a server's certificate says: the names that it is for, and its key. No I/O."""
+"""Reads the names and the public key from a server certificate, and matches host names against it. No I/O."""
 
 from __future__ import annotations
 
@@ -10,16 +10,16 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from cryptography.x509 import Certificate
 
-_VERSION: Final = b"\xa0"  # [0], which the oldest certificates leave out
+_VERSION: Final = b"\xa0"  # the tag [0]; absent in version 1 certificates
 _FIELDS_BEFORE_KEY: Final = 5  # serial number, algorithm, issuer, validity, subject (RFC 5280 §4.1)
 
 _FOR_PEOPLE: Final = ("mail", "smtp", "submission")
 
 
 def is_for(certified: Iterable[str], wanted: Sequence[str]) -> bool:
-    """Return whether a certificate for the names `certified` is one for a name of `wanted`.
+    """True if a certificate for the names `certified` is valid for any name in `wanted`.
 
-    `*.example.org` stands for one label, the first (RFC 6125 §6.4.3); addresses compare as such.
+    In `*.example.org` the wildcard matches exactly one label (RFC 6125 §6.4.3). IP addresses are compared by value.
     """
     certified = {_canonical(name) for name in certified}
     for name in wanted:
@@ -33,8 +33,8 @@ def is_for(certified: Iterable[str], wanted: Sequence[str]) -> bool:
 
 
 def names_of(certificate: Certificate) -> list[str]:
-    """Return the names that it is for; the subject's if it has no others (RFC 6125 §6.4.4)."""
-    from cryptography import x509  # takes a tenth of a second, which only those who have a certificate need
+    """Return a certificate's DNS names, or the subject's common names if it has none (RFC 6125 §6.4.4)."""
+    from cryptography import x509  # imported late: it takes 0.1 s, and is needed only with a certificate
 
     try:
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
@@ -46,9 +46,9 @@ def names_of(certificate: Certificate) -> list[str]:
 
 
 def name_for_people(certified: Iterable[str], hostname: str) -> str:
-    """Return the server name that people type into their mail programs.
+    """Return the server name that users should enter in their mail programs.
 
-    That is one for all nodes, `mail.example.org`, if it is among the names of a certificate; else that of this node.
+    That is a certified name shared by all nodes, such as `mail.example.org`, if there is one; otherwise `hostname`.
     """
     names = [name.lower() for name in certified]
     return next((name for word in _FOR_PEOPLE for name in names if name.startswith(f"{word}.")), hostname)
@@ -66,17 +66,17 @@ def _is_address(name: str) -> bool:
 
 
 def public_key(certificate: bytes) -> bytes:
-    """Return the SubjectPublicKeyInfo of a certificate in DER, byte for byte: hashes of it are published.
+    """Return the exact SubjectPublicKeyInfo bytes of a DER certificate, as TLSA records hash them.
 
     Raises:
-        ValueError: it is no certificate.
+        ValueError: the input is not a certificate.
     """
     start, end = next(_elements(certificate, 0, len(certificate)), (0, 0))  # Certificate
     start, end = next(_elements(certificate, start, end), (0, 0))  # TBSCertificate
     fields = list(_elements(certificate, start, end))
     position = _FIELDS_BEFORE_KEY + (certificate[start : start + 1] == _VERSION)
     if len(fields) <= position:
-        raise ValueError("no certificate: it has no key")
+        raise ValueError("not a certificate: it has no key")
     return certificate[fields[position - 1][1] : fields[position][1]]
 
 
@@ -85,7 +85,7 @@ def _elements(data: bytes, start: int, end: int) -> Iterator[tuple[int, int]]:
     while start < end:
         length = data[start + 1 : start + 2]
         if not length:
-            raise ValueError("no certificate: it ends too early")
+            raise ValueError("not a certificate: it is truncated")
         at = start + 2
         size = length[0]
         if size & 0x80:
@@ -93,6 +93,6 @@ def _elements(data: bytes, start: int, end: int) -> Iterator[tuple[int, int]]:
             size = int.from_bytes(data[at : at + count], "big")
             at += count
         if at + size > end:
-            raise ValueError("no certificate: it ends too early")
+            raise ValueError("not a certificate: it is truncated")
         yield at, at + size
         start = at + size

@@ -1,8 +1,7 @@
-"""The certificates that a node shows its clients: read from the files of `[tls]`, tried, and refused with a word on
-what to do.
+"""Loads and validates the node's server certificates from the files in `[tls]`.
 
-The node reads them once and hands them to its workers as they are, so that all show the same, and none reads a
-certificate while its key is still being replaced.
+The node reads them once and passes the bytes to its workers. So all workers present the same certificates, and none
+reads a certificate while its key is being replaced.
 """
 
 from __future__ import annotations
@@ -27,48 +26,48 @@ NAMES_SHOWN_MAX: Final = 3
 
 
 class Shown(msgspec.Struct, frozen=True, array_like=True):
-    """One certificate with its key, and what it says."""
+    """One server certificate with its private key and its parsed fields."""
 
     pem: bytes
-    """The key, the certificate, and those that vouch for it."""
+    """The private key, the certificate and its chain."""
     fingerprint: str
-    """SHA-256 of the certificate, as `openssl x509 -fingerprint -sha256` has it, without colons."""
+    """The certificate's SHA-256, as `openssl x509 -fingerprint -sha256` prints it, without colons."""
     names: tuple[str, ...]
     kind: str
-    """Of its key: RSA, EC, …: a client takes the kind that it knows."""
+    """The key type, such as RSA. A client gets a certificate of a type that it supports."""
     since: int
     until: int
-    """POSIX time."""
+    """The end of validity, in POSIX time like `since`."""
     key_hash: str
-    """SHA-256 of its public key, as a TLSA record `3 1 1` has it."""
+    """The SHA-256 of the public key, as in a TLSA record `3 1 1`."""
 
     @property
     def name(self) -> str:
-        """What to call it: the first of its names."""
+        """A display name: the first certified name, or else the start of the fingerprint."""
         return self.names[0] if self.names else self.fingerprint[:16]
 
     def __repr__(self) -> str:
-        """No log shows a private key."""
+        """Omit the private key, so that it cannot end up in a log."""
         return f"Shown({', '.join(self.names)}, {self.fingerprint})"
 
 
 class Certificates(msgspec.Struct, frozen=True, array_like=True):
-    """All that a server needs to speak TLS."""
+    """A server's complete TLS configuration: its certificates and the minimum protocol version."""
 
     shown: tuple[Shown, ...]
-    """The first is for clients that name no host, or one that we do not know."""
+    """The first is the default, for clients that send no SNI name or an unknown one."""
     min_version: str = "1.2"
 
 
 class _Unusable(ValueError):
-    """The text says why, and what to do."""
+    """A certificate or key cannot be used. The message says why, and what to do."""
 
 
 def read_certificates(settings: TlsSettings, known: Certificates | None = None) -> Certificates | None:
-    """Return the certificates of `[tls]`; None if there are none. Those that are `known` were tried before.
+    """Load the certificates of `[tls]`; return None if there are none. Those in `known` are not validated again.
 
     Raises:
-        ConfigError: with a line for each that cannot be used.
+        ConfigError: with one line for each unusable certificate.
     """
     if not settings.cert_file:
         return None
@@ -86,7 +85,7 @@ def read_certificates(settings: TlsSettings, known: Certificates | None = None) 
 
 
 def doubts(certificates: Certificates | None, now: float) -> Iterator[str]:
-    """Yield what is wrong with certificates that can be used all the same."""
+    """Yield a warning for each certificate that has expired or is not valid yet."""
     for shown in certificates.shown if certificates is not None else ():
         names = ", ".join(shown.names[:NAMES_SHOWN_MAX]) or "no name"
         if shown.until <= now:
@@ -103,14 +102,14 @@ def _read_pair(pair: CertificateSettings, known: Sequence[Shown]) -> Shown:
     chain = _read(pair.cert_file)
     if b"-----BEGIN CERTIFICATE-----" not in chain:
         what = "is in DER" if chain.startswith(b"\x30") else "holds no certificate"
-        raise _Unusable(f"{pair.cert_file} {what}; the certificate with its chain is wanted, in PEM")
+        raise _Unusable(f"{pair.cert_file} {what}; expected the certificate with its chain, in PEM")
     key = _read(pair.key_file) if pair.key_file else b""
     if b"PRIVATE KEY-----" not in (key or chain):
         missing = f"{pair.key_file} holds no private key in PEM" if key else f"{pair.cert_file} holds no private key"
         raise _Unusable(missing + ("" if key else "; name its file as key_file"))
     if b"ENCRYPTED" in (key or chain):
         raise _Unusable(
-            f"{pair.key_file or pair.cert_file}: the key has a password, which nobody is there to type; write it "
+            f"{pair.key_file or pair.cert_file}: the key has a password, which the node cannot ask for; write it "
             "without: `openssl pkey -in FILE -out NEW`"
         )
     pem = key + b"\n" + chain if key else chain
@@ -136,10 +135,10 @@ def _read(path: str) -> bytes:
 
 
 def load_pem(context: ssl.SSLContext, pem: bytes) -> None:
-    """Have `context` show the certificate in `pem`, which has its key too; `ssl` itself reads nothing but files.
+    """Load the certificate and key in `pem` into `context`. The `ssl` module itself can only load files.
 
     Raises:
-        ssl.SSLError: it cannot be used.
+        ssl.SSLError: the certificate or key is unusable.
     """
     with _file_of(pem) as path:
         context.load_cert_chain(path, password="")  # without one OpenSSL would ask at the terminal
@@ -147,7 +146,7 @@ def load_pem(context: ssl.SSLContext, pem: bytes) -> None:
 
 @contextlib.contextmanager
 def _file_of(data: bytes) -> Iterator[str]:
-    """Yield the name of a file with `data`, which is in memory only where the system can do that."""
+    """Yield the path of a temporary file that holds `data`; it stays in memory if the system supports that."""
     if hasattr(os, "memfd_create") and os.path.isdir("/proc/self/fd"):
         with open(os.memfd_create("smtpraft-tls"), "wb", buffering=0) as file:
             file.write(data)
@@ -169,8 +168,8 @@ def _advice(pair: CertificateSettings, error: ssl.SSLError) -> str:
             )
         case "EE_KEY_TOO_SMALL" | "CA_KEY_TOO_SMALL" | "CA_MD_TOO_WEAK":
             return f"{both}: too weak for today's clients ({error.reason}); make a new one"
-    if not error.reason:  # no more is said of what is no PEM inside
-        return f"{both}: a key or certificate is damaged; copy the files anew"
+    if not error.reason:  # OpenSSL gives no reason for invalid PEM content
+        return f"{both}: a key or certificate is damaged; copy the files again"
     return f"{both} cannot be used: {reason_of(error)}"
 
 

@@ -1,14 +1,14 @@
-"""TLS between a socket and a session: the protocol of the socket's transport, and the session's transport.
+"""A TLS layer between a socket and a session. It is the socket transport's protocol, and the session's transport.
 
-    session ── write ──▶ SSLObject ──▶ records ──▶ the descriptor at once, what it does not take to the transport
+    session ── write ──▶ SSLObject ──▶ records ──▶ the descriptor directly; any remainder to the transport
             ◀── text ─── SSLObject ◀── records ◀── the transport
 
-`loop.start_tls` is not used: uvloop's transport for TLS cannot close one direction, bytes that come before its task
-runs are lost, and neither loop lets its user hand a record to the kernel himself.
+`loop.start_tls` is not used: uvloop's TLS transport cannot half-close, bytes that arrive before its task runs are lost,
+and neither loop lets the caller write a sealed record to the kernel directly.
 
-Every step of a handshake runs on a thread: the other end decides by its segments, its version and its key shares which
-step is the one that signs. The socket is not read from during a step, while the session has paused, or while the layer
-waits for a turn; what was received by then stays in here, 64 KiB at most.
+Every handshake step runs on a thread, because the peer's segments, version and key shares decide which step computes
+the signature. The socket is not read during a step, while the session has paused reading, or while the layer waits for
+its share of loop time; data received by then is buffered here, 64 KiB at most.
 """
 
 from __future__ import annotations
@@ -23,29 +23,31 @@ from typing import Any, Final
 from smtpraft.cluster.network import sockets
 from smtpraft.cluster.network.turns import LoopBudget
 
-RECORD_BYTES_MAX: Final = 16_384  # RFC 8446 §5.1: of text in one record
+RECORD_BYTES_MAX: Final = 16_384  # RFC 8446 §5.1: the plaintext of one record
 RECEIVED_BYTES_MAX: Final = 64 * 1024
-SLICE_BYTES: Final = 8 * 1024  # given to OpenSSL at a time: as many bytes of key updates take it some milliseconds
+SLICE_BYTES: Final = 8 * 1024  # passed to OpenSSL at a time: this many bytes of key updates cost some milliseconds
 
 OLD_CIPHERS: Final = "DEFAULT:!kDHE:!kDHEPSK:!aDSS:@SECLEVEL=0"
-"""For protocols before TLS 1.2, whose signatures OpenSSL refuses otherwise. Not the groups that old programs have for
-DHE: without it they take RSA."""
+"""The ciphers for versions before TLS 1.2, whose signatures OpenSSL otherwise refuses.
+
+DHE is excluded because old programs have unsuitable groups; they use RSA instead.
+"""
 
 Agreed = Callable[[Exception | None], None]
 
 
 def shared_buffer() -> memoryview:
-    """Return what layers of one loop receive records into, one after the other."""
+    """Return a receive buffer that all TLS layers of one event loop can share."""
     return memoryview(bytearray(RECEIVED_BYTES_MAX))
 
 
 def reason_of(error: Exception) -> str:
-    """Return OpenSSL's word for what went wrong: `wrong version number` is somebody who does not speak TLS here."""
+    """Return OpenSSL's reason for an error in lower case. `wrong version number` means the peer does not speak TLS."""
     return (getattr(error, "reason", None) or str(error)).replace("_", " ").lower()
 
 
 class TlsLayer(asyncio.Transport, asyncio.BufferedProtocol):
-    """One end of one TLS connection. `begin` first; then the session writes and reads as before."""
+    """One end of a TLS connection. After `begin`, the session uses it like a plain transport."""
 
     def __init__(
         self,
@@ -55,7 +57,7 @@ class TlsLayer(asyncio.Transport, asyncio.BufferedProtocol):
         buffer: memoryview,
         turns: LoopBudget | None = None,
     ) -> None:
-        """Decryption is charged to `turns`; None: it is not limited."""
+        """Decryption time is charged to `turns`; with None it is unlimited."""
         super().__init__()
         self._turns = turns or LoopBudget()
         self._loop = loop
@@ -72,36 +74,36 @@ class TlsLayer(asyncio.Transport, asyncio.BufferedProtocol):
         self._unread = b""
         """Records that were received and that OpenSSL has not been given yet."""
         self._early: list[bytes] = []
-        """What the session wrote before the end of the handshake."""
+        """Plaintext that the session wrote before the handshake finished."""
         self._has_heard = False
         self._is_working = False
         self._is_secure = False
         self._is_paused = False
         self._waits_for_turn = False
         self._has_ended = False
-        """True if this end has said that nothing follows."""
+        """True once this end has shut down its sending direction."""
 
     # --- The handshake
 
     def begin(self, transport: asyncio.Transport, threads: Executor, agreed: Agreed) -> None:
-        """Take the connection over from its protocol, and agree on keys with the other end.
+        """Take `transport` over from its current protocol, and start the handshake.
 
-        The arithmetic takes milliseconds: in `threads`, which have the interpreter's lock only for moments of it.
-        `agreed` is called with None, or with the reason for failure: ssl.SSLError, ConnectionError.
+        The cryptography takes milliseconds, so it runs in `threads`, mostly without the GIL. `agreed` is called with
+        None on success, or with the error: ssl.SSLError or ConnectionError.
         """
         self._transport = transport
         self._fd = sockets.descriptor(transport)
         self._threads = threads
         self._agreed = agreed
         if transport.get_protocol() is not self:
-            transport.pause_reading()  # or a loop would go on with the way of reading that it chose for the other
+            transport.pause_reading()  # otherwise the loop keeps the read method that it chose for the old protocol
             transport.set_protocol(self)
             transport.resume_reading()
         if not self.connection.server_side:
             self._work()
 
     def _work(self) -> None:
-        """Start the next step on a thread."""
+        """Start the next handshake step on a thread."""
         self._is_working = True
         self._transport.pause_reading()
         try:
@@ -121,14 +123,14 @@ class TlsLayer(asyncio.Transport, asyncio.BufferedProtocol):
             self._loop.call_soon_threadsafe(self._stepped, error)
 
     def _stepped(self, error: Exception | None) -> None:
-        """Go on after a step of the handshake."""
+        """Process the result of a handshake step, on the loop."""
         self._is_working = False
         if self._agreed is None:
-            return  # the other end left
-        self._flush()  # also an alert: the other end's log should say why we left
+            return  # the connection has ended
+        self._flush()  # alerts too, so that the peer can log why we closed
         if error is None:
             self._is_secure = True
-            self._unread = self._incoming.read() + self._unread  # what came with the end of the handshake
+            self._unread = self._incoming.read() + self._unread  # data that arrived with the end of the handshake
             early, self._early = self._early, []
             self._say_agreed(None)
             if early:
@@ -149,24 +151,24 @@ class TlsLayer(asyncio.Transport, asyncio.BufferedProtocol):
 
     @property
     def version(self) -> str:
-        """What was agreed on: TLSv1.3."""
+        """The negotiated protocol version, such as TLSv1.3."""
         return self.connection.version() or "TLS"
 
     @property
     def cipher(self) -> str:
-        """What was agreed on: TLS_AES_256_GCM_SHA384."""
+        """The negotiated cipher suite, such as TLS_AES_256_GCM_SHA384."""
         found = self.connection.cipher()
         return found[0] if found is not None else ""
 
     @property
     def has_heard(self) -> bool:
-        """True if the other end has sent anything."""
+        """True if the peer has sent any data."""
         return self._has_heard
 
     # --- The session's transport
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
-        """Send `data`; the session is told to pause when the kernel does not take all."""
+        """Encrypt and send `data`. If the kernel's buffer fills up, the session's `pause_writing` is called."""
         if not self._is_secure:
             self._early.append(bytes(data))
             return
@@ -174,7 +176,7 @@ class TlsLayer(asyncio.Transport, asyncio.BufferedProtocol):
         self._flush()
 
     def writelines(self, list_of_data: Iterable[bytes | bytearray | memoryview]) -> None:
-        """Send all of it."""
+        """Encrypt and send the concatenation of the buffers."""
         self.write(b"".join(list_of_data))
 
     def _encrypt(self, data: bytes | bytearray | memoryview) -> None:
@@ -187,7 +189,7 @@ class TlsLayer(asyncio.Transport, asyncio.BufferedProtocol):
             while left:
                 left = left[connection.write(left) :]
         except ssl.SSLError:
-            self._transport.abort()  # we have said goodbye, or the other end something that cannot be read
+            self._transport.abort()  # we have sent close_notify, or the peer has sent an invalid record
 
     def _flush(self) -> None:
         if self._outgoing.pending:
@@ -195,13 +197,13 @@ class TlsLayer(asyncio.Transport, asyncio.BufferedProtocol):
 
     def _say_goodbye(self) -> None:
         if self._is_secure and not self._has_ended and not self._transport.is_closing():
-            with contextlib.suppress(ssl.SSLError):  # the other end has not answered yet, and need not
+            with contextlib.suppress(ssl.SSLError):  # we do not wait for the peer's close_notify
                 self.connection.unwrap()
             self._flush()
         self._has_ended = True
 
     def write_eof(self) -> None:
-        """Say that nothing follows, and go on to read, so that what was written arrives."""
+        """Send close_notify and half-close. Reading continues, so that no reset discards what was written."""
         if self._is_secure:
             self._say_goodbye()
             self._transport.write_eof()
@@ -209,25 +211,25 @@ class TlsLayer(asyncio.Transport, asyncio.BufferedProtocol):
             self.close()
 
     def can_write_eof(self) -> bool:
-        """Return True: one direction can be closed."""
+        """Return True: half-closing is supported."""
         return True
 
     def close(self) -> None:
-        """Say that nothing follows, and close when all has left; in a handshake at once, for nothing can be said."""
+        """Send close_notify and close once the buffer is flushed. During the handshake, just close."""
         self._agreed = None
         self._say_goodbye()
         self._transport.close()
 
     def abort(self) -> None:
-        """Close at once."""
+        """Close the connection at once, discarding buffered data."""
         self._transport.abort()
 
     def is_closing(self) -> bool:
-        """Return whether the connection is closed, or about to be."""
+        """True if the connection is closed or closing."""
         return self._transport.is_closing()
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
-        """As asyncio's TLS transport. `ssl_object` also tells `sockets` not to write past this layer."""
+        """Answer as asyncio's TLS transport does. `ssl_object` also keeps `sockets` from bypassing us."""
         if name == "ssl_object":
             return self.connection
         if name == "sslcontext" and self._is_secure:
@@ -237,23 +239,23 @@ class TlsLayer(asyncio.Transport, asyncio.BufferedProtocol):
         return self._transport.get_extra_info(name, default)
 
     def get_write_buffer_size(self) -> int:
-        """Return how many bytes the kernel has not taken yet."""
+        """Return the number of bytes not yet passed to the kernel."""
         return self._transport.get_write_buffer_size()
 
     def pause_reading(self) -> None:
-        """Pass nothing to the session until `resume_reading`."""
+        """Stop passing data to the session until `resume_reading`."""
         if not self._is_paused:
             self._is_paused = True
             self._transport.pause_reading()
 
     def resume_reading(self) -> None:
-        """Pass text to the session again, beginning in the next pass of the loop."""
+        """Resume passing data to the session, from the next loop iteration."""
         if self._is_paused:
             self._is_paused = False
             self._loop.call_soon(self._read_on)
 
     def _read_on(self) -> None:
-        """Pass on what is buffered here, for which no event will come; then read from the socket again."""
+        """Process the buffered data, for which no event will come; then resume reading from the socket."""
         if self._is_secure and self._listens():
             unread, self._unread = self._unread, b""
             if self._incoming.pending or self.connection.pending():
@@ -272,11 +274,11 @@ class TlsLayer(asyncio.Transport, asyncio.BufferedProtocol):
     # --- The protocol of the socket's transport
 
     def get_buffer(self, sizehint: int) -> memoryview:
-        """Return where records are received."""
+        """Return the buffer that receives records from the socket."""
         return self._buffer
 
     def buffer_updated(self, nbytes: int) -> None:
-        """Records came, or parts of them."""
+        """Process `nbytes` newly received bytes of records."""
         if self._unread or self._is_working:
             self._unread += self._buffer[:nbytes]
         elif self._is_secure:
@@ -290,7 +292,7 @@ class TlsLayer(asyncio.Transport, asyncio.BufferedProtocol):
         self._work()
 
     def _take_records(self, data: memoryview) -> None:
-        """Decrypt `data` in slices, until the session pauses or the pass has no time left; keep the rest.
+        """Decrypt `data` in slices until the session pauses or this loop iteration's budget is spent; keep the rest.
 
         Slices also keep the MemoryBIO small, which never shrinks.
         """
@@ -331,32 +333,32 @@ class TlsLayer(asyncio.Transport, asyncio.BufferedProtocol):
                     turns.end()
                     session.data_received(text)
                 if not incoming.pending and not connection.pending():
-                    break  # an error less for nearly all that comes
+                    break  # usually saves raising SSLWantReadError
         except ssl.SSLWantReadError:
             turns.end()  # records without text cost time, too
         except ssl.SSLError:
             turns.end()
             self._flush()  # an alert
             self._transport.abort()
-        self._flush()  # answers to what the protocol itself asks, as new keys
+        self._flush()  # replies of the TLS protocol itself, such as key updates
         if is_over and not self._session.eof_received():
             self._transport.close()
 
     def eof_received(self) -> bool:
-        """The other end sends nothing more. Return whether the session still has something to say."""
+        """Handle the peer's end of stream. Return True if the session keeps the connection open for writing."""
         if self._is_secure:
             return bool(self._session.eof_received())
         return False  # `connection_lost` follows
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """The connection is over."""
+        """Fail an unfinished handshake, and notify the session."""
         self._say_agreed(ConnectionResetError("connection lost"))
         self._session.connection_lost(exc)
 
     def pause_writing(self) -> None:
-        """The kernel is full."""
+        """Notify the session that the write buffer is full."""
         self._session.pause_writing()
 
     def resume_writing(self) -> None:
-        """It has room again."""
+        """Notify the session that the write buffer has drained."""
         self._session.resume_writing()

@@ -1,8 +1,8 @@
-"""TLS with clients: which certificate each is shown, and the handshake.
+"""The server side of TLS: certificate selection and the handshake.
 
-A client names the host that it wants (SNI). It is shown a certificate for that name: one with an EC key or one with an
-RSA key, whichever it can check. A client that names no host, or an unknown one, gets the first: other mail servers
-send what they like, and an alert would cost their mail.
+A client gets a certificate for the host name that it sends (SNI), with an EC or RSA key as it supports. A client that
+sends no name or an unknown one gets the first certificate: mail servers send arbitrary names, and an alert would lose
+their mail.
 """
 
 from __future__ import annotations
@@ -31,25 +31,25 @@ VERSIONS: Final = {
 OLD: Final = ("1.0", "1.1")
 
 Agreed = Callable[["ServerLayer", Exception | None], None]
-_Choice = tuple[tuple[Shown, ...], str]  # what a context is made of: certificates, lowest version
+_Choice = tuple[tuple[Shown, ...], str]  # the key of a cached context: certificates, minimum version
 
 
 class TlsServer:
-    """One for all listeners of a process."""
+    """The TLS contexts and handshake threads that all listeners of a process share."""
 
     def __init__(self, certificates: Certificates) -> None:
-        """Make ready for clients.
+        """Set up the default context.
 
         Raises:
             ssl.SSLError: a certificate cannot be used.
         """
-        self._threads = ThreadPoolExecutor(HANDSHAKE_THREADS, thread_name_prefix="smtp-tls")  # begun when needed
+        self._threads = ThreadPoolExecutor(HANDSHAKE_THREADS, thread_name_prefix="smtp-tls")  # started on demand
         self._buffer = shared_buffer()
         self._contexts: dict[_Choice, ssl.SSLContext] = {}
         self.use(certificates)
 
     def use(self, certificates: Certificates) -> None:
-        """Show these from now on. Takes time linear in their names.
+        """Present `certificates` from now on. Takes time linear in the number of their names.
 
         Loading a key takes milliseconds, so only the default context is made here. The others are made on a handshake
         thread when a client first asks for them; `read_certificates` has tried each one.
@@ -94,12 +94,12 @@ class TlsServer:
         return ServerLayer(session, self._context, self._buffer, self._threads, agreed, turns)
 
     def close(self) -> None:
-        """No handshake begins any more."""
+        """Shut the handshake threads down, so that no further handshake starts."""
         self._threads.shutdown(wait=False, cancel_futures=True)
 
 
 def _for_all(shown: Sequence[Shown], names: Sequence[str]) -> tuple[Shown, ...]:
-    """Return the certificates that are for each of `names`: one for each kind of key, the first."""
+    """Return the first certificate of each key type that is valid for all of `names`."""
     found: dict[str, Shown] = {}
     for each in shown:
         if all(is_for(each.names, [name]) for name in names):
@@ -119,14 +119,14 @@ def _make_context(shown: Sequence[Shown], min_version: str) -> ssl.SSLContext:
     if min_version in OLD:
         context.set_ciphers(OLD_CIPHERS)
     context.options |= ssl.OP_NO_RENEGOTIATION
-    context.num_tickets = 1  # a client that comes again needs no second
+    context.num_tickets = 1  # one is enough for resumption
     for each in shown:
         load_pem(context, each.pem)
     return context
 
 
 class ServerLayer(TlsLayer):
-    """TLS with one client. It is the protocol of a new connection, or takes over one that has begun without it."""
+    """The TLS layer of one client connection, for implicit TLS or STARTTLS."""
 
     def __init__(
         self,
@@ -144,12 +144,12 @@ class ServerLayer(TlsLayer):
         self._timer: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """The client speaks TLS from the first byte. What the session says now follows the handshake."""
+        """Start implicit TLS. The session's greeting is held back until the handshake has finished."""
         self.take_over(cast(asyncio.Transport, transport))
         self._session.connection_made(self)
 
     def take_over(self, transport: asyncio.Transport) -> None:
-        """The client's next byte is the first of a handshake."""
+        """Start the handshake on `transport`, and its timeout. The client's next byte must begin the handshake."""
         self._timer = self._loop.call_later(HANDSHAKE_S, self._too_late)
         self.begin(transport, self._threads, self._handshake_ended)
 

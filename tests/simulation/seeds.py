@@ -1,4 +1,4 @@
-"""Seeds that once showed something: each is lived again for ever after, with what it showed."""
+"""Regression seeds: runs that once exposed a bug, each with a note on that bug."""
 
 from __future__ import annotations
 
@@ -118,4 +118,4 @@ PINNED: Final[tuple[tuple[Order, str], ...]] = (
     (Order(348), "a retry that was ready lay there for ever after the queue's time had stepped back"),
     (Order(1791), "a bug of the simulator: it did not expect four survivors to split the vote"),
 )
-"""(what to live, what it showed once)."""
+"""Pairs of a run's parameters and the bug that it exposed."""

@@ -1,4 +1,4 @@
-"""Mail in the simulator takes the ways that it takes on a real node: the compiled front, the rules, and parts."""
+"""Simulated mail takes the same paths as on a real node: the compiled fast path, the Python session, and chunks."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def history(order: Order) -> tuple[object, ...]:
 @pytest.mark.skipif(server.Front is None, reason="the lane is switched off, or not compiled")
 @pytest.mark.parametrize("faults", ["crash power", "isolate-leader transfer", "pause exile"])
 def test_a_seed_is_the_same_history_with_and_without_the_front(faults: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The front answers a letter at its commit, or gives it back to the rules when the leader changes."""
+    """The fast path replies at commit, or hands the message to the Python session when the leader changes."""
     order = Order(2, nodes=3, only=frozenset({"mail", *faults.split()}))
     statistics = []
     start = SmtpServer.start

@@ -1,4 +1,4 @@
-"""The judge sees what is wrong, and nothing else."""
+"""The invariant checker reports real violations, and nothing else."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def confirms(process: Process, index: int, term: int) -> None:
 
 
 def test_an_answer_of_an_earlier_term_is_true_if_it_was_then(tmp_path: Path) -> None:
-    """Behind a slow disk it leaves with what has replaced its entries since, as if the network had kept it."""
+    """Behind a slow disk the reply leaves after its entries were replaced, as if the network had delayed it."""
     world = World(Plan.draw(1, nodes=3, only=frozenset()), str(tmp_path))
     host = world.hosts[NodeId("n1")]
     host.start()

@@ -1,4 +1,4 @@
-"""The reason that a node gives for the loss of its leader, whatever the phase of its ticks and the order of frames."""
+"""A node reports the right reason for losing its leader, whatever the phase of its ticks and the order of frames."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def reason(host):
 
 
 def hold_back_requests_for_votes(world, monkeypatch, to):
-    """Keep requests for votes from `to`; return a function that lets them arrive."""
+    """Withhold vote requests from `to`; return a function that delivers them."""
     held, send = [], world.network.send
 
     def holding(sender, recipient, frame):
@@ -92,7 +92,7 @@ def test_the_first_frame_of_a_successor_does_not_hide_the_silence_of_the_leader_
 def test_a_killed_leader_is_called_gone(calm):
     world, leader, followers = calm()
     leader.paused_until = world.timeline.now + 30 * MS
-    run(world, 15 * MS)  # What it has sent arrives before its resets do.
+    run(world, 15 * MS)  # Its last frames arrive before its connection resets.
     leader.crash("crash", power=False, back_us=2 * S)
     for host in followers:
         host.run(host.process, host.process.wires.look)

@@ -1,4 +1,4 @@
-"""The simulator sees what it should see: bugs that are planted into the real code, one at a time."""
+"""The simulator catches bugs that are planted into the real code, one at a time."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""The compiled round beside the driver's own turn: one seed is one history, whichever of them carries it out.
+"""A seed has the same history with the compiled Ready handler as with the driver's Python one.
 
-All that a node stores, sends and applies draws from the seed's random numbers, so what differs shows soon.
+Everything that a node stores, sends and applies consumes random numbers, so any difference shows quickly.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ pytestmark = pytest.mark.skipif(
 
 
 def facts(day: Day) -> tuple[object, ...]:
-    """`digest` is of every node's term, commit index and last index after each turn, with the time of it."""
+    """Return a run's comparable facts. `digest` covers each node's term and indexes after every turn."""
     return day.digest, day.events, day.commits, day.acknowledged, day.reads, day.rule, day.text
 
 
@@ -48,7 +48,7 @@ def facts_without_the_round(plan: Plan) -> tuple[object, ...]:
 def test_a_seed_is_the_same_history_with_and_without_the_round(
     is_direct: bool, first: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Whether the round has the driver store and send, or does both by itself."""
+    """Holds whether the compiled handler stores and sends through the driver, or by itself."""
     made: list[rounds.Round] = []
 
     def counted(host, node, *hooks) -> rounds.Round:
@@ -59,7 +59,7 @@ def test_a_seed_is_the_same_history_with_and_without_the_round(
 
     monkeypatch.setattr(process, "DirectRound", counted)
     for seed in range(first, first + SEEDS):
-        plan = replace(Plan.draw(seed, seconds=SECONDS), piece_bytes=WRITE_BYTES_MAX)  # What is longer it declines.
+        plan = replace(Plan.draw(seed, seconds=SECONDS), piece_bytes=WRITE_BYTES_MAX)  # It declines longer writes.
         day = live(plan)
         assert facts(day) == facts_without_the_round(plan), f"seed {seed}"
         assert not day.failed, f"seed {seed}: {day.text}"

@@ -1,4 +1,4 @@
-"""Bad days from fixed seeds, and from those that once failed; and that a seed is a history."""
+"""Simulation runs from fixed seeds and regression seeds hold all invariants, and a seed determines its history."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ for seed in (2, 3, 5, 8):
 
 
 def sound(order: Order) -> Day:
-    """Live a day on which no promise is broken."""
+    """Execute a run and assert that it violates no invariant."""
     _, day = live_order(order)
     assert not day.failed, "\n".join([f"{day.rule}: {day.text}", *day.trace, f"again: {order.replay()}"])
     return day
@@ -87,7 +87,7 @@ def digests(*, pure: bool, hash_seed: str, python: str = sys.executable) -> str:
 
 
 def test_a_seed_is_a_history_on_both_halves_and_under_any_hash_seed() -> None:
-    """Else a failure could not be looked at again."""
+    """Otherwise a failure could not be reproduced."""
     first = digests(pure=True, hash_seed="1")
     assert len(first.splitlines()) == 4
     assert digests(pure=True, hash_seed="2") == first
@@ -111,9 +111,9 @@ def test_every_kind_of_fault_is_drawn_and_happens() -> None:
 
 
 def test_a_quiet_day_answers_everybody() -> None:
-    """Without faults nothing is refused, nothing is unknown, and a leader lasts until it is asked to hand over.
+    """Without faults no write is refused or unknown, and a leader stays until it is asked to transfer.
 
-    On this day the first leader is there before the first client gives up.
+    With this seed the first leader is elected before the first client times out.
     """
     day = sound(Order(3, nodes=3, seconds=20, only=frozenset()))
     assert day.elections == 1 + day.hand_overs
@@ -121,7 +121,7 @@ def test_a_quiet_day_answers_everybody() -> None:
 
 
 def test_on_a_day_without_faults_every_letter_is_taken_and_comes_once() -> None:
-    """Clients hang up as ever, and destinations refuse: only nodes and their network are well."""
+    """Clients still disconnect and destinations still refuse: only the nodes and their network are fault-free."""
     day = sound(Order(4, nodes=3, seconds=50, only=frozenset({"mail"})))
     assert day.letters > 50
     has_lane = lane.ENABLED and find_spec("smtpraft.cluster.replication._fastready") is not None

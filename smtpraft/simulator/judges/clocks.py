@@ -37,4 +37,4 @@ class Clocks:
         The node itself may learn much later, or never, that its session has ended.
         """
         if session in self.ended_sessions and left_s > 0:
-            raise Violation("Q3", f"{node} is down for the others, and may work for {left_s:.3f} s more")
+            raise Violation("Q3", f"{node} is declared down, but its lease is valid for {left_s:.3f} s more")

@@ -35,7 +35,9 @@ class HangingLeader:
             return
         self._ticks += 1
         if self._ticks > 2 * node.options.core_config.election_ticks + 2:
-            raise Violation("L8", f"{node.id} leads on, and its disk has hung for {node.writer.write_age_s():.3f} s")
+            raise Violation(
+                "L8", f"{node.id} still leads although its disk has hung for {node.writer.write_age_s():.3f} s"
+            )
 
     def _knows_better(self, timeout_s: float) -> bool:
         node, beats = self._node, self._node.heartbeats

@@ -80,7 +80,7 @@ class Invariants:
             index = first + offset
             fact = (mark.crc, before)
             if known.setdefault((index, mark.term), fact) != fact:
-                raise Violation("R3", f"{process.id} has another entry {index} of term {mark.term}, or before it")
+                raise Violation("R3", f"{process.id} has a different entry {index} of term {mark.term}, or prefix")
             if mark.term < before:
                 raise Violation("R3", f"{process.id} stores term {mark.term} after {before} at {index}")
             log[index] = mark
@@ -99,7 +99,7 @@ class Invariants:
             return
         for other in range(max(core.applied_index, process.host.mirror.log_base) + 1, index):
             if (other, log[other].term) in self._changes:
-                raise Violation("R15", f"{process.id} begins change {index}, and has not applied change {other}")
+                raise Violation("R15", f"{process.id} begins change {index} before it has applied change {other}")
 
     def _campaigns(self, process: Process) -> None:
         """Check that a node may campaign.
@@ -114,14 +114,14 @@ class Invariants:
         if core.role is Role.CANDIDATE or core.role is Role.PRE_CANDIDATE:
             for index in range(core.applied_index + 1, min(core.commit_index, self.commit_index) + 1):
                 if (index, self.committed[index].term) in self._changes:
-                    raise Violation("R15", f"{process.id} campaigns, and has not applied the committed change {index}")
+                    raise Violation("R15", f"{process.id} campaigns before it has applied the committed change {index}")
 
     def _truncated(self, process: Process, batch: LogWrite) -> None:
         mirror, first = process.host.mirror, batch.first
         if first <= process.seen_commit:
-            raise Violation("R13", f"{process.id} replaces {first}, committed there is {process.seen_commit}")
+            raise Violation("R13", f"{process.id} replaces {first}, but its commit index is {process.seen_commit}")
         if mirror.log[first] == batch.entries[0]:
-            raise Violation("R13", f"{process.id} cuts its log at {first}, where nothing contradicts it")
+            raise Violation("R13", f"{process.id} truncates its log at {first} without a conflict")
         if process.led_term == process.core.term and process.core.role is Role.LEADER:
             raise Violation("R2", f"{process.id} leads term {process.led_term} and replaces its entry {first}")
 
@@ -157,7 +157,7 @@ class Invariants:
         """Check R9 after the commit: the entry is still durable on a majority, even if one node has dropped it."""
         mark = self.committed[index]
         if self._lacking(index, mark, self._committed_by[index]):
-            raise Violation("R9", f"entry {index} was committed and is on no majority's disks any more: {why}")
+            raise Violation("R9", f"entry {index} was committed but is no longer durable on a majority: {why}")
 
     def _lacking(self, index: int, mark: Mark, membership: Membership) -> str:
         """Return "" if the entry is durable on a majority of each voter set, otherwise a text with the shortfall."""
@@ -183,7 +183,7 @@ class Invariants:
         entries = dict(found)
         for index, mark in entries.items():
             if log.term(index) != mark.term:
-                raise Violation("D1", f"{host.id} reads entry {index} back as another than is on its disk")
+                raise Violation("D1", f"{host.id} reads an entry {index} that differs from the one on its disk")
         if log.prev_index > mirror.base:
             raise Violation("D1", f"{host.id}: its log begins after {log.prev_index}, not after {mirror.base}")
         # A compaction interrupted by a crash may bring back entries that are no longer needed.
@@ -221,13 +221,13 @@ class Invariants:
     def _damaged(self, host: Machine, hard_state: HardState, here: dict[int, Mark]) -> None:
         mirror = host.mirror
         if not host.damaged:
-            raise Violation("D5", f"{host.id} abstains, and nothing has damaged its disk")
+            raise Violation("D5", f"{host.id} abstains although its disk is undamaged")
         if hard_state.term < mirror.hard_state.term or (hard_state.term == mirror.hard_state.term and hard_state.vote):
             text = f"{hard_state.term}, {hard_state.vote!r}; synced was {mirror.hard_state}"
-            raise Violation("D5", f"{host.id} lost part of its log, and comes back in term {text}")
+            raise Violation("D5", f"{host.id} lost part of its log, and restarts in term {text}")
         for index, mark in here.items():
             if (index, mark.term) not in self._entries:
-                raise Violation("D5", f"{host.id} comes back with an entry {index} that nobody ever had")
+                raise Violation("D5", f"{host.id} restarts with an entry {index} that no node ever had")
         mirror.lost.update({index: mark for index, mark in mirror.durable.items() if here.get(index) != mark})
 
     def healed(self, host: Machine) -> None:
@@ -236,7 +236,7 @@ class Invariants:
         for index, mark in mirror.lost.items():
             committed = index <= self.commit_index and self.committed[index] == mark
             if committed and not mirror.has_durable(index, mark):
-                raise Violation("D5", f"{host.id} takes itself for whole, and lacks the committed entry {index}")
+                raise Violation("D5", f"{host.id} considers itself healed, but lacks the committed entry {index}")
         mirror.lost.clear()
 
     def compacted(self, host: Machine, to_index: int, mark: Mark) -> None:
@@ -245,7 +245,7 @@ class Invariants:
         if to_index <= mirror.base:
             return  # A crash had brought back entries that were already compacted.
         if to_index > self.commit_index or mark != self.committed[to_index]:
-            raise Violation("D8", f"{host.id} cuts its log at {to_index}, which is not committed")
+            raise Violation("D8", f"{host.id} compacts its log to {to_index}, which is not committed")
         for index in range(mirror.base + 1, to_index + 1):
             mirror.log.pop(index, None)
             mirror.durable.pop(index, None)
@@ -259,7 +259,7 @@ class Invariants:
         """Check R16: a snapshot covers only committed entries, and only replaces a log that has committed fewer."""
         mirror, index = process.host.mirror, meta.index
         if index <= process.seen_commit:
-            raise Violation("R16", f"{process.id} restores from {index}, committed there is {process.seen_commit}")
+            raise Violation("R16", f"{process.id} restores from {index}, but it has committed {process.seen_commit}")
         if index > self.commit_index or self.committed[index].term != meta.term:
             raise Violation("R16", f"{process.id} restores from {index} of term {meta.term}, which is not committed")
         mirror.log.clear()
@@ -293,10 +293,10 @@ class Invariants:
         kind = message.type
         mirror = process.host.mirror
         if process.host.write_failed:
-            raise Violation("D4", f"{process.id} says {kind.name} after a write or sync of its log failed")
+            raise Violation("D4", f"{process.id} sends {kind.name} after a write or sync of its log failed")
         if kind in PROMISES and message.term > mirror.hard_state.term:
             raise Violation(
-                "R7", f"{process.id} says {kind.name} of term {message.term}, durable is {mirror.hard_state.term}"
+                "R7", f"{process.id} sends {kind.name} of term {message.term}, durable is {mirror.hard_state.term}"
             )
         if message.reject:
             if kind is PRE_VOTE_RESP and message.term > mirror.hard_state.term:
@@ -305,7 +305,7 @@ class Invariants:
         if kind is APP_RESP:
             self._acknowledged(process, message)
         elif kind is APP and message.entries and process.log.term(message.entries.last) > message.term:
-            raise Violation("R3", f"{process.id} says APP of term {message.term} with entries of a later term")
+            raise Violation("R3", f"{process.id} sends APP of term {message.term} with entries of a later term")
         elif kind is VOTE_RESP:
             self.voted(process, message.to, message.term)
         elif kind is VOTE or kind is PRE_VOTE:
@@ -319,14 +319,14 @@ class Invariants:
         if message.term < mirror.hard_state.term and index <= mirror.reached.get(message.term, 0):
             return  # It was true in its term and was overwritten only later: the same as a delay in the network.
         if index > mirror.durable_last:
-            raise Violation("R8", f"{process.id} confirms {index}, durable is {mirror.durable_last}")
+            raise Violation("R8", f"{process.id} acknowledges {index}, but has synced {mirror.durable_last}")
         leader = self._hosts.get(message.to)
         if index > mirror.base and leader is not None:
             other = leader.process
             if other is not None and other.core.role is Role.LEADER and other.core.term == message.term:
                 theirs = leader.mirror.log.get(index)
                 if theirs is not None and theirs != mirror.durable[index]:
-                    raise Violation("R8", f"{process.id} confirms {index}, but has another entry than {message.to}")
+                    raise Violation("R8", f"{process.id} acknowledges {index}, but its entry differs from {message.to}")
 
     def voted(self, process: Process, candidate: NodeId, term: int) -> None:
         """Check R7 for a vote that is sent, or counted by its own node: it is durable and the only one in its term."""
@@ -352,7 +352,7 @@ class Invariants:
             return
         hears = before.leader != NO_NODE and before.silence_ticks < process.plan.election_ticks
         if changed and hears and message.context != TRANSFER and core.role is not Role.LEADER:
-            raise Violation("L6", f"{process.id} hears {before.leader}, and lets {message.sender} disturb it")
+            raise Violation("L6", f"{process.id} has the live leader {before.leader}, but yields to {message.sender}")
         granted = core.vote == message.sender and core.term == message.term and changed
         if granted and (message.log_term, message.index) < before.last:
             raise Violation("R12", f"{process.id} votes for {message.sender}, whose log is older than its own")
@@ -390,7 +390,7 @@ class Invariants:
         if stable > mirror.base and raftlog.snapshot is None:
             mark = mirror.durable.get(stable)
             if mark is None or mark.term != process.log.term(stable):
-                raise Violation("D1", f"{process.id} takes entry {stable} for stored: its disk has another, or none")
+                raise Violation("D1", f"{process.id} considers entry {stable} stored, but it is not on its disk")
 
     def _new_leader(self, process: Process, term: int) -> None:
         other = self._leaders.setdefault(term, process.id)
@@ -434,15 +434,15 @@ class Invariants:
         log = core.log
         old = process.seen_commit
         if commit < old:
-            raise Violation("R6", f"{process.id} takes back what it knew as committed: {old}, {commit}")
+            raise Violation("R6", f"{process.id} lowers its commit index from {old} to {commit}")
         if commit > log.last_index:
-            raise Violation("R11", f"{process.id} knows {commit} committed, its log ends at {log.last_index}")
+            raise Violation("R11", f"{process.id} has commit index {commit}, but its log ends at {log.last_index}")
         if leading and log.term(commit) != core.term:
             raise Violation("R10", f"{process.id} commits {commit} of term {log.term(commit)} in term {core.term}")
         mirror = process.host.mirror
         for index in range(max(old, mirror.base, log.prev_index) + 1, min(commit, self.commit_index) + 1):
             if log.term(index) != self.committed[index].term:
-                raise Violation("R5", f"{process.id} takes another entry {index} for committed")
+                raise Violation("R5", f"{process.id} considers a different entry {index} committed")
         for index in range(self.commit_index + 1, commit + 1):
             self._committed_first(process, index, leading=leading)
         process.seen_commit = commit
@@ -451,7 +451,7 @@ class Invariants:
         """Check R9: at the moment of commit, the entry is durable on a majority of each voter set that commits it."""
         mark = process.host.mirror.log.get(index)
         if mark is None:
-            raise Violation("R9", f"{process.id} commits {index}, which it has handed to no disk")
+            raise Violation("R9", f"{process.id} commits {index}, which it has not submitted to its disk")
         term, membership = process.core.term, process.core.raft.tracker.membership
         if not leading:
             term, membership = self._commits_for_leader(process, index, mark)
@@ -467,12 +467,12 @@ class Invariants:
         The leader must have reported the entry as synced, and the entry must not be a membership change.
         """
         if (index, mark.term) in self._changes:
-            raise Violation("R9", f"{process.id} commits the change of members {index} before its leader does")
+            raise Violation("R9", f"{process.id} commits the membership change {index} before its leader does")
         term = process.core.log.term(process.core.commit_index)
         for told_index, membership in self._told.get((term, process.id), ()):
             if told_index >= index:
                 return term, membership
-        raise Violation("R9", f"{process.id} knows {index} committed before any leader does")
+        raise Violation("R9", f"{process.id} considers {index} committed before any leader does")
 
     # The state machine.
 
@@ -488,7 +488,7 @@ class Invariants:
             if index > process.core.commit_index or index > self.commit_index:
                 raise Violation("R11", f"{process.id} applies {index}, which is not committed")
             if self.committed[index] != entry.mark or self._applied.setdefault(index, entry) != entry:
-                raise Violation("R5", f"{process.id} applies another entry {index} than is committed")
+                raise Violation("R5", f"{process.id} applies an entry {index} that differs from the committed one")
             if not host.mirror.has_durable(index, entry.mark):
                 raise Violation("D1", f"{process.id} applies {index}, which is not on its disk")
             host.applied = index
@@ -496,8 +496,8 @@ class Invariants:
     def answered_at(self, process: Process, index: int) -> None:
         """Check D1: an entry that is acknowledged to a client is committed, and durable on a majority."""
         if index > self.commit_index:
-            raise Violation("D1", f"{process.id} answers for entry {index}, which is not committed")
-        self._still_durable(index, f"{process.id} answers for it")
+            raise Violation("D1", f"{process.id} acknowledges entry {index}, which is not committed")
+        self._still_durable(index, f"{process.id} acknowledges it")
 
     @property
     def applied_index(self) -> int:
@@ -542,11 +542,11 @@ def _difference(
     durable, last, hard = states[0]
     if (hard_state.term, hard_state.vote) != (hard.term, hard.vote) and len(states) == 1:
         return (
-            f"{host.id} comes back in term {hard_state.term} with its vote for {hard_state.vote or NO_NODE!r}; "
+            f"{host.id} restarts in term {hard_state.term} with its vote for {hard_state.vote or NO_NODE!r}; "
             f"synced was {hard.term}, {hard.vote!r}"
         )
     wrong = sorted(index for index in durable.keys() | here.keys() if durable.get(index) != here.get(index))
     return (
-        f"{host.id} comes back with {log.first_index}..{log.last_index}, term {hard_state.term}; "
+        f"{host.id} restarts with {log.first_index}..{log.last_index}, term {hard_state.term}; "
         f"synced was up to {last}, term {hard.term}; {len(wrong)} differ, from {wrong[0] if wrong else '-'} on"
     )

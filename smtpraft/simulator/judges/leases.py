@@ -68,12 +68,12 @@ class Leases:
         if left_s and holder.expires_at > before:
             self._may_grant(leader, leader.id, silence_us + left_s * S, options.lease_ms * MS)
         if self._exceeds(silence_us, options.election_timeout_ms * MS) and leader.contact.read_lease_held():
-            raise Violation("S4", f"{leader.id} would read by its lease {silence_us // MS} ms after it was heard")
+            raise Violation("S4", f"{leader.id} has a read lease {silence_us // MS} ms after quorum contact")
 
     def _may_grant(self, leader: Driver, to: NodeId, age_us: float, limit_us: float) -> None:
         core = leader.core
         if self._exceeds(age_us, limit_us):
-            raise Violation("Q4", f"{leader.id} grants a lease to {to}, and no majority has heard it lately")
+            raise Violation("Q4", f"{leader.id} grants a lease to {to} without recent contact with a majority")
         if core.role is Role.LEADER and core.log.term(core.applied_index) != core.term:
             raise Violation("Q4", f"{leader.id} grants a lease to {to} before it has applied an entry of its term")
 

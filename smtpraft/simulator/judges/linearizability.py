@@ -168,7 +168,7 @@ class _Search(Generic[State, Call]):
     def _violation(self, best: Sequence[int], stuck: int) -> Counterexample[Call]:
         operations = self._operations
         end = operations[stuck].returned_at
-        assert end is not None, "only what returned can be stuck"
+        assert end is not None, "only a completed operation can be stuck"
         done = {*best, stuck}
         pending = [op for number, op in enumerate(operations) if number not in done and op.called_at <= end]
         linearized = tuple(operations[number] for number in best)

@@ -50,7 +50,7 @@ class Reference:
         if expected is None:
             return False
         if contents(machine) != expected:
-            raise Violation("D7", f"{node}: its spool says that it is at {index}, but is not what {index} entries make")
+            raise Violation("D7", f"{node}: its spool is at index {index}, but differs from the reference there")
         return True
 
     def _at(self, index: int) -> int | None:

@@ -22,7 +22,7 @@ class SnapshotJudge:
         """Check R16 for a snapshot that is about to be sent."""
         state = meta.conf_state
         if to not in {*state.voters, *state.learners, *state.voters_outgoing}:
-            raise Violation("R16", f"{sender} sends {to} a snapshot in which that is no member")
+            raise Violation("R16", f"{sender} sends {to} a snapshot in which {to} is not a member")
         changed_at = max((index for index in self._members if index <= meta.index), default=0)
         if changed_at and self._members[changed_at] != state:
             raise Violation("R16", f"{sender} sends a snapshot of {meta.index} without the members of {changed_at}")

@@ -67,20 +67,20 @@ def need(holds: bool, action: str, reason: str) -> None:
 
 def restart(to: State, term: int, vote: NodeId) -> None:
     """Restart: the node starts as a follower with the term and vote on its disk. `invariants` checks its log."""
-    need(to.role is FOLLOWER, "Restart", "whoever starts is a follower")
+    need(to.role is FOLLOWER, "Restart", "a node must start as a follower")
     need((to.term, to.vote) == (term, vote), "Restart", "term and vote are not those on the disk")
     need(to.commit_index <= to.last_index, "Restart", "more is committed than the log has")
 
 
 def timeout(at: State, to: State, node: NodeId) -> None:
     """Timeout: the node becomes a candidate in the next term. Unlike in the specification, it self-votes at once."""
-    need(at.role is not LEADER, "Timeout", "a leader does not stand for election")
+    need(at.role is not LEADER, "Timeout", "a leader must not campaign")
     need(to == (at.term + 1, node, CANDIDATE, *at[3:]), "Timeout", "not a candidate of the next term with its own vote")
 
 
 def become_leader(at: State, to: State, membership: Membership, votes: Mapping[NodeId, bool]) -> None:
     """BecomeLeader: the node is a candidate with the votes of a quorum. `votes` are those received in this term."""
-    need(at.role is CANDIDATE, "BecomeLeader", "it was no candidate")
+    need(at.role is CANDIDATE, "BecomeLeader", "it was not a candidate")
     need(to == (at.term, at.vote, LEADER, *at[3:]), "BecomeLeader", "more changes than its role")
     granted = [node for node, vote in votes.items() if vote]
     need(is_quorum(membership, granted), "BecomeLeader", f"{', '.join(granted) or 'nobody'}: no quorum of votes")
@@ -88,7 +88,7 @@ def become_leader(at: State, to: State, membership: Membership, votes: Mapping[N
 
 def client_request(at: State, to: State) -> None:
     """ClientRequest: a leader appends entries of its own term."""
-    need(at.role is LEADER, "ClientRequest", "only a leader takes new entries")
+    need(at.role is LEADER, "ClientRequest", "only a leader appends new entries")
     need(to.last_index > at.last_index, "ClientRequest", "the log does not grow")
     need(to.last_term == at.term, "ClientRequest", "the new entry is of another term")
     need(to[:4] == at[:4], "ClientRequest", "more changes than the log")
@@ -99,7 +99,7 @@ def advance_commit_index(
 ) -> None:
     """AdvanceCommitIndex: a leader commits up to an entry of its own term that a quorum has (Raft §5.4.2)."""
     index = to.commit_index
-    need(at.role is LEADER, "AdvanceCommitIndex", "only a leader counts")
+    need(at.role is LEADER, "AdvanceCommitIndex", "only a leader counts replicas")
     need(at.commit_index < index <= at.last_index, "AdvanceCommitIndex", "backwards, or beyond the end of the log")
     need(to == (*at[:3], index, *at[4:]), "AdvanceCommitIndex", "more changes than the commit index")
     need(term_at(index) == at.term, "AdvanceCommitIndex", "the entry is of an earlier term")
@@ -112,9 +112,9 @@ def advance_commit_index(
 
 def request_vote(at: State, message: Message) -> None:
     """RequestVote: a candidate sends its term, and the index and term of its last entry."""
-    need(at.role is CANDIDATE, "RequestVote", "it is no candidate")
-    need(message.term == at.term, "RequestVote", "not its term")
-    need((message.log_term, message.index) == (at.last_term, at.last_index), "RequestVote", "not the end of its log")
+    need(at.role is CANDIDATE, "RequestVote", "it is not a candidate")
+    need(message.term == at.term, "RequestVote", "the request is not of the current term")
+    need((message.log_term, message.index) == (at.last_term, at.last_index), "RequestVote", "wrong last log entry")
 
 
 def append_entries(at: State, message: Message, first_index: int, term_at: TermAt) -> None:
@@ -124,13 +124,13 @@ def append_entries(at: State, message: Message, first_index: int, term_at: TermA
     """
     entries = message.entries
     need(at.role is LEADER, "AppendEntries", "only a leader sends entries")
-    need(message.commit <= at.commit_index, "AppendEntries", "it tells of more than it has committed")
-    need(message.index <= at.last_index, "AppendEntries", "the entry before is none of its log")
+    need(message.commit <= at.commit_index, "AppendEntries", "it sends a commit index above its own")
+    need(message.index <= at.last_index, "AppendEntries", "the previous entry is not in its log")
     if message.index >= first_index:
-        need(message.log_term == term_at(message.index), "AppendEntries", "the entry before is of another term")
+        need(message.log_term == term_at(message.index), "AppendEntries", "the previous entry has another term")
     if entries:
         follow = message.index + 1 == entries.first <= entries.last <= at.last_index
-        need(follow, "AppendEntries", "the entries do not follow, or are none of its log")
+        need(follow, "AppendEntries", "the entries are not consecutive, or are not in its log")
 
 
 # ---- receiving messages ---------------------------------------------------------------------------------------------
@@ -146,14 +146,14 @@ def handle_request_vote_request(at: State, to: State, message: Message, answer: 
     """HandleRequestVoteRequest: one vote per term, and only for a log at least as up to date (§5.2, §5.4.1)."""
     action = "HandleRequestVoteRequest"
     need(to == (at.term, to.vote, *at[2:]), action, "more changes than the vote")
-    need(to.vote == at.vote or to.vote == message.sender, action, "it votes for somebody who did not ask")
+    need(to.vote == at.vote or to.vote == message.sender, action, "it votes for a node that did not ask")
     granted = answer is not None and not answer.reject
     if to.vote != at.vote or granted:
         need(message.term == at.term, action, "a vote in another term")
         need(at.vote in {NO_NODE, message.sender}, action, "a second vote in one term")
         need((message.log_term, message.index) >= (at.last_term, at.last_index), action, "the candidate's log is older")
-        need(granted, action, "it votes, and says that it does not")
-        need(to.vote == message.sender, action, "it says that it votes, and does not")
+        need(granted, action, "it records the vote but replies with a refusal")
+        need(to.vote == message.sender, action, "it grants the vote but does not record it")
     if answer is not None:
         need(answer.to == message.sender and answer.term == at.term, action, "the answer is not for this request")
 
@@ -192,14 +192,14 @@ def handle_append_entries_request(at: State, to: State, message: Message, taken:
     """
     action = "HandleAppendEntriesRequest"
     need(message.term == at.term, action, "a request of another term")
-    need(at.role is not LEADER, action, "another leader in one term")
+    need(at.role is not LEADER, action, "two leaders in one term")
     need(to[:3] == (at.term, at.vote, FOLLOWER), action, "term or vote change, or it does not follow")
     if taken is None:
-        need(to[3:] == at[3:], action, "the log does not match before the entries, and something changes")
+        need(to[3:] == at[3:], action, "the state changes although the previous entry does not match")
         return
-    need(to[4:] == taken[1:], action, "the log does not end as the entries say")
+    need(to[4:] == taken[1:], action, "the log does not end with the appended entries")
     commit = max(at.commit_index, min(message.commit, taken.last_sent))
-    need(to.commit_index == commit, action, "the commit index is not what the leader says")
+    need(to.commit_index == commit, action, "the commit index does not follow from the leader's")
 
 
 def reject_stale_request(at: State, message: Message, answer: Message | None) -> None:
@@ -217,7 +217,7 @@ def handle_append_entries_response(at: State, message: Message, before: int, aft
     need(message.term == at.term, action, "an answer of another term")
     need(at.role is LEADER, action, "only a leader counts answers")
     expected = before if message.reject else max(before, message.index)
-    need(after == expected, action, "matchIndex is not what the answer says")
+    need(after == expected, action, "matchIndex does not follow from the response")
 
 
 def drop_stale_response(at: State, to: State, message: Message) -> None:
@@ -228,7 +228,7 @@ def drop_stale_response(at: State, to: State, message: Message) -> None:
 
 def drop_message(at: State, to: State) -> None:
     """DropMessage: the network may lose any message, so a node may ignore any message."""
-    need(to == at, "DropMessage", "something changes, and no action of the specification does that here")
+    need(to == at, "DropMessage", "the state changes, but no action of the specification applies")
 
 
 # ---- additions to the specification ---------------------------------------------------------------------------------
@@ -242,20 +242,20 @@ def is_quorum(membership: Membership, nodes: Iterable[NodeId]) -> bool:
 
 def pre_vote(at: State, to: State) -> None:
     """Check that starting a pre-vote leaves the node's term, vote and log unchanged."""
-    need(at.role is not LEADER, "pre-vote", "a leader does not stand for election")
-    need(to == (*at[:2], PRE_CANDIDATE, *at[3:]), "pre-vote", "asking changes term, vote, or log")
+    need(at.role is not LEADER, "pre-vote", "a leader must not campaign")
+    need(to == (*at[:2], PRE_CANDIDATE, *at[3:]), "pre-vote", "a pre-vote changes term, vote, or log")
 
 
 def answer_pre_vote(at: State, to: State, message: Message, answer: Message | None) -> None:
     """Check a pre-vote response: it is never granted to an older log. A pre-candidate may withdraw for its rival."""
     withdraws = at.role is PRE_CANDIDATE and to == at._replace(role=FOLLOWER)
-    need(to == at or withdraws, "pre-vote", "answering changes something")
+    need(to == at or withdraws, "pre-vote", "answering a pre-vote changes the state")
     if answer is not None and not answer.reject:
         older = (message.log_term, message.index) < (at.last_term, at.last_index)
         need(not older, "pre-vote", "it would vote for an older log")
         need(answer.term == message.term >= at.term, "pre-vote", "it would vote in a term that is over")
         free = message.term > at.term or at.vote in {NO_NODE, message.sender}
-        need(free, "pre-vote", "its vote of this term is another's")
+        need(free, "pre-vote", "it has already voted for another node in this term")
 
 
 def stands(membership: Membership, node: NodeId) -> None:
@@ -263,13 +263,13 @@ def stands(membership: Membership, node: NodeId) -> None:
     need(
         node in membership.incoming or node in membership.outgoing,
         "learners",
-        "it stands for election, and is no voter",
+        "it campaigns but is not a voter",
     )
 
 
 def promise(at: State, to: State, message: Message, answer: Message | None) -> None:
     """Check that a node bound by its leader's read lease ignores a vote request. Leadership transfers are exempt."""
-    need(to == at and answer is None, "leases", f"it answers {message.sender}, and has promised its leader not to")
+    need(to == at and answer is None, "leases", f"it answers {message.sender} while its leader's lease is valid")
 
 
 def follow_again(at: State, to: State) -> None:
@@ -285,33 +285,33 @@ def hears_a_quorum(ticks: int, heard: Mapping[NodeId, int], membership: Membersh
     member's last message.
     """
     present = [node for node, at in heard.items() if ticks - at <= 3 * election_ticks + 1]
-    need(is_quorum(membership, present), "check-quorum", "it leads on, and has long heard from no majority")
+    need(is_quorum(membership, present), "check-quorum", "it still leads without recent contact with a majority")
 
 
 def hand_over(at: State, message: Message, membership: Membership) -> None:
     """Check a leadership transfer: only a leader sends TIMEOUT_NOW, and only to a voter."""
-    need(at.role is LEADER, "transfer", "only a leader can hand over")
+    need(at.role is LEADER, "transfer", "only a leader can transfer leadership")
     stands(membership, message.to)
 
 
 def heartbeat(at: State, message: Message, matched: int) -> None:
     """Check that a heartbeat's commit index exceeds neither the leader's own nor the follower's match index."""
-    need(at.role is LEADER, "heartbeats", "only a leader sends them")
-    need(message.commit <= min(at.commit_index, matched), "heartbeats", "that log is not known to have so much")
+    need(at.role is LEADER, "heartbeats", "only a leader sends heartbeats")
+    need(message.commit <= min(at.commit_index, matched), "heartbeats", "commit index above the match index")
 
 
 def handle_heartbeat(at: State, to: State, message: Message) -> None:
     """Check that a heartbeat only makes its receiver a follower and advances its commit index to the leader's."""
     commit = max(at.commit_index, message.commit)
-    need(at.role is not LEADER, "heartbeats", "another leader in one term")
-    need(to == (*at[:2], FOLLOWER, commit, *at[4:]), "heartbeats", "more changes than what is committed")
+    need(at.role is not LEADER, "heartbeats", "two leaders in one term")
+    need(to == (*at[:2], FOLLOWER, commit, *at[4:]), "heartbeats", "more changes than the commit index")
 
 
 def learn_committed(at: State, to: State, message: Message, term_at: TermAt) -> None:
     """Check a commit index that a candidate learns from a vote response: its own log must have the same entry."""
-    need(len(message.context) == _COMMITTED.size, "committed entries in votes", "the vote tells of none")
+    need(len(message.context) == _COMMITTED.size, "committed entries in votes", "the vote names no committed entry")
     index, term = _COMMITTED.unpack(message.context)
-    need(to == (*at[:3], index, *at[4:]), "committed entries in votes", "the commit index is another than the voter's")
+    need(to == (*at[:3], index, *at[4:]), "committed entries in votes", "the commit index differs from the voter's")
     need(
         index <= at.last_index and term_at(index) == term,
         "committed entries in votes",
@@ -322,28 +322,28 @@ def learn_committed(at: State, to: State, message: Message, term_at: TermAt) -> 
 def tell_synced(at: State, message: Message, membership: Membership, own_index: int) -> None:
     """Check a SYNCED message: the follower's acknowledgement alone would let AdvanceCommitIndex commit its index."""
     action = "commit at a follower"
-    need(at.role is LEADER and message.term == at.term, action, "only the leader of this term tells")
+    need(at.role is LEADER and message.term == at.term, action, "only the leader of this term reports syncs")
     need(message.index <= own_index, action, "the leader's disk does not have the entry")
-    need(is_quorum(membership, (message.sender, message.to)), action, "leader and follower are no quorum")
+    need(is_quorum(membership, (message.sender, message.to)), action, "leader and follower are not a quorum")
 
 
 def commit_synced(at: State, to: State, told_index: int, stable_index: int, term_at: TermAt) -> None:
     """Check a follower's own commit: the entry is of this term, on its disk, and reported as synced by the leader."""
     action, index = "commit at a follower", to.commit_index
     need(to == (*at[:3], index, *at[4:]), action, "more changes than the commit index")
-    need(at.commit_index < index <= told_index, action, "the leader of this term has not called the entry synced")
+    need(at.commit_index < index <= told_index, action, "the leader of this term has not reported the entry synced")
     need(index <= stable_index, action, "the follower's disk does not have the entry")
     need(term_at(index) == at.term, action, "the entry is of an earlier term")
 
 
 def handle_snapshot(at: State, to: State, snapshot: SnapshotMeta, term_at: TermAt) -> None:
     """Check a received snapshot: it replaces a log that lacks its last entry, or else advances the commit index."""
-    need(at.role is not LEADER, "snapshots", "another leader in one term")
+    need(at.role is not LEADER, "snapshots", "two leaders in one term")
     need(to[:3] == (at.term, at.vote, FOLLOWER), "snapshots", "term or vote change, or it does not follow")
     if to[3:] == at[3:]:
         return
     index = snapshot.index
-    need(index > at.commit_index, "snapshots", "it goes back behind what is committed")
+    need(index > at.commit_index, "snapshots", "the snapshot is not above the commit index")
     need(to.commit_index == index, "snapshots", "the commit index is not the snapshot's")
     if to[4:] == at[4:]:
         need(index <= at.last_index and term_at(index) == snapshot.term, "snapshots", "the log has another entry")
@@ -357,11 +357,11 @@ def confirm(to: State, message: Message, taken: Taken | None, answer: Message, s
     `said` is the index already confirmed by a response that waits for the same disk write.
     """
     if taken is None:
-        need(answer.reject, "batching", "the logs do not match, and it says that they do")
+        need(answer.reject, "batching", "the logs do not match, but it accepts")
         return
     last = max(said, taken.last_sent if message.index >= to.commit_index else to.commit_index, taken.last_sent)
-    need(not answer.reject, "batching", "the logs match, and it says that they do not")
-    need(answer.index <= last, "batching", "it confirms more than it was sent")
+    need(not answer.reject, "batching", "the logs match, but it rejects")
+    need(answer.index <= last, "batching", "it acknowledges more than it was sent")
 
 
 def wait_for_disk(message: Message) -> None:
@@ -382,7 +382,7 @@ class Addition(NamedTuple):
 ADDITIONS: Final = (
     Addition(
         "pre-vote",
-        "a node that comes back would end the term of a leader that all others hear (thesis §9.6)",
+        "a node that rejoins would otherwise depose a healthy leader (thesis §9.6)",
         (pre_vote, answer_pre_vote),
     ),
     Addition("learners", "a new member gets the log before it counts (thesis §4.2.1)", (is_quorum, stands)),
@@ -397,7 +397,7 @@ ADDITIONS: Final = (
     Addition("heartbeats", "they must not wait behind entries, so they carry none", (heartbeat, handle_heartbeat)),
     Addition(
         "committed entries in votes",
-        "a change of members could else be stuck: who has it committed may not lead, who may lead does not know it",
+        "a membership change could stall: nodes that know it committed cannot lead, and the others do not know",
         (learn_committed,),
     ),
     Addition(
@@ -405,11 +405,11 @@ ADDITIONS: Final = (
         "a follower's client waits one round trip and not two, where leader and follower are a majority",
         (tell_synced, commit_synced),
     ),
-    Addition("snapshots", "a log that is cut cannot bring a member up to date (§7)", (handle_snapshot,)),
+    Addition("snapshots", "a compacted log cannot bring a member up to date (§7)", (handle_snapshot,)),
     Addition("batching", "one message and one sync serve many entries", (take, confirm)),
     Addition(
         "asynchronous storage",
-        "nobody waits for a disk: a node's own vote and copy count when the write's answer comes (thesis §10.2.1)",
+        "the core never waits for a disk: a node's own vote and copy count when the write completes (thesis §10.2.1)",
         (wait_for_disk,),
     ),
 )

@@ -1,3 +1,3 @@
-"""Mail on simulated days: clients that send it, destinations that take it or not, and the judge of every letter."""
+"""Simulated mail traffic: SMTP clients, unreliable destinations, and the checker of every message's outcome."""
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A client that brings mail to a node by SMTP: in one go or step by step, quick or slow, and perhaps not to the end."""
+"""A simulated SMTP client. It randomly pipelines, pauses, uses BDAT, or disconnects in the middle of a message."""
 
 from __future__ import annotations
 
@@ -12,18 +12,18 @@ from smtpraft.simulator.mail.judge import Letter, MailJudge, Speaker
 from smtpraft.simulator.timeline import MS, S, Timeline
 
 PATIENCE_US: Final = 12 * S
-"""For one reply; then the client hangs up."""
+"""The time that the client waits for a reply before it disconnects."""
 LETTERS_MAX: Final = 3
 DOMAINS: Final = ("one.example", "two.example", "three.example")
 
 
 class Gone(Exception):
-    """There is nobody to talk to any more."""
+    """The connection is closed."""
 
 
 @dataclass(frozen=True, slots=True)
 class Say:
-    """What is said next, after a pause, and how many replies are waited for."""
+    """A client's next write, the pause before it, and the number of replies to wait for."""
 
     data: bytes
     replies: int
@@ -34,7 +34,7 @@ Talk = Generator[Say, list[str], None]
 
 
 class MailClient(Party):
-    """One session. `over` is called when it has ended, however."""
+    """One SMTP session of a simulated client. `over` is called when it ends for any reason."""
 
     def __init__(
         self, timeline: Timeline, random: Random, judge: MailJudge, node: str, over: Callable[[MailClient], object]
@@ -47,12 +47,12 @@ class MailClient(Party):
         self._talk = self._session()
         self._heard = b""
         self._commit_index = 0
-        """The node's, when it wrote what was heard last."""
+        """The node's commit index when it wrote the most recently received data."""
         self._replies: list[str] = []
         self._wanted = next(self._talk).replies
         self._asked = 0
         self._letter: Letter | None = None
-        """What waits for the reply to its final dot."""
+        """The message whose final dot awaits a reply."""
         self._watch()
 
     # The connection.
@@ -90,7 +90,7 @@ class MailClient(Party):
             self._end()
 
     def _end(self) -> None:
-        """Hang up. Of a letter that is not answered nobody knows anything."""
+        """Close the connection. A message that still awaits its reply gets the outcome `unknown`."""
         self._wanted = 0
         if self._letter is not None:
             self._judge.answered(self._letter, "unknown", "")
@@ -99,7 +99,7 @@ class MailClient(Party):
             self.line.hang_up()
         self._over(self)
 
-    # What is said.
+    # The SMTP dialogue.
 
     def _session(self) -> Talk:
         random = self._random
@@ -135,7 +135,7 @@ class MailClient(Party):
         yield Say(b"QUIT\r\n", 0)
 
     def _content(self, letter: Letter, pause_us: int, in_chunks: bool) -> Generator[Say, list[str], bool]:
-        """Send the letter; return whether to go on."""
+        """Send the message's content; return True if the session can continue."""
         random = self._random
         if in_chunks:
             cut = random.choice((0, random.randrange(len(letter.content))))
@@ -146,7 +146,7 @@ class MailClient(Party):
             content, end = b"BDAT %d LAST\r\n%b" % (len(letter.content) - cut, letter.content[cut:-1]), b"\n"
         else:
             content, end = letter.content.replace(b"\r\n.", b"\r\n.."), b".\r\n"
-        if random.random() < 0.04:  # It hangs up in the middle, or just before the end.
+        if random.random() < 0.04:  # Disconnect in the middle, or just before the end.
             self.line.say(content[: random.choice((random.randrange(len(content)), len(content)))])
             return False
         if random.random() < 0.1:
@@ -155,7 +155,7 @@ class MailClient(Party):
             content = content[half:]
             pause_us += random.choice((1, 50, 500)) * MS
         letter.finished = True
-        if random.random() < 0.04:  # It does not wait for the answer.
+        if random.random() < 0.04:  # Disconnect without waiting for the reply.
             self._judge.answered(letter, "unknown", "")
             yield Say(content + end, 0, pause_us)
             return False

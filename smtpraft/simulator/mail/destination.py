@@ -1,4 +1,4 @@
-"""Where mail goes: SMTP servers of others, which fail in all ways that a node must live with."""
+"""Simulated destination SMTP servers, which defer, refuse, stall and disconnect at random."""
 
 from __future__ import annotations
 
@@ -20,8 +20,9 @@ SOON, NEVER_AGAIN = b"451 4.3.0 not now\r\n", b"550 5.1.1 never\r\n"
 
 
 class RemoteServer:
-    """One server. `calm` says whether it is to fail no more; `hold_up` may trouble a node in mid-letter,
-    and returns the microseconds that the `354` is to be late.
+    """One destination server. It injects no failures while `calm` returns True.
+
+    `hold_up` may inject a fault into the sending node at DATA, and returns the delay of the `354` in microseconds.
     """
 
     def __init__(
@@ -40,19 +41,19 @@ class RemoteServer:
         self.hello = b"250-destination\r\n250-PIPELINING\r\n250 8BITMIME\r\n" if pipelining else b"250 destination\r\n"
 
     def called(self) -> Party | None:
-        """A node connects."""
+        """Accept a node's connection, ignore it, or refuse it by returning None."""
         draw = self.random.random()
         if self.calm() or draw > 0.06:
             return _Session(self)
         return SILENCE if draw < 0.01 else None
 
     def fails(self, share: float) -> bool:
-        """Return whether something goes wrong now that does in this share of all cases."""
+        """True with probability `share`, except in the recovery phase."""
         return not self.calm() and self.random.random() < share
 
 
 class _Session(Party):
-    """One connection of a node's."""
+    """The destination's side of one connection from a node."""
 
     def __init__(self, destination: RemoteServer) -> None:
         self._destination = destination
@@ -129,7 +130,7 @@ class _Session(Party):
             self._recipients.append(recipient)
 
     def _take(self, content: bytes) -> None:
-        """The whole letter is there: take it or not, and say so or not."""
+        """Handle a complete message: randomly accept or refuse it, and randomly lose the reply."""
         draw = 1.0 if self._destination.calm() else self._random.random()
         if draw < 0.03:
             self._say(SOON)
@@ -155,7 +156,7 @@ class _Session(Party):
 
     def _keep(self, content: bytes) -> list[Arrival]:
         if self._sender is None:
-            raise Violation("M6", f"{self._speaker.node} sends a letter whose MAIL was refused")
+            raise Violation("M6", f"{self._speaker.node} sends a message whose MAIL was refused")
         if self._notifies:
             notification = _NOTIFICATION.search(content)
             assert notification is not None, content
@@ -164,7 +165,7 @@ class _Session(Party):
         return [self._judge.arrived(self._speaker, self._sender, recipient, content) for recipient in self._recipients]
 
     def _answer(self, reply: bytes, trouble: float, late_us: int = 0) -> bool:
-        """Say that all is well; or, in this share of cases, something else, or nothing. Return whether it did."""
+        """Send `reply` and return True; or, with probability `trouble`, defer, disconnect or stall and return False."""
         if not self._destination.fails(trouble):
             self._say(reply, late_us=late_us)
             return True

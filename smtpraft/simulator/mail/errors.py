@@ -1,4 +1,4 @@
-"""Errors that the mail side of a node catches and logs: it goes on, as it should, but each is a bug of ours."""
+"""Turns exceptions that a node's mail code catches and logs into violations: the node survives, but each is a bug."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ AREAS: Final = ("smtpraft.smtp", "smtpraft.delivery", "smtpraft.spool")
 
 
 class CaughtErrors(logging.Handler):
-    """While it is entered, hears of what these areas log with a traceback, and lets nothing be written anywhere."""
+    """A context manager that collects the tracebacks logged in `AREAS`, and suppresses those areas' output."""
 
     def __init__(self) -> None:
         super().__init__(logging.ERROR)
@@ -24,7 +24,7 @@ class CaughtErrors(logging.Handler):
             self._texts.append(logging.Formatter().format(record))
 
     def check(self) -> None:
-        """Raise a Violation if there was one."""
+        """Raise Violation if a traceback was logged."""
         if self._texts:
             raise Violation("M7", f"the mail side of a node caught an error: {self._texts[0]}")
 

@@ -1,14 +1,14 @@
-"""What becomes of each letter: the promises of docs/design.md, message by message.
+"""Checks the delivery guarantees of docs/design.md for each simulated message.
 
-M1  Answered 250: it reaches every recipient, or its sender hears that it could not, since the destination said so.
-M4  It comes twice only if the node that was sending it has died, has lost the cluster, or heard nothing between the
-    final dot and recording the outcome. No two nodes that live, and are in the cluster, work on the same letter.
-M5  Answered 4yz or 5yz, or never finished: it reaches nobody.
-M6  It arrives as it was sent: from its sender, to its recipients, with nothing added but one `Received:` field.
-M8  The id in a 250 names a committed entry, and that entry holds this letter.
+M1  A message answered with 250 reaches every recipient, or bounces because the destination refused it.
+M4  It arrives twice only if the sending node died, lost its session, or got no reply to the final dot. No two live
+    nodes with valid sessions work on the same message.
+M5  A message answered with 4yz or 5yz, or never finished, is not delivered.
+M6  A message arrives with its sender, recipients and content unchanged, except for one added `Received:` field.
+M8  The id in a 250 names a committed entry, and that entry holds this message.
 
-Facts come from both ends: what clients were answered, and what destinations heard. Of the nodes it is known which
-process spoke, in which session of the cluster, and when either ended; and what the log says.
+The checker sees the replies that clients got and the mail that destinations received. It also knows the log, the
+process and cluster session behind each delivery, and when these ended.
 """
 
 from __future__ import annotations
@@ -23,25 +23,25 @@ from smtpraft.spool.types import MessageId, index_of
 
 NEVER: Final = 1 << 62
 ON_THE_WAY_US: Final = 10_000
-"""So long a final dot may take to a destination, which is much longer than it does."""
+"""A generous bound on the time that a final dot takes to reach a destination."""
 _QUEUED: Final = re.compile(r"250 .* queued as [0-9A-Z]{12}")
 _RECEIVED: Final = re.compile(rb"Received: [^\r\n]+\r\n(?:[ \t][^\r\n]+\r\n)*")
 
 
 class Speaker(NamedTuple):
-    """Who sends mail: the process of a node, and its session in the cluster."""
+    """The origin of SMTP data: a node's process and its cluster session, at the time of writing."""
 
     node: str
     process: int
     session: int
-    """0: none, it has lost the cluster."""
+    """0 if the node has lost its session."""
     leased: bool = True
     commit_index: int = 0
 
 
 @dataclass(slots=True)
 class Letter:
-    """What a client has sent. `outcome`: open, taken, refused or unknown, as far as the client heard."""
+    """A message that a client sent. `outcome` is the client's view: open, taken, refused or unknown."""
 
     number: int
     recipients: tuple[str, ...]
@@ -49,20 +49,20 @@ class Letter:
     outcome: str = "open"
     answer: str = ""
     node: str = ""
-    """Which it was given to."""
+    """The node that it was submitted to."""
     sender: str = ""
     finished: bool = False
-    """The final dot has left the client."""
+    """True once the client has sent the final dot."""
 
     @property
     def id(self) -> MessageId:
-        """The id that ends its 250."""
+        """The queue id at the end of the 250 reply."""
         return MessageId(self.answer.rpartition(" ")[2])
 
 
 @dataclass(slots=True)
 class Arrival:
-    """A destination has taken a letter for one recipient. `was_read`: the node has read so."""
+    """One delivery of a message to one recipient. `was_read` is True once the node has read the 250."""
 
     speaker: Speaker
     at: int
@@ -70,50 +70,50 @@ class Arrival:
 
 
 class MailJudge:
-    """Hears of all mail of one cluster. `now` is the timeline's."""
+    """Checks all mail of one simulated cluster against the rules M1 to M8. `now` returns the timeline's time."""
 
     def __init__(self, now: Callable[[], int]) -> None:
         self._now = now
         self.letters: list[Letter] = []
         self.arrivals: dict[str, list[Arrival]] = {}
-        """By recipient, of which no two letters have the same."""
+        """The deliveries by recipient. Every message has recipients of its own."""
         self._working: dict[str, Speaker] = {}
         self._refused: set[str] = set()
-        """Recipients whom a destination has refused for good."""
+        """Recipients that a destination has refused permanently."""
         self._returned: dict[str, str] = {}
-        """Recipients of whom a sender has heard that they cannot be reached, and by which notification."""
+        """The Message-ID of the bounce for each recipient that has bounced."""
         self._owed: dict[str, None] = {}
         self._died: dict[int, int] = {}
         self._left: dict[int, int] = {}
         self._sessions: dict[str, int] = {}
         self._notifications: dict[str, list[Arrival]] = {}
 
-    # What clients hear.
+    # Reports from clients.
 
     def write(self, recipients: tuple[str, ...], content: bytes) -> Letter:
-        """Return a new letter."""
+        """Register and return a new message."""
         letter = Letter(len(self.letters), recipients, content)
         self.letters.append(letter)
         return letter
 
     def answered(self, letter: Letter, outcome: str, answer: str, commit_index: int = 0) -> None:
-        """The client of a letter has an answer to its final dot, or will never have one.
+        """Record the reply to a message's final dot, or that no reply will come.
 
-        `commit_index` is the node's when it wrote the answer.
+        `commit_index` is the node's commit index when it wrote the reply.
         """
         letter.outcome, letter.answer = outcome, answer
         there = [recipient for recipient in letter.recipients if recipient in self.arrivals]
         if outcome == "refused" and there:
-            raise Violation("M5", f"{letter.node} answers {answer!r} to letter {letter.number}, which {there[0]} has")
+            raise Violation("M5", f"{letter.node} answers {answer!r} to message {letter.number}, but {there[0]} has it")
         if outcome == "taken":
             if not (_QUEUED.fullmatch(answer) and 0 < index_of(letter.id) <= commit_index):
-                raise Violation("M8", f"{letter.node} answers {answer!r} to letter {letter.number} before its commit")
+                raise Violation("M8", f"{letter.node} answers {answer!r} to message {letter.number} before its commit")
             settled = self.arrivals.keys() | self._returned.keys()
             self._owed.update(dict.fromkeys(each for each in letter.recipients if each not in settled))
 
     @property
     def settled(self) -> bool:
-        """True if nobody waits for a letter that was taken."""
+        """True if every acknowledged message has been delivered or has bounced."""
         return not self._owed
 
     @property
@@ -122,104 +122,104 @@ class MailJudge:
         return set(self._owed)
 
     def counts(self) -> tuple[int, int]:
-        """Return how many letters were taken, and how many recipients have one more than once."""
+        """Return the number of acknowledged messages, and of recipients that got a duplicate."""
         taken = sum(letter.outcome == "taken" for letter in self.letters)
         return taken, sum(len(arrivals) > 1 for arrivals in self.arrivals.values())
 
     def owed_text(self) -> str:
-        """Return who still waits for what."""
+        """Describe the recipients that still wait for an acknowledged message."""
         return ", ".join(
-            f"{recipient} (of letter {letter.number}, {letter.node}: {letter.answer})"
+            f"{recipient} (message {letter.number}, {letter.node}: {letter.answer})"
             for letter in self.letters
             for recipient in letter.recipients
             if recipient in self._owed
         )
 
-    # What destinations hear.
+    # Reports from destinations.
 
     def begun(self, speaker: Speaker, recipient: str) -> None:
-        """A node names a recipient to a destination."""
+        """Record a node's RCPT, and check that no other node is delivering to that recipient (M4)."""
         before = self._working.get(recipient)
         if before is not None and not self._has_ended(before, speaker):
-            raise Violation("M4", f"{speaker} works on the letter to {recipient}, as does {before}")
+            raise Violation("M4", f"{speaker} and {before} both deliver the message to {recipient}")
         self._working[recipient] = speaker
 
     def refused(self, recipient: str) -> None:
-        """A destination refuses a recipient, or his letter, for good."""
+        """Record that a destination permanently refused a recipient, at RCPT or at the final dot."""
         self._refused.add(recipient)
 
     def refused_all(self, sender: str) -> None:
-        """A destination takes nothing from a sender, of whom there is one letter."""
+        """Record that a destination permanently refused MAIL, and thus all recipients of that sender's one message."""
         self._refused.update(self._letter_of(sender).recipients)
 
     def _letter_of(self, address: str) -> Letter:
         return self.letters[int(address[1:].partition("@")[0].partition("-")[0])]
 
     def arrived(self, speaker: Speaker, sender: str, recipient: str, content: bytes) -> Arrival:
-        """A destination has the whole letter for a recipient, and answers for it from now on."""
+        """Record and check that a destination accepted the message for `recipient`."""
         arrival = Arrival(speaker, self._now())
         letter = self._letter_of(recipient)
         if not speaker.session:
-            raise Violation("M4", f"{speaker.node} sends letter {letter.number}, and has lost the cluster")
+            raise Violation("M4", f"{speaker.node} sends message {letter.number} without a session")
         if letter.outcome == "refused" or not letter.finished:
             said = letter.answer or "never finished"
-            raise Violation("M5", f"{recipient} gets letter {letter.number} from {speaker.node}: {said}")
+            raise Violation("M5", f"{recipient} gets message {letter.number} from {speaker.node}: {said}")
         if sender != letter.sender or recipient not in letter.recipients:
-            raise Violation("M6", f"letter {letter.number} of {letter.sender} comes from {sender} to {recipient}")
+            raise Violation("M6", f"message {letter.number} of {letter.sender} comes from {sender} to {recipient}")
         if not (content.endswith(letter.content) and _RECEIVED.fullmatch(content[: -len(letter.content)])):
-            raise Violation("M6", f"letter {letter.number} comes to {recipient} as {content!r}, not {letter.content!r}")
+            raise Violation("M6", f"message {letter.number} reaches {recipient} as {content!r}, not {letter.content!r}")
         if not speaker.leased:
-            raise Violation("M4", f"{speaker.node} ends letter {letter.number} without a lease")
+            raise Violation("M4", f"{speaker.node} completes message {letter.number} without a lease")
         self._worked_in_time(speaker, recipient)
         self.arrivals.setdefault(recipient, []).append(arrival)
         self._owed.pop(recipient, None)
         return arrival
 
     def _worked_in_time(self, speaker: Speaker, recipient: str) -> None:
-        """A node sends no final dot without a lease, and that runs out before others may have its work."""
+        """Check that a final dot was not sent after the node's session ended; its lease must expire before that."""
         late_us = self._now() - self._left.get(speaker.session, NEVER)
         if late_us > ON_THE_WAY_US:
-            text = f"{speaker.node} ends the letter to {recipient} {late_us // 1000} ms after its session"
+            text = f"{speaker.node} completes the message to {recipient} {late_us // 1000} ms after its session ended"
             raise Violation("M4", text)
 
     def returned(self, speaker: Speaker, notification: str, recipients: list[str]) -> Arrival:
-        """A sender hears that recipients cannot be reached; `notification` is its Message-ID."""
+        """Record and check a bounce for `recipients`. `notification` is its Message-ID."""
         arrival = Arrival(speaker, self._now())
         self._notifications.setdefault(notification, []).append(arrival)
         for recipient in recipients:
             if recipient not in self._refused:
-                raise Violation("M1", f"{speaker.node} returns a letter to {recipient}, whom nobody has refused")
+                raise Violation("M1", f"{speaker.node} bounces the message to {recipient}, which was not refused")
             if self._returned.setdefault(recipient, notification) != notification:
-                raise Violation("M4", f"the letter to {recipient} is returned twice, by {speaker.node} last")
+                raise Violation("M4", f"the message to {recipient} bounces twice, last at {speaker.node}")
             self._owed.pop(recipient, None)
         return arrival
 
-    # What nodes do.
+    # Reports from nodes.
 
     def died(self, process: int) -> None:
-        """A process has ended."""
+        """Record that a node's process has ended."""
         self._died[process] = self._now()
 
     def joined(self, node: str, session: int) -> None:
-        """A node has a new session, which ends the one before it."""
+        """Record a node's new session, which ends its previous one."""
         if node in self._sessions:
             self.left(self._sessions[node])
         self._sessions[node] = session
 
     def left(self, session: int) -> None:
-        """A session has ended in the log: its node's work is others'."""
+        """Record that the log has ended a session, so that other nodes may take over its messages."""
         self._left.setdefault(session, self._now())
 
     def _has_ended(self, before: Speaker, speaker: Speaker) -> bool:
-        """True if `speaker` may do what `before` did: it is the same one, or that is dead or has lost the cluster."""
+        """True if `speaker` may take over from `before`: they are the same, or `before` died or lost its session."""
         if before.process == speaker.process and before.session == speaker.session:
             return True
         return before.process in self._died or before.session in self._left or not before.session
 
-    # The end.
+    # The final check.
 
     def judge(self, recorded: dict[str, set[int]]) -> None:
-        """Judge what came twice. `recorded`: by recipient, the sessions in which the log has him as delivered.
+        """Check all duplicates. `recorded` maps each recipient to the sessions that logged it as delivered.
 
         Raises:
             Violation: M4.
@@ -232,9 +232,7 @@ class MailJudge:
     def _judge_again(self, recipient: str, before: Arrival, again: Arrival, recorded: set[int]) -> None:
         one = before.speaker
         if before.was_read and one.session in recorded:
-            raise Violation("M4", f"{recipient} hears of a letter from {again.speaker}; that of {one} was recorded")
+            raise Violation("M4", f"{recipient} gets a duplicate from {again.speaker}; {one} had recorded its own")
         died, left = self._died.get(one.process, NEVER), self._left.get(one.session, NEVER)
         if before.was_read and min(died, left) > again.at:
-            raise Violation(
-                "M4", f"{recipient} hears of a letter from {again.speaker}, and had it from {one}, who lives"
-            )
+            raise Violation("M4", f"{recipient} gets a duplicate from {again.speaker} while {one} is alive")

@@ -26,7 +26,7 @@ from smtpraft.spool.queue import POISON
 
 PORT: Final = 25
 DESTINATIONS: Final = {domain: (f"192.0.2.{number}", PORT) for number, domain in enumerate(DOMAINS, 1)}
-"""Where the mail servers of each domain are."""
+"""The address of each domain's mail server."""
 DELIVERY: Final = DeliverySettings(
     routes=[RouteSettings(domain, f"smtp://{host}:{port}") for domain, (host, port) in DESTINATIONS.items()],
     retry_s=[0.3, 1.0, 2.0],
@@ -36,18 +36,18 @@ DELIVERY: Final = DeliverySettings(
     messages_per_connection=5,
     tls="off",
 )
-"""As a patient node's, but for the times: a day is short."""
+"""The delivery settings of a simulated node, with short timeouts because a run is short."""
 PATIENT: Final = replace(DELIVERY, command_timeout_s=8.0, idle_timeout_s=8.0)
-"""A reply may come after the node has lost its lease and got another."""
+"""Longer timeouts, so that a reply can arrive after the node has lost its lease and got another."""
 
 
 def smtp_address(number: int) -> tuple[str, int]:
-    """Return where the node with this number takes mail."""
+    """Return the SMTP address of the node with this number."""
     return f"10.0.0.{number + 1}", PORT
 
 
 class _LeaseHolder:
-    """What delivery needs of the node."""
+    """The part of `Node` that delivery uses."""
 
     def __init__(self, node: Node) -> None:
         self.node_id = node.id
@@ -56,7 +56,7 @@ class _LeaseHolder:
 
 
 class _JudgedDelivery(Delivery):
-    """M4: a node begins no delivery without a lease. Beginning that of a poison message triggers `bug`."""
+    """Delivery that checks for a lease at the start of each job (M4), and triggers `bug` on a poison message."""
 
     bug: PoisonBug
 
@@ -71,7 +71,7 @@ class _JudgedDelivery(Delivery):
 
 
 class MailSide:
-    """What a node has besides `cluster`; `start` comes after the node's own."""
+    """A simulated node's SMTP server, queue client and delivery. Call `start` after the cluster node has started."""
 
     def __init__(
         self,
@@ -98,7 +98,7 @@ class MailSide:
                 data_timeout_s=5.0,
             ),
             submit=self._submit,
-            ready=lambda: True,  # Also without a majority: whether a letter is taken, the commit decides.
+            ready=lambda: True,  # Even without a majority: the commit decides whether a message is accepted.
             full=lambda: node.short_of_room,
             clock=wall,
             instance=node.id,
@@ -119,17 +119,18 @@ class MailSide:
         self._delivery.bug = bug
 
     def _submit(self, mail: Submission) -> None:
-        """Propose a letter that the compiled front has not taken.
+        """Propose a message that the compiled fast path did not take.
 
-        A later command may overtake the front's letters, but not those of `Node.propose`. Here it may overtake both, so
-        that a seed is one history with and without the front. The workload's commands keep their order.
+        A later command may overtake the fast path's messages, but not those of `Node.propose`. Here it may overtake
+        both, so that a seed has the same history with and without the fast path. The workload's commands keep their
+        order.
         """
         ordered = self._proposals._ordered_in_lane
         self._client.submit(mail)
         self._proposals._ordered_in_lane &= ordered
 
     async def start(self) -> None:
-        """Begin."""
+        """Start delivery and the SMTP server."""
         self._client.attach(asyncio.get_running_loop())
         await self._delivery.start()
         await self._smtp.start()

@@ -1,7 +1,7 @@
 """A poison message among other mail, in a healthy cluster whose nodes a supervisor restarts.
 
-M9  The message costs at most two restarts, and never two nodes at once. It is held within `HELD_S`, and nothing else
-    is. Released, it is held again without a restart; released when the bug is gone, it is delivered.
+M9  The message causes at most two restarts, and never stops two nodes at once. Within `HELD_S` it is held, and no
+    other message is. If released, it is held again without a restart; once the bug is gone, it is delivered.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ OTHER_MAIL_S: Final = 4
 
 
 class _PoisonClient(MailClient):
-    """Sends one message without any trouble of its own."""
+    """An SMTP client that sends one message and injects no faults."""
 
     letter: Letter
 
@@ -44,7 +44,7 @@ class _PoisonClient(MailClient):
 
 
 class PoisonDrill:
-    """The drill of one cluster. `run` raises Violation if M9 does not hold."""
+    """Runs the poison message scenario on one cluster. `run` raises Violation if M9 does not hold."""
 
     def __init__(self, world: Cluster, post: Post) -> None:
         self._world = world
@@ -53,7 +53,7 @@ class PoisonDrill:
         self._struck: list[Process] = []
 
     def run(self) -> None:
-        """Hold the drill, if all machines are running voters and one of them can be spared."""
+        """Run the scenario, provided that all machines are running voters and there are at least three."""
         world, bug = self._world, self._world.poison
         up = {host.id for host in world.hosts.values() if host.process is not None and not host.stranger}
         if len(up) < 3 or up != set(world.members().voters) or len(up) != len(world.hosts):

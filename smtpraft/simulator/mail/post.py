@@ -1,4 +1,4 @@
-"""All mail of one simulated day: who sends it, where it goes, and the judge that hears of both."""
+"""The mail traffic of one simulation run: starts the clients and destinations, and connects them to the checker."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ DELIVERED: Final = commands.STATE_NUMBERS[RecipientState.DELIVERED]
 
 
 class Post:
-    """The mail of one cluster."""
+    """Generates the mail traffic of one simulated cluster."""
 
     def __init__(self, world: Cluster, judge: MailJudge) -> None:
         self._world = world
@@ -36,21 +36,21 @@ class Post:
             world.internet.answer(address, destination.called)
 
     def _hold_up(self, name: str) -> int:
-        """Trouble a node whose letter a destination waits for, until others have taken that letter over.
+        """Sometimes stall a node at DATA for so long that another node takes its message over.
 
-        It stands still; or it is cut off from the cluster, and the `354` comes meanwhile or when it is back. Return how
-        late that is.
+        The node is either paused, or cut off from the cluster so that the `354` arrives during or after the partition.
+        Return the delay of the `354` in microseconds.
         """
         world, node = self._world, NodeId(name)
         if world.calm:
             return 0
         if world.plan.has("pause") and self._random.random() < 0.02:
             world.hosts[node].paused_until = world.timeline.now + 3 * S
-            world.fault(node, "pause", "before a letter")
+            world.fault(node, "pause", "before a message")
         if world.plan.has("exile") and not world.network.cut and self._random.random() < 0.15:
             world.network.separate([node], list(world.hosts), both_ways=self._random.random() < 0.5)
             world.timeline.after(self._random.choice((3, 3, 8)) * S, self._recall, node)
-            world.fault(node, "exile", "before a letter")
+            world.fault(node, "exile", "before a message")
             return self._random.randrange(2 * S, 6 * S)
         return 0
 
@@ -59,12 +59,12 @@ class Post:
             self._world.network.mend(node)
 
     def start(self) -> None:
-        """Let clients come."""
+        """Start connecting clients at random intervals."""
         self._going = True
         self._come_again()
 
     def stop(self) -> None:
-        """Let no more come."""
+        """Stop connecting new clients."""
         self._going = False
 
     def _come_again(self) -> None:
@@ -79,11 +79,11 @@ class Post:
 
     @property
     def settled(self) -> bool:
-        """True if every client has gone, and every letter that was taken has come to an end."""
+        """True if all clients have disconnected, and every acknowledged message has been delivered or has bounced."""
         return not self._clients and self.judge.settled
 
     def judge_all(self, written: list[tuple[int, Command]]) -> None:
-        """Judge the day by what the log has of it: every command that counts, with its session.
+        """Check the run's mail against the log. `written` lists every effective command with its session.
 
         Raises:
             Violation: M4, M8.
@@ -104,6 +104,6 @@ class Post:
         for letter in self.judge.letters:
             if letter.outcome == "taken" and tuple(recipients.get(number_of(letter.id), ())) != letter.recipients:
                 raise Violation(
-                    "M8", f"letter {letter.number} was answered {letter.answer!r}, which is another message"
+                    "M8", f"message {letter.number} was answered {letter.answer!r}, the id of another message"
                 )
         self.judge.judge(recorded)

@@ -1,8 +1,8 @@
 """Hunt every planted bug and write the table: `python -m tests.simulation.planted [--jobs N] [NAME …]`.
 
-With `--results FILE` what was found is kept there, a line each, and a later run goes on where this one ended: in slices
-of `--slice` seconds a bug, on a machine that others need too. What another simulator found counts for nothing: its
-seeds were other days. `--table` hunts nothing and writes the page from the file.
+With `--results FILE`, each result is saved as a line and a later run resumes from there, spending `--slice` seconds per
+bug; this suits a shared machine. Results from another version of the simulator are ignored, because its seeds had other
+histories. `--table` only writes the page from the file.
 
 `--again` takes minutes instead of an hour: it tries each bug on the seed that the page names, and hunts from seed 0 on
 only if that seed no longer catches it.
@@ -30,7 +30,7 @@ _BEGIN, _END = "<!-- planted bugs: begin -->", "<!-- planted bugs: end -->"
 
 
 def fingerprint() -> str:
-    """Return what tells this simulator from others: a hash over its source."""
+    """Return a hash of the simulator's source, which identifies its version."""
     digest = hashlib.sha256(str(SECONDS).encode())
     for path in sorted((PACKAGE / "simulator").rglob("*.py")):
         digest.update(path.read_bytes())
@@ -38,7 +38,7 @@ def fingerprint() -> str:
 
 
 def table(caught: Sequence[tuple[Bug, Catch]]) -> str:
-    """Return what the page says about them."""
+    """Return the page's table of the caught bugs."""
     seeds = [catch.seed + 1 for _, catch in caught if catch.seed is not None]
     headline = f"{len(seeds)} of {len(caught)} planted bugs were caught with the lane on"
     if seeds:
@@ -91,7 +91,7 @@ def _keep(path: Path | None, bug: Bug, catch: Catch) -> None:
 
 
 def main() -> int:
-    """Hunt, print as it goes, and write the page if all were hunted. Exit status 1 if one got away."""
+    """Hunt the bugs and print each result; write the page if all were hunted. Return 1 if a bug was missed."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("names", metavar="NAME", nargs="*", help="bugs whose name holds this")
     parser.add_argument("--jobs", type=int, default=1)

@@ -1,4 +1,4 @@
-"""One planted bug: a line of the real code, and what stands there in its place."""
+"""The description of one planted bug: a piece of the real code, and its replacement."""
 
 from __future__ import annotations
 
@@ -16,4 +16,4 @@ class Bug:
     quick: bool = False
     """Compiled and caught within a few seconds: hunted in every run of the tests."""
     needs: str = ""
-    """Kinds of faults, or `mail`. The hunt skips days that lack one of them: the bug would hardly show there."""
+    """The kinds of faults, or `mail`, that the bug needs in order to show. The hunt skips runs that lack one."""

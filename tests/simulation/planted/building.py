@@ -1,4 +1,4 @@
-"""Compile one module of a copy of the package again, so that the copy runs a planted bug with the lane on.
+"""Recompile one module of a copy of the package, so that the copy runs a planted bug with the fast path on.
 
 The compiled modules call each other in C, so none of them can be replaced by its source. Only the module with the bug
 is compiled, without optimisation. The result is kept in `build/planted/`, under a hash of all that it was made of.
@@ -47,7 +47,7 @@ def build(tree: Path, source: Path) -> None:
     """Replace the library beside `source` in `tree` by one that is made of the files there.
 
     Raises:
-        RuntimeError: Cython or the C compiler refuses.
+        RuntimeError: Cython or the C compiler fails.
     """
     library = tree / source.with_suffix(SUFFIX)
     library.unlink(missing_ok=True)

@@ -1,6 +1,6 @@
 """The process of one hunt: `days.py FIRST COUNT SECONDS CPU_S DAY_CPU_S NEEDS`, in the copy that has the bug.
 
-It lives days until one fails, and prints that one as JSON. It exits with an error if the lane is not in use.
+It executes runs until one fails, and prints that one as JSON. It exits with an error if the fast path is unused.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ from smtpraft.spool import ledger
 from smtpraft.types import NodeId
 
 PROOF: Final = 50
-"""Of so many commands or letters, some have taken the lane if it is on."""
+"""Among this many commands or messages, some must have taken the fast path if it is on."""
 
 
 def check_loaded() -> None:
-    """Exit unless the copy is imported, with all compiled parts: the first day may fail before it has used any."""
+    """Exit unless the copy and all its compiled parts are imported: the first run may fail before it uses any."""
     if Path(smtpraft.__file__).parents[1] != Path.cwd():
         sys.exit(f"{smtpraft.__file__} is not the copy with the bug")
     loaded = {
@@ -41,7 +41,7 @@ def check_loaded() -> None:
 
 
 def check_used(used: Counter[str], *, commands: int, letters: int) -> None:
-    """Exit if the days that held had work for a compiled part, and it has done none."""
+    """Exit if the passing runs had work for a compiled part that was never used."""
     work = {"front": letters, "lane": commands, "round": commands, "ledger": commands}
     if idle := [part for part, count in work.items() if count >= PROOF and not used[part]]:
         sys.exit(f"the lane is not on: nothing went through {', '.join(idle)}")

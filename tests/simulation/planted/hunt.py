@@ -1,4 +1,4 @@
-"""Plant one bug into a copy of the package, and live days there, with the lane on, until one shows it."""
+"""Plant one bug into a copy of the package, and execute runs there, with the fast path on, until one exposes it."""
 
 from __future__ import annotations
 
@@ -21,21 +21,21 @@ PACKAGE: Final = Path(__file__).parents[3] / "smtpraft"
 SEEDS: Final = 2000
 SECONDS: Final = 10
 DAY_S: Final = 60
-"""Of a processor: longer than any day takes, however slow the machine."""
+"""CPU seconds; more than any run needs, even on a slow machine."""
 CROWD: Final = 100
-"""So many times as long it may take on a machine that does other things meanwhile."""
+"""The factor by which wall-clock time may exceed CPU time on a busy machine."""
 
 
 @dataclass(frozen=True, slots=True)
 class Catch:
-    """The day that showed a bug. `seed` None: none of them did."""
+    """The result of a hunt: the run that exposed the bug. `seed` is None if no run did."""
 
     seed: int | None
     rule: str = ""
     text: str = ""
     took_s: float = 0.0
     seeds: int = 0
-    """So many days were lived, from seed 0 on."""
+    """The number of runs executed, from seed 0 on."""
 
 
 def planted(bug: Bug) -> str:
@@ -51,10 +51,10 @@ def planted(bug: Bug) -> str:
 
 
 def hunt(bug: Bug, *, first: int = 0, seeds: int = SEEDS, seconds: int = SECONDS, timeout_s: float = 1200.0) -> Catch:
-    """Live days with the bug until one shows it, or it has taken `timeout_s` of a processor.
+    """Execute runs with the bug until one exposes it, or `timeout_s` of CPU time is used.
 
     Raises:
-        RuntimeError: the bug does not compile, or the copy does not run the lane.
+        RuntimeError: the bug does not compile, or the copy does not use the fast path.
     """
     begun = monotonic()
     with tempfile.TemporaryDirectory(prefix="smtpraft-planted-") as directory:
