@@ -6,29 +6,20 @@ The generator itself is `_fastload` (compiled) or `_pureload` (pure Python). It 
 from __future__ import annotations
 
 import math
-import os
 import struct
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
+from smtpraft import compiled
 from smtpraft.bench.loadplan import FRAMED, GRPC, KEY_DIGITS, SMTP, LoadFailed
 
-if TYPE_CHECKING or os.environ.get("SMTPRAFT_PURE", "0") not in ("", "0"):
+COMPILED: Final = compiled.load("smtpraft.bench._fastload") is not None
+
+if TYPE_CHECKING or not COMPILED:
     from smtpraft.bench._pureload import run_load
-
-    COMPILED: bool = False
 else:
-    try:
-        from smtpraft.bench._fastload import run_load
-
-        COMPILED = True
-    except ModuleNotFoundError as error:
-        if error.name != "smtpraft.bench._fastload":
-            raise
-        from smtpraft.bench._pureload import run_load
-
-        COMPILED = False
+    from smtpraft.bench._fastload import run_load
 
 __all__ = ["COMPILED", "Load", "LoadFailed", "send_mail", "write_etcd", "write_log"]
 

@@ -10,7 +10,7 @@ from typing import Final
 
 import pytest
 
-from smtpraft import lane
+from smtpraft import compiled
 from smtpraft.cli import simulate
 from smtpraft.cli.entry import build_parser
 from smtpraft.simulator.campaign import Order, live_order
@@ -124,5 +124,5 @@ def test_on_a_day_without_faults_every_letter_is_taken_and_comes_once() -> None:
     """Clients still disconnect and destinations still refuse: only the nodes and their network are fault-free."""
     day = sound(Order(4, nodes=3, seconds=50, only=frozenset({"mail"})))
     assert day.letters > 50
-    has_lane = lane.ENABLED and find_spec("smtpraft.cluster.replication._fastready") is not None
+    has_lane = compiled.load("smtpraft.cluster.replication._fastready", fast_path=True) is not None
     assert set(day.lane) == ({"front", "lane", "round", "ledger"} if has_lane else set())
