@@ -11,7 +11,7 @@ from smtpraft.bench.cluster import BenchCluster, NodesTarget
 from smtpraft.bench.figures import Figures
 from smtpraft.bench.logcluster import LogCluster
 from smtpraft.bench.mail import Case
-from smtpraft.bench.plan import BenchPlan
+from smtpraft.bench.suite import BenchPlan
 
 pytestmark = pytest.mark.nodes
 

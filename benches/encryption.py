@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 
 from smtpraft.bench.cluster import BenchCluster, NodesTarget
 from smtpraft.bench.mail import RUN_S, SIZES, Case, run_case
-from smtpraft.bench.target import BenchFailed
+from smtpraft.bench.suite import BenchFailed
 
 RATE_RATIO_MIN: Final = 0.85
 WARM_UP_S: Final = 0.6

@@ -25,7 +25,7 @@ from typing import Final, Literal
 from smtpraft.bench import load
 from smtpraft.bench.cluster import BenchCluster, NodesTarget
 from smtpraft.bench.mail import SIZES
-from smtpraft.bench.plan import BenchPlan
+from smtpraft.bench.suite import BenchPlan
 from smtpraft.client.output import print_rows
 
 _TICK_US: Final = 1e6 / os.sysconf("SC_CLK_TCK")

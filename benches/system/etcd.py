@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from smtpraft.bench.processes import cpu_seconds
-from smtpraft.bench.target import BenchFailed
+from smtpraft.bench.suite import BenchFailed
 from smtpraft.cluster.network.ports import free_ports
 
 START_S: Final = 30.0

@@ -16,8 +16,7 @@ from smtpraft.bench import load, logwrites, mail
 from smtpraft.bench.cluster import RELAY_DOMAIN, BenchCluster, NodesTarget
 from smtpraft.bench.logcluster import LogCluster
 from smtpraft.bench.mail import SIZES, Case
-from smtpraft.bench.plan import BenchPlan
-from smtpraft.bench.target import Target
+from smtpraft.bench.suite import BenchPlan, Target
 from smtpraft.cluster.network.ports import free_ports
 
 ONE, TEN, HUNDRED = Case("4k", 1), Case("4k", 10), Case("4k", 100)

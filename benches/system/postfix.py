@@ -24,7 +24,7 @@ from typing import Final, Literal
 
 from smtpraft.bench.cluster import RELAY_DOMAIN
 from smtpraft.bench.processes import cpu_seconds, family
-from smtpraft.bench.target import BenchFailed
+from smtpraft.bench.suite import BenchFailed
 
 START_TIMEOUT_S: Final = 20.0
 STOP_TIMEOUT_S: Final = 20.0

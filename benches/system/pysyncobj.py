@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from smtpraft.bench.processes import cpu_seconds
-from smtpraft.bench.target import BenchFailed
+from smtpraft.bench.suite import BenchFailed
 from smtpraft.cluster.network.ports import free_ports
 
 WRITE_S: Final = 20.0

@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from typing import Final
 
 from smtpraft.bench.load import SENDER
-from smtpraft.bench.target import BenchFailed
+from smtpraft.bench.suite import BenchFailed
 
 RUN_TIMEOUT_S: Final = 300.0
 _START_S: Final = 5.0

@@ -9,11 +9,10 @@ from typing import Final
 from benches.system import postfix
 from benches.system.peers import relayed
 from benches.system.postfix import Postfix, PostfixTarget
-from benches.system.sink import certificate, sink
-from benches.system.tlsload import Load, rate, trusting_all
+from benches.system.tlsload import Load, certificate, rate, trusting_all
 from smtpraft.bench.cluster import RELAY_DOMAIN, BenchCluster, NodesTarget
-from smtpraft.bench.plan import BenchPlan
-from smtpraft.bench.target import Target
+from smtpraft.bench.sink import sink
+from smtpraft.bench.suite import BenchPlan, Target
 from smtpraft.cluster.network.ports import free_ports
 
 TLS_DOMAIN: Final = "tls.example"

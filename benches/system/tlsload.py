@@ -8,15 +8,17 @@ from __future__ import annotations
 
 import socket
 import ssl
+import subprocess
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from pathlib import Path
 from threading import Barrier, BrokenBarrierError
 from typing import Final
 
 from smtpraft.bench.load import SENDER
-from smtpraft.bench.target import BenchFailed
+from smtpraft.bench.suite import BenchFailed
 
 TIMEOUT_S: Final = 60.0
 _LINE: Final = b"x" * 78 + b"\r\n"
@@ -33,6 +35,19 @@ class Load:
     """The TLS context, or None for clear text."""
     anew: bool
     """True if each message gets a new session."""
+
+
+def certificate(directory: Path) -> Path:
+    """Create a self-signed certificate with an EC key; return the path of a PEM file that holds both."""
+    path = directory / "sink.pem"
+    command = [
+        *("openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-days", "2"),
+        *("-subj", "/CN=sink.bench.example", "-keyout", str(path), "-out", str(directory / "sink.crt")),
+    ]
+    subprocess.run(command, check=True, capture_output=True)
+    with path.open("a") as file:
+        file.write((directory / "sink.crt").read_text())
+    return path
 
 
 def trusting_all() -> ssl.SSLContext:

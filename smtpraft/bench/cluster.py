@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final, Literal
 
 from smtpraft.bench.processes import cpu_seconds, family, wait_calm
-from smtpraft.bench.target import BenchFailed
+from smtpraft.bench.suite import BenchFailed
 from smtpraft.client.api import ApiClient, Json
 from smtpraft.demo.nodes import DemoCluster, DemoNode
 

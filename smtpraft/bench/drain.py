@@ -8,9 +8,8 @@ from typing import Final
 from smtpraft.bench import load
 from smtpraft.bench.cluster import RELAY_DOMAIN, BenchCluster, NodesTarget
 from smtpraft.bench.mail import SIZES
-from smtpraft.bench.plan import BenchPlan
 from smtpraft.bench.sink import sink
-from smtpraft.bench.target import BenchFailed
+from smtpraft.bench.suite import BenchFailed, BenchPlan
 from smtpraft.client.api import ApiClient
 from smtpraft.cluster.network.ports import free_ports
 

@@ -13,8 +13,7 @@ from typing import Final
 import uvloop
 
 from smtpraft.bench.cluster import ELECTION_MAX_MS, BenchCluster
-from smtpraft.bench.plan import BenchPlan
-from smtpraft.bench.target import BenchFailed
+from smtpraft.bench.suite import BenchFailed, BenchPlan
 from smtpraft.client.api import ApiClient
 from smtpraft.demo.book import Book, Kill
 from smtpraft.demo.nodes import DemoNode

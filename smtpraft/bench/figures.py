@@ -6,6 +6,8 @@ A name starts with the system and ends with the quantity: `smtpraft.mail.4k.100.
 from __future__ import annotations
 
 import json
+import math
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from statistics import median
@@ -44,8 +46,8 @@ class Figures:
         return "not measured"
 
     def dump(self, path: Path) -> None:
-        """Write the results to `path` as JSON."""
-        path.write_text(json.dumps(self.as_json(), indent=1) + "\n", "utf-8")
+        """Write the results to `path` as JSON, with one line for each figure, curve and fact."""
+        path.write_text(_json_lines(self.as_json(), depth=0) + "\n", "utf-8")
 
     def as_json(self) -> dict[str, object]:
         """Return the results as a JSON-serialisable dict."""
@@ -70,3 +72,17 @@ def read(path: Path) -> Figures:
         raise ValueError(f"{path} does not contain figures in a known format")
     shapes = {name: [(float(x), float(y)) for x, y in points] for name, points in content["shapes"].items()}
     return Figures(content["facts"], content["values"], shapes, content["reasons"], content["warnings"])
+
+
+def percentile(ordered: Sequence[float], percent: float) -> float:
+    """Return the nearest-rank percentile of `ordered`, which must be ascending and not empty."""
+    return ordered[max(0, math.ceil(len(ordered) * percent / 100) - 1)]
+
+
+def _json_lines(value: object, depth: int) -> str:
+    """Encode `value` as JSON with a line for each key of an object. Arrays stay on one line."""
+    if not isinstance(value, dict) or not value:
+        return json.dumps(value)
+    indent = " " * depth
+    lines = [f"{indent} {json.dumps(key)}: {_json_lines(each, depth + 1)}" for key, each in value.items()]
+    return "{\n" + ",\n".join(lines) + f"\n{indent}}}"

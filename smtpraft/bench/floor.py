@@ -6,17 +6,18 @@ Three processes sync at once, as three nodes on one machine must.
 from __future__ import annotations
 
 import json
-import math
 import os
 import socket
 import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
+
+from smtpraft.bench.figures import percentile
 
 BLOCK_BYTES: Final = 4096
 FILE_BYTES: Final = 16 << 20
@@ -55,11 +56,6 @@ def measure(directory: Path, seconds: float) -> Floor:
         percentile(trip, 50),
         percentile(trip, 99),
     )
-
-
-def percentile(ordered: Sequence[float], percent: float) -> float:
-    """Return the nearest-rank percentile of `ordered`, which must be ascending and not empty."""
-    return ordered[max(0, math.ceil(len(ordered) * percent / 100) - 1)]
 
 
 def _syncs(directory: Path, seconds: float) -> list[float]:

@@ -21,9 +21,8 @@ from typing import Final
 
 from smtpraft.bench import load
 from smtpraft.bench.mail import SIZES
-from smtpraft.bench.plan import BenchPlan
 from smtpraft.bench.processes import cpu_seconds, memory_mib
-from smtpraft.bench.target import BenchFailed
+from smtpraft.bench.suite import BenchFailed, BenchPlan
 from smtpraft.cluster.base import envelope
 from smtpraft.cluster.base.settings import derive_cluster_id
 from smtpraft.cluster.network.ports import free_ports

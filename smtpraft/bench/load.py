@@ -5,13 +5,13 @@ The generator itself is `_fastload` (compiled) or `_pureload` (pure Python). It 
 
 from __future__ import annotations
 
-import math
 import struct
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from smtpraft import compiled
+from smtpraft.bench.figures import percentile
 from smtpraft.bench.loadplan import FRAMED, GRPC, KEY_DIGITS, SMTP, LoadFailed
 
 COMPILED: Final = compiled.load("smtpraft.bench._fastload") is not None
@@ -46,7 +46,7 @@ class Load:
 
     def percentile(self, percent: float) -> float:
         """Return a percentile of the latencies, in milliseconds."""
-        return self.waits_ms[max(0, math.ceil(len(self.waits_ms) * percent / 100) - 1)]
+        return percentile(self.waits_ms, percent)
 
     @property
     def p50_ms(self) -> float:

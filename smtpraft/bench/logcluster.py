@@ -15,7 +15,7 @@ from typing import Final
 
 import smtpraft
 from smtpraft.bench.processes import cpu_seconds, wait_calm
-from smtpraft.bench.target import BenchFailed
+from smtpraft.bench.suite import BenchFailed
 from smtpraft.cluster.network.ports import free_ports
 
 STOP_S: Final = 15.0

@@ -8,7 +8,7 @@ from typing import Final
 from smtpraft.bench import load
 from smtpraft.bench.load import Load
 from smtpraft.bench.logcluster import LogCluster
-from smtpraft.bench.plan import BenchPlan
+from smtpraft.bench.suite import BenchPlan
 
 CLIENTS: Final = (1, 10, 100, 1000)
 VALUES: Final = (256, 4096)

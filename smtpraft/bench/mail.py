@@ -11,8 +11,7 @@ from typing import Final
 from smtpraft.bench import floor, load
 from smtpraft.bench.cluster import BenchCluster, NodesTarget
 from smtpraft.bench.load import Load
-from smtpraft.bench.plan import BenchPlan
-from smtpraft.bench.target import Target
+from smtpraft.bench.suite import BenchPlan, Target
 from smtpraft.cluster.network.ports import free_ports
 
 SIZES: Final = {"1k": 1024, "4k": 4096, "10k": 10_240, "100k": 102_400, "1m": 1 << 20}

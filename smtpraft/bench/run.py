@@ -18,7 +18,7 @@ from typing import Final, NoReturn
 from smtpraft._version import __version__
 from smtpraft.bench import drain, failover, fullqueue, load, logwrites, mail, micro
 from smtpraft.bench.figures import Figures
-from smtpraft.bench.plan import BenchPlan
+from smtpraft.bench.suite import BenchPlan
 from smtpraft.bench.targets import TargetResult, judge, rows
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.output import print_json, print_rows

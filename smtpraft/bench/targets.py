@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import tomllib
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -11,7 +10,7 @@ from pathlib import Path
 from statistics import median
 from typing import Final
 
-from smtpraft.bench.figures import Figures
+from smtpraft.bench.figures import Figures, percentile
 
 _KNOWN: Final = {"what", "figure", "over", "least", "most", "stretch", "take", "unit", "digits"}
 
@@ -127,4 +126,4 @@ def taken(values: Sequence[float], how: str) -> float:
     """Return the median or the 99th percentile of `values`, as `how` says."""
     if how == "median":
         return median(values)
-    return sorted(values)[max(0, math.ceil(len(values) * 0.99) - 1)]
+    return percentile(sorted(values), 99)

@@ -1,4 +1,4 @@
-"""Thousands of mail servers on loopback addresses: some take mail, some refuse, are silent, or have no name.
+"""Thousands of mail servers on loopback addresses: some accept mail; others refuse, stay silent, or do not resolve.
 
 async with FarSide(["live", "refuses", "silent", "nameless", "unresolved"] * 100) as far:
     ...                                      # `far.routes` lead to them, `far.arrived` counts what they got
@@ -14,29 +14,30 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Final, Self
 
+from smtpraft.demo.sink import SinkSession
+
 KINDS: Final = ("live", "refuses", "silent", "nameless", "unresolved")
-"""`nameless`: the resolver says at once that there is no such name; `unresolved`: it says nothing."""
+"""`nameless`: the resolver answers NXDOMAIN at once; `unresolved`: it never answers."""
 ID_FIELD: Final = b"X-Id: "
-_END: Final = b"\r\n.\r\n"
 _RESOLVER: Final = "127.0.0.153"
 
 
 class FarSide:
-    """`kinds`: one server for each, with the domain `dNUMBER.example`."""
+    """A set of destinations: one server for each of `kinds`, with the domain `dNUMBER.example`."""
 
     def __init__(self, kinds: Sequence[str], *, network: str = "", port: int = 0) -> None:
-        """`network`: the first two numbers of their addresses, if not on loopback; `port`: 0 for one that is free."""
+        """`network`: the first two octets of the addresses, if not loopback; `port`: 0 to choose a free one."""
         self.kinds = kinds
         self._network = network
         self._port = port
         self.routes: list[tuple[str, str]] = []
         """(domain, where its mail goes), in the order of `kinds`."""
         self.arrived: Counter[bytes] = Counter()
-        """How often each message was taken."""
+        """The number of deliveries of each message id."""
         self.last_arrival = 0.0
         self.connections = 0
         self.resolver = _RESOLVER
-        """A name server that knows nobody, on port 53: see `resolving`."""
+        """A name server that resolves no name, on port 53: see `resolving`."""
         self.questions = 0
         self._stack = contextlib.AsyncExitStack()
 
@@ -54,9 +55,9 @@ class FarSide:
                 listener.bind((host, port))
                 port = listener.getsockname()[1]
                 if kind == "silent":
-                    listener.listen(512)  # the kernel connects, and nobody ever speaks
-                elif kind == "live":  # one that refuses has the address, and does not listen
-                    server = await loop.create_server(lambda: _Session(self), sock=listener, backlog=512)
+                    listener.listen(512)  # the kernel accepts connections, but no greeting follows
+                elif kind == "live":  # `refuses` binds the address but does not listen
+                    server = await loop.create_server(self._accept, sock=listener, backlog=512)
                     self._stack.callback(server.close)
             self.routes.append((f"d{number}.example", f"smtp://{host}:{port or 25}"))
         if any(kind in ("nameless", "unresolved") for kind in self.kinds):
@@ -71,50 +72,13 @@ class FarSide:
         """Return the address of a server."""
         return f"{self._network or f'127.{64 + (number >> 16)}'}.{number >> 8 & 255}.{number & 255}"
 
+    def _accept(self) -> SinkSession:
+        self.connections += 1
+        return SinkSession(self._count)
 
-class _Session(asyncio.Protocol):
-    """Takes everything, PIPELINING included; keeps the ids."""
-
-    def __init__(self, far: FarSide) -> None:
-        self._far = far
-        self._buffer = b""
-        self._in_data = False
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._far.connections += 1
-        self._transport = transport
-        transport.write(b"220 sink.example ESMTP\r\n")
-
-    def data_received(self, data: bytes) -> None:
-        self._buffer += data
-        replies = []
-        while self._buffer:
-            if self._in_data:
-                end = self._buffer.find(_END)
-                if end < 0:
-                    break
-                text, self._buffer, self._in_data = self._buffer[:end], self._buffer[end + len(_END) :], False
-                self._far.arrived[text.partition(ID_FIELD)[2].partition(b"\r\n")[0]] += 1
-                self._far.last_arrival = time.monotonic()
-                replies.append(b"250 2.0.0 Ok\r\n")
-                continue
-            line, found, rest = self._buffer.partition(b"\r\n")
-            if not found:
-                break
-            self._buffer = rest
-            verb = line[:4].upper()
-            if verb == b"DATA":
-                self._in_data, self._buffer = True, b"\r\n" + rest
-                replies.append(b"354 go on\r\n")
-            elif verb == b"EHLO":
-                replies.append(b"250-sink.example\r\n250-PIPELINING\r\n250 8BITMIME\r\n")
-            elif verb == b"QUIT":
-                self._transport.write(b"".join([*replies, b"221 2.0.0 Bye\r\n"]))
-                self._transport.close()
-                return
-            else:
-                replies.append(b"250 2.0.0 Ok\r\n")
-        self._transport.write(b"".join(replies))
+    def _count(self, recipients: list[str], content: bytes) -> None:
+        self.arrived[content.partition(ID_FIELD)[2].partition(b"\r\n")[0]] += 1
+        self.last_arrival = time.monotonic()
 
 
 class _Resolver(asyncio.DatagramProtocol):
@@ -135,7 +99,7 @@ class _Resolver(asyncio.DatagramProtocol):
 
 
 def resolving(resolver: str, directory: str) -> list[str]:
-    """Return what to put before a command so that it asks `resolver` for names, and nobody else. As root, on Linux."""
+    """Return a command prefix that makes `resolver` the command's only name server. Needs root and Linux."""
     script = (
         f'umask 022; printf "nameserver {resolver}\\noptions trust-ad\\n" > "$0/resolv.conf"'
         ' && mount --bind "$0/resolv.conf" /etc/resolv.conf && unset RES_OPTIONS && exec "$@"'

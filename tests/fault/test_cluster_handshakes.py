@@ -10,7 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from benches.system.sink import certificate, sink
+from benches.system.tlsload import certificate
+from smtpraft.bench.sink import sink
 from tests.waiting import until
 
 from .cluster import Stage

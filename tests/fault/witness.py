@@ -1,4 +1,4 @@
-"""The sink of the cluster tests: it knows which node delivers, can be away, and can leave a node waiting."""
+"""The sink of the cluster tests: it records which node delivers, can go down, and can withhold replies."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ DOT: Final = "dot"
 
 @dataclass(frozen=True, slots=True)
 class Unfinished:
-    """A session ended in the middle of a message: no final dot came."""
+    """A session that ended in the middle of a message, before the final dot."""
 
     node: str
     at: float
 
 
 class Witness:
-    """An SMTP server on one loopback port. `open`, then `close`, as often as the mail shall have somewhere to go."""
+    """An SMTP server on one loopback port. It can be opened and closed repeatedly, to simulate outages."""
 
     def __init__(
         self, port: int, arrived: Callable[[Origin, list[str], bytes], None], pid_of: Callable[[str], int]
@@ -38,9 +38,9 @@ class Witness:
         self.pid_of = pid_of
         self.arrived = arrived
         self.holds: Callable[[str, str], bool] = lambda node, stage: False
-        """Asked with a node and `DATA` or `DOT`: shall it wait for that reply until `release`?"""
+        """Takes a node and `DATA` or `DOT`; returns True to withhold that reply until `release`."""
         self.refuses: Callable[[str], bool] = lambda recipient: False
-        """Asked with each recipient: is there nobody of that name?"""
+        """Takes a recipient; returns True to refuse it as unknown."""
         self.dots: Counter[str] = Counter()
         """Final dots, by node."""
         self.unfinished: list[Unfinished] = []
@@ -48,13 +48,13 @@ class Witness:
         self._server: asyncio.Server | None = None
 
     async def open(self) -> None:
-        """Listen."""
+        """Start listening."""
         assert self._server is None
         loop = asyncio.get_running_loop()
         self._server = await loop.create_server(lambda: _Session(self), "127.0.0.1", self.port)
 
     async def close(self) -> None:
-        """Be gone: connections are refused, those that are open are cut."""
+        """Stop listening, and abort the open connections."""
         if self._server is not None:
             self._server.close()
             self._server = None
@@ -66,7 +66,7 @@ class Witness:
         return [session.node for session in self.sessions if session.held_stage == stage]
 
     def release(self) -> None:
-        """Hold nothing any more; send what was held."""
+        """Send the withheld replies, and stop withholding."""
         self.holds = lambda node, stage: False
         for session in list(self.sessions):
             session.release()
@@ -84,7 +84,7 @@ class _Session(SinkSession):
 
     @property
     def node(self) -> str:
-        """Which node this is: its id begins the name that it says."""
+        """The id of the sending node: the first label of its EHLO name."""
         return self.helo.partition(".")[0]
 
     def cut(self) -> None:
@@ -118,7 +118,7 @@ class _Session(SinkSession):
         if self._held:
             return False
         more = super()._take_command(replies)
-        if self.helo and not self._pid:  # a process that is dead by now cannot answer our reply, and brings nothing
+        if self.helo and not self._pid:  # if that process has died already, this session brings no mail
             self._pid = self._witness.pid_of(self.node)
         if replies and self._recipients and self._witness.refuses(self._recipients[-1]):
             self._recipients.pop()
@@ -134,7 +134,7 @@ class _Session(SinkSession):
         return super()._take_content(replies) and self._hold(DOT, replies)
 
     def _hold(self, stage: str, replies: list[bytes]) -> bool:
-        """Keep the last reply back if the witness says so; return whether to go on."""
+        """Withhold the last reply if `Witness.holds` asks for it; return True if processing continues."""
         if not self._witness.holds(self.node, stage):
             return True
         self._held = replies.pop()

@@ -89,3 +89,4 @@ def test_figures_are_kept(tmp_path: Path) -> None:
     figures = Figures({"x": "y"}, {"a": [1.5]}, {"s": [(1.0, 2.0)]}, {"b": "no"}, ["careful"])
     figures.dump(tmp_path / "f.json")
     assert kept.read(tmp_path / "f.json") == figures
+    assert '  "s": [[1.0, 2.0]]' in (tmp_path / "f.json").read_text().splitlines()

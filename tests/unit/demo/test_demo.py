@@ -1,10 +1,12 @@
-"""The demo's bookkeeping, without a cluster: it must see what it is there to see."""
+"""The demo's bookkeeping, sink and messages, tested without a cluster."""
 
 from __future__ import annotations
 
 import asyncio
 import itertools
 from unittest.mock import Mock
+
+import pytest
 
 from smtpraft.demo.book import ID_FIELD, Book, Kill, MessageFate
 from smtpraft.demo.messages import demo_messages, sample_messages
@@ -105,6 +107,19 @@ def test_the_sink_keeps_bytes_exactly_however_they_are_cut() -> None:
         replies, got = converse(*(script[start : start + size] for start in range(0, len(script), size)))
         assert got == expected, size
         assert replies.endswith(b"354 Go on\r\n250 2.0.0 Ok\r\n221 2.0.0 Bye\r\n")
+
+
+@pytest.mark.parametrize("size", [1, 4, 7, 1000])
+def test_a_discarding_sink_answers_every_message_and_buffers_no_content(size: int) -> None:
+    script = (b"MAIL FROM:<>\r\nRCPT TO:<a@b>\r\nDATA\r\n" + b"..x\r\n" * 500 + b".\r\n") * 2
+    session, transport = SinkSession(), Mock(spec=asyncio.Transport)
+    session.connection_made(transport)
+    for start in range(0, len(script), size):
+        session.data_received(script[start : start + size])
+        assert len(session._buffer) < 20
+        assert not session._content
+    replies = b"".join(call.args[0] for call in transport.write.call_args_list)
+    assert [line[:3] for line in replies.splitlines()] == [b"220", *[b"250", b"250", b"354", b"250"] * 2]
 
 
 def test_the_mail_is_the_same_for_the_same_seed_and_fit_for_smtp() -> None:

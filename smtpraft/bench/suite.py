@@ -1,15 +1,17 @@
-"""The context of a benchmark suite: where to record figures, how much work to do, and how to report progress."""
+"""The types that all benchmark suites share: their settings and outputs, the system under test, and the error."""
 
 from __future__ import annotations
 
 import shutil
 import tempfile
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Protocol
 
 from smtpraft.bench.figures import Figures
+from smtpraft.errors import SmtpRaftError
 
 
 @dataclass
@@ -41,3 +43,29 @@ class BenchPlan:
             yield path
         finally:
             shutil.rmtree(path, ignore_errors=True)
+
+
+class BenchFailed(SmtpRaftError):
+    """The system under test misbehaved, so the measurement is invalid."""
+
+
+class Target(Protocol):
+    """A mail system under test: the nodes that receive the load, and the recipient that selects the route."""
+
+    @property
+    def name(self) -> str: ...
+
+    @property
+    def recipient(self) -> str: ...
+
+    def ports(self) -> Sequence[int]:
+        """Return the SMTP ports to spread the sessions over. Called before every run, since the leader can change."""
+        ...
+
+    def cpu_s(self) -> Mapping[str, float]:
+        """Return the CPU seconds since the start, by node or by process name."""
+        ...
+
+    def wait_delivered(self) -> None:
+        """Wait until no mail is left to deliver."""
+        ...
