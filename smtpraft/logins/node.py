@@ -5,9 +5,10 @@ from __future__ import annotations
 import ipaddress
 import logging
 from collections.abc import Callable
+from typing import Final
 
 from smtpraft.cluster.base.clock import passed_s
-from smtpraft.config import Config
+from smtpraft.config import Address, Config, ConfigError, parse_address
 from smtpraft.logins.bans import Bans
 from smtpraft.logins.cluster import ClusterLogins
 from smtpraft.logins.conversation import Logins
@@ -15,12 +16,14 @@ from smtpraft.logins.dovecot import DovecotLogins
 from smtpraft.logins.failed_logins import Guesses
 from smtpraft.logins.hashing import Hashing
 from smtpraft.logins.passwords import NoArgon2, check_argon2
-from smtpraft.logins.source import parse_users
 from smtpraft.logins.users import Users
 from smtpraft.mail.mailbox import canonical_domain
 from smtpraft.spool.recordclient import Records
 
 log = logging.getLogger(__name__)
+
+CLUSTER: Final = "cluster"
+_DOVECOT: Final = "dovecot:"
 
 
 class NodeLogins:
@@ -80,3 +83,26 @@ class NodeLogins:
         if isinstance(address, ipaddress.IPv6Address) and address.ipv4_mapped is not None:
             address = address.ipv4_mapped
         return address.is_loopback or any(address in network for network in self._networks)
+
+
+def parse_users(text: str) -> Address | str | None:
+    """Parse `auth.users`. Return Dovecot's TCP address or socket path, or None for the cluster's own accounts.
+
+    Raises:
+        ConfigError: the value is invalid.
+    """
+    if text == CLUSTER:
+        return None
+    place = text.removeprefix(_DOVECOT)
+    if place != text:
+        if place.startswith("/"):
+            return place
+        try:
+            address = parse_address(place)
+            if address.port:
+                return address
+        except ValueError:
+            pass
+    raise ConfigError(
+        f'auth.users = {text!r}: must be "cluster", "dovecot:/run/dovecot/auth-client" or "dovecot:host:port"'
+    )

@@ -10,10 +10,9 @@ from smtpraft.cluster.state.members import encode_context
 from smtpraft.consensus import LEAVE_JOINT, ChangeSingle, ChangeType, ConfChangeV2, Role, Transition
 from smtpraft.simulator.cluster import Cluster
 from smtpraft.simulator.host import Host
-from smtpraft.simulator.muting import Muting
 from smtpraft.simulator.plan import FAULTS, MODIFIERS
+from smtpraft.simulator.process import Process
 from smtpraft.simulator.timeline import MS, S
-from smtpraft.simulator.wiping import Wipes
 from smtpraft.simulator.workload import Workload
 from smtpraft.types import NodeId
 
@@ -22,6 +21,12 @@ STANDING: Final = frozenset(
     {"delay", "loss", "repeat", "reorder", "slow", "drift", "snapshot", "crawl", "late-mail", "again", "mail"}
 ) | {"drills", "exile", "slow-copy", "poison"}
 """Faults that are conditions of a whole run rather than events."""
+
+MUTE_US_MAX: Final = 4 * S
+MUTE_POLL_US: Final = 10 * MS
+MUTE_WRITES: Final = 6
+"""The number of writes after a mute; about one in six takes the fast path."""
+REPLACE_POLL_US: Final = 500 * MS
 
 
 class Faults:
@@ -55,9 +60,9 @@ class Faults:
             "stranded": self._strand,
             "outrun": self._outrun,
             "lag": self._lag,
-            "wipe": Wipes(world).wipe,
+            "wipe": _Wipes(world).wipe,
             "rot": self._rot,
-            "mute": Muting(world, workload).mute,
+            "mute": _Muting(world, workload).mute,
         }
         assert set(acts) | AIMED | STANDING | MODIFIERS == set(FAULTS), set(acts) ^ set(FAULTS)
         self._acts = [(name, act) for name, act in acts.items() if world.plan.has(name)]
@@ -569,3 +574,97 @@ class Faults:
                 world.timeline.after(0, host.start)
         world.note("-", "core", ",".join(host.id for host in core))
         return core
+
+
+class _Muting:
+    """The fault `mute`: drops a follower's outgoing frames until its session ends, then has it propose unawares.
+
+    Its commands land in the log right after the entry that ends their session, and it learns of both commits at once.
+    """
+
+    def __init__(self, world: Cluster, workload: Workload) -> None:
+        self._world = world
+        self._workload = workload
+
+    def mute(self) -> None:
+        """Drop all frames from a follower that has a session. It still receives heartbeats, so it keeps its leader."""
+        world = self._world
+        host = world.random.choice(list(world.hosts.values()))
+        process = host.process
+        if world.network.cut or process is None or process.leads or not process.proposals.session:
+            return
+        until = world.timeline.now + MUTE_US_MAX
+        world.network.separate([host.id], list(world.hosts), both_ways=False)
+        self._workload.rest_until(until)  # So that a single append brings the follower up to date.
+        world.timeline.after(MUTE_POLL_US, self._poll, host, process.proposals.session, until)
+        world.fault(host.id, "mute")
+
+    def _poll(self, host: Host, session: int, until: int) -> None:
+        world = self._world
+        if world.calm:
+            return
+        if session not in world.clocks.ended_sessions and world.timeline.now < until:
+            world.timeline.after(MUTE_POLL_US, self._poll, host, session, until)
+            return
+        world.network.mend(host.id)
+        self._workload.rest_until(world.timeline.now)
+        if host.process is not None:
+            host.run(host.process, host.process.wires.look)  # Reconnect first: that empties the fast path.
+        for _ in range(MUTE_WRITES):
+            if host.process is not None:
+                self._workload.write(host, 3.0)
+
+
+class _Wipes:
+    """The fault `wipe`: a machine loses its data directory, and the operator replaces it in the cluster.
+
+    As in the real handshake (`cluster.network.handshake`), a node that lost its directory counts as a different node,
+    even under the same name. The operator does what `smtpraft member replace` does: the lost directory is removed from
+    the membership, and the new one is added as a learner and promoted once it has caught up.
+    """
+
+    def __init__(self, world: Cluster) -> None:
+        self._world = world
+
+    def wipe(self) -> None:
+        """Wipe a random voter's data, if a healthy majority remains and the previously wiped node votes again."""
+        world = self._world
+        leader = self._leader()
+        if leader is None or world.plan.has("membership") or any(host.replaced for host in world.hosts.values()):
+            return
+        voters = leader.core.conf_state.voters
+        hurt = sum(host.damaged or host.refused for host in world.hosts.values())
+        if not leader.roster.founded or 2 * (hurt + 1) >= len(voters):
+            return
+        host = world.random.choice([world.hosts[node] for node in voters])
+        if host.process is None or host.damaged:
+            return
+        host.wipe()
+        world.timeline.after(world.random.randrange(2 * REPLACE_POLL_US), self._replace, host)
+
+    def _leader(self) -> Process | None:
+        leaders = [
+            host.process
+            for host in self._world.hosts.values()
+            if host.process is not None and host.process.core.role is Role.LEADER
+        ]
+        return max(leaders, key=lambda process: process.core.term, default=None)
+
+    def _replace(self, host: Host) -> None:
+        """Act as the operator: keep sending the needed member command to another node until `host` is a voter again."""
+        leader, random = self._leader(), self._world.random
+        if leader is not None and leader.host is not host and leader.roster.founded:
+            known = leader.roster.members.get(host.id)
+            if host.id in leader.core.conf_state.voters and known == host.member:
+                host.replaced = False
+                return
+            others = [other for other in self._world.hosts.values() if other is not host and other.process is not None]
+            asked = random.choice(others).process
+            assert asked is not None
+            if known is None:
+                command = partial(asked.command, "add", members=[f"{host.id}={host.member.address}"])
+            else:
+                command = partial(asked.command, "replace", node=host.id)
+            if known != host.member:
+                asked.host.enter(asked.loop, command)
+        self._world.timeline.after(REPLACE_POLL_US, self._replace, host)

@@ -17,10 +17,6 @@ LETTERS_MAX: Final = 3
 DOMAINS: Final = ("one.example", "two.example", "three.example")
 
 
-class Gone(Exception):
-    """The connection is closed."""
-
-
 @dataclass(frozen=True, slots=True)
 class Say:
     """A client's next write, the pause before it, and the number of replies to wait for."""
