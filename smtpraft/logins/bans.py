@@ -80,15 +80,15 @@ def network_of(client: str) -> str:
 class Bans:
     """A node's view of all login bans. `FailedLogins` decides when a ban begins."""
 
-    def __init__(self, records: Records, *, now_ms: Callable[[], int], spares: Callable[[str], bool]) -> None:
+    def __init__(self, records: Records, *, now_ms: Callable[[], int], is_exempt: Callable[[str], bool]) -> None:
         """`now_ms` returns cluster time. `is_exempt(client)` is True for clients that are never banned; it may vary."""
         self._records = records
         self._now_ms = now_ms
-        self._spares = spares
+        self._is_exempt = is_exempt
         self._uncommitted: dict[str, _Stored] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._subscribers: list[Callable[[], None]] = []
-        records.subscribe(lambda space: self._tell() if space is Space.BANS else None)
+        records.subscribe(lambda space: self._notify() if space is Space.BANS else None)
 
     def list(self) -> list[Ban]:
         """Return the active bans, newest first. Call it in a thread: 10,000 bans take 0.1 s."""
@@ -99,7 +99,7 @@ class Bans:
         bans = [
             Ban(network, each.until_ms, each.since_ms, each.failures, each.times)
             for network, each in stored.items()
-            if each.until_ms > now_ms and not self._spares(network.partition("/")[0])
+            if each.until_ms > now_ms and not self._is_exempt(network.partition("/")[0])
         ]
         return sorted(bans, key=lambda ban: -ban.since_ms)
 
@@ -119,7 +119,7 @@ class Bans:
         if network in self._records.of(Space.BANS):
             await self._records.write(Space.BANS, network, None)
         elif known:
-            self._tell()
+            self._notify()
         else:
             raise UnknownBan(f"{network} is not banned")
 
@@ -132,7 +132,7 @@ class Bans:
         except ValueError:
             return False  # a Unix socket
         ban = self._known(network)
-        return ban is not None and ban.until_ms > self._now_ms() and not self._spares(client)
+        return ban is not None and ban.until_ms > self._now_ms() and not self._is_exempt(client)
 
     def subscribe(self, changed: Callable[[], None]) -> None:
         """Register a callback for changes of the bans, made on any node. It is not called when a ban expires."""
@@ -150,7 +150,7 @@ class Bans:
         self._uncommitted[network] = ban
         if len(self._uncommitted) > UNCOMMITTED_MAX:
             del self._uncommitted[next(iter(self._uncommitted))]
-        self._tell()
+        self._notify()
         task = asyncio.get_running_loop().create_task(self._commit(network, ban), name="ban")
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -160,7 +160,7 @@ class Bans:
         for task in self._tasks:
             task.cancel()
 
-    def _tell(self) -> None:
+    def _notify(self) -> None:
         for changed in self._subscribers:
             changed()
 
@@ -172,7 +172,7 @@ class Bans:
 
     async def _commit(self, network: str, ban: _Stored) -> None:
         """Replicate a ban, retrying until it commits or expires, so that it outlives this node."""
-        is_told = False
+        is_logged = False
         while self._uncommitted.get(network) is ban and ban.until_ms > self._now_ms():
             revision = self._records.revision(Space.BANS, network)
             try:
@@ -182,9 +182,9 @@ class Bans:
             except Stopped:
                 return
             except SmtpRaftError as error:
-                if not is_told:
+                if not is_logged:
                     log.warning("a ban holds on this node only, for now network=%s reason=%r", network, error)
-                is_told = True
+                is_logged = True
                 await asyncio.sleep(COMMIT_AGAIN_S)
                 continue
             if self._uncommitted.get(network) is ban:

@@ -19,10 +19,10 @@ from typing import Any, Final
 
 from smtpraft.logins.bans import network_of
 from smtpraft.logins.conversation import Conversation, LoginResult, Step
-from smtpraft.logins.failed_logins import Guesses
+from smtpraft.logins.failed_logins import FailedLogins
 from smtpraft.logins.hashing import Hashing
 from smtpraft.logins.passwords import NOBODY, SALT_BYTES, SCRAM_ROUNDS, AppHash, Hash, ScramKeys, app_digest, matches
-from smtpraft.logins.sasl import BANNED, Ask, Talk, refused
+from smtpraft.logins.sasl import BANNED, Ask, SaslConversation, refused
 from smtpraft.logins.saslprep import prepared
 from smtpraft.logins.scram import Exchange, Malformed
 from smtpraft.logins.users import DECOY, NAME_BYTES_MAX, PASSWORD_BYTES_MAX, Account, decode_account
@@ -31,7 +31,7 @@ from smtpraft.spool.recordclient import Records
 from smtpraft.spool.records import Space
 
 REMEMBERED_MAX: Final = 10_000  # names of real accounts only: 5 MB at most
-WRONG_PASSWORD, UNKNOWN, ACTS = "wrong password", "no such user", "cannot log in as another user"
+WRONG_PASSWORD, UNKNOWN, OTHER_USER = "wrong password", "no such user", "cannot log in as another user"
 NO_NAME, LONG_PASSWORD = "the name is empty or too long", "the password is too long"
 _NO_KEYS: Final = (ScramKeys(bytes(32), bytes(32)),)
 
@@ -41,18 +41,18 @@ class ClusterLogins:
 
     mechanisms: Final = ("PLAIN", "LOGIN", "SCRAM-SHA-256")
 
-    def __init__(self, records: Records, hashing: Hashing, guesses: Guesses) -> None:
+    def __init__(self, records: Records, hashing: Hashing, failed_logins: FailedLogins) -> None:
         self._records = records
         self._hashing = hashing
-        self._guesses = guesses
+        self._failed_logins = failed_logins
         self._key = secrets.token_bytes(32)
-        self._remembered: dict[str, tuple[int, bytes]] = {}
+        self._verified: dict[str, tuple[int, bytes]] = {}
         self._tasks: set[asyncio.Task[Any]] = set()
 
     def converse(self, mechanism: str, client: str) -> Conversation:
         """Start an authentication exchange; see `conversation.Logins`."""
-        side = {"PLAIN": self._plain, "LOGIN": self._login, "SCRAM-SHA-256": self._scram}[mechanism]
-        return Talk(partial(side, client), self._tasks, partial(self._guesses.failed, client))
+        run = {"PLAIN": self._plain, "LOGIN": self._login, "SCRAM-SHA-256": self._scram}[mechanism]
+        return SaslConversation(partial(run, client), self._tasks, partial(self._failed_logins.failed, client))
 
     def is_valid(self, user: str, credential: bytes, found: Callable[[bool | None], None]) -> None:
         """Check that the password of a login still exists. Other changes to the account do not end a session."""
@@ -65,62 +65,62 @@ class ClusterLogins:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
-    async def _plain(self, client: str, said: bytes | None, ask: Ask) -> Step:
-        parts = (await ask(b"") if said is None else said).split(b"\0")
+    async def _plain(self, client: str, response: bytes | None, ask: Ask) -> Step:
+        parts = (await ask(b"") if response is None else response).split(b"\0")
         if len(parts) != 3:
             raise Malformed("not a PLAIN message")
         acts_for, name, password = map(_text, parts)
-        return await self._judge(client, name, password, acts_for)
+        return await self._check_password(client, name, password, acts_for)
 
-    async def _login(self, client: str, said: bytes | None, ask: Ask) -> Step:
-        name = said or await ask(b"Username:")
+    async def _login(self, client: str, response: bytes | None, ask: Ask) -> Step:
+        name = response or await ask(b"Username:")
         password = await ask(b"Password:")
-        return await self._judge(client, _text(name), _text(password))
+        return await self._check_password(client, _text(name), _text(password))
 
     def _name_or_refusal(self, client: str, typed: str, acts_for: str) -> str | Step:
         """Return the canonical account name, or a refusal if the login fails regardless of the password."""
-        if self._guesses.refuses(client):
+        if self._failed_logins.refuses(client):
             return refused(client, typed, BANNED)
         name = _login_name(typed)
         if name and (acts_for in ("", typed) or _login_name(acts_for) == name):
             return name
-        self._guesses.failed(client)
-        return refused(client, name, ACTS if name else NO_NAME)
+        self._failed_logins.failed(client)
+        return refused(client, name, OTHER_USER if name else NO_NAME)
 
-    async def _judge(self, client: str, typed: str, password: str, acts_for: str = "") -> Step:
+    async def _check_password(self, client: str, typed: str, password: str, acts_for: str = "") -> Step:
         name = self._name_or_refusal(client, typed, acts_for)
         if isinstance(name, Step):
             return name
         if len(password) > PASSWORD_BYTES_MAX:
-            self._guesses.failed(client)
+            self._failed_logins.failed(client)
             return refused(client, name, LONG_PASSWORD)
         account, revision = await self._account(name)
-        if self._guesses.refuses(client):  # only now does this node know all bans
+        if self._failed_logins.refuses(client):  # only now does this node know all bans
             return refused(client, name, BANNED)
         kept = account.password if account is not None else None
         proof = hmac.digest(self._key, f"{name}\0{password}".encode(), "sha256")
-        known_revision, known_proof = self._remembered.get(name, (0, b""))
+        known_revision, known_proof = self._verified.get(name, (0, b""))
         if kept is not None and revision == known_revision and hmac.compare_digest(proof, known_proof):
             return _welcome(name, kept)
         if account is not None and (digest := app_digest(password)) is not None:
             for app in account.apps:
                 if hmac.compare_digest(digest, app.digest):
                     return _welcome(name, app)
-        async with self._hashing.turn(_whose_turn(client)):
-            if self._guesses.refuses(client):  # it may have been banned while it waited
+        async with self._hashing.turn(_queue_key(client)):
+            if self._failed_logins.refuses(client):  # it may have been banned while it waited
                 return refused(client, name, BANNED)
             right = await self._hashing.work(partial(matches, password if kept else "", kept or NOBODY))
         if kept is None or not right:
-            self._guesses.failed(client)
+            self._failed_logins.failed(client)
             return refused(client, name, WRONG_PASSWORD if account is not None else UNKNOWN)
-        self._remembered.pop(name, None)
-        self._remembered[name] = revision, proof
-        if len(self._remembered) > REMEMBERED_MAX:
-            del self._remembered[next(iter(self._remembered))]
+        self._verified.pop(name, None)
+        self._verified[name] = revision, proof
+        if len(self._verified) > REMEMBERED_MAX:
+            del self._verified[next(iter(self._verified))]
         return _welcome(name, kept)
 
-    async def _scram(self, client: str, said: bytes | None, ask: Ask) -> Step:
-        exchange = Exchange(await ask(b"") if said is None else said, secrets.token_urlsafe(18))
+    async def _scram(self, client: str, response: bytes | None, ask: Ask) -> Step:
+        exchange = Exchange(await ask(b"") if response is None else response, secrets.token_urlsafe(18))
         name = self._name_or_refusal(client, exchange.user, exchange.authzid)
         if isinstance(name, Step):
             return name
@@ -128,12 +128,12 @@ class ClusterLogins:
         salt, rounds = (account.scram_salt, account.scram_rounds) if account else (self._decoy(name), SCRAM_ROUNDS)
         answer = await ask(exchange.challenge(salt, rounds))
         account, _ = await self._account(name)  # read again: the client may have taken minutes to respond
-        if self._guesses.refuses(client):
+        if self._failed_logins.refuses(client):
             return refused(client, name, BANNED)
         passwords = _passwords(account)
         signature = exchange.finish(answer, [each.scram for each in passwords] or _NO_KEYS)
         if signature is None:
-            self._guesses.failed(client)
+            self._failed_logins.failed(client)
             return refused(client, name, WRONG_PASSWORD if account is not None else UNKNOWN)
         await ask(signature)  # RFC 4954 §4: the 235 carries no data, so this is sent as a last challenge
         return _welcome(name, next(each for each in passwords if each.scram is exchange.proven))
@@ -164,12 +164,12 @@ def _welcome(name: str, password: Hash | AppHash) -> Step:
     return Step(LoginResult.WELCOME, user=name, credential=_credential(password))
 
 
-def _text(said: bytes) -> str:
+def _text(response: bytes) -> str:
     """Decode a name or password as UTF-8, or else as Latin-1, which most legacy clients send."""
     try:
-        return said.decode()
+        return response.decode()
     except UnicodeDecodeError:
-        return said.decode("latin-1")
+        return response.decode("latin-1")
 
 
 def _login_name(text: str) -> str:
@@ -180,7 +180,7 @@ def _login_name(text: str) -> str:
     return canonical_address(name) if len(name.encode()) <= NAME_BYTES_MAX else ""
 
 
-def _whose_turn(client: str) -> str:
+def _queue_key(client: str) -> str:
     try:
         return network_of(client)
     except ValueError:

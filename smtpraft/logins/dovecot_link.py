@@ -33,7 +33,7 @@ LINE_BYTES_MAX: Final = 8192  # on a longer line Dovecot closes the connection, 
 _ESCAPES: Final = {"0": "\0", "1": "\x01", "t": "\t", "r": "\r", "n": "\n"}
 
 
-class DovecotAway(SmtpRaftError):
+class DovecotUnavailable(SmtpRaftError):
     """Dovecot is unreachable or reports a temporary failure, so the login cannot be checked."""
 
 
@@ -72,7 +72,7 @@ class DovecotConnection:
         self._writer.write(f"VERSION\t1\t1\nCPID\t{number}\n".encode())
         while (fields := await self._line())[0] != "DONE":
             if fields[0] == "VERSION" and fields[1:2] != ["1"]:
-                raise DovecotAway(f"unsupported protocol version {fields[1:2]}, expected 1")
+                raise DovecotUnavailable(f"unsupported protocol version {fields[1:2]}, expected 1")
             if fields[0] == "MECH" and len(fields) > 1:
                 self.mechanisms.append(fields[1].upper())
 
@@ -87,13 +87,13 @@ class DovecotConnection:
                     waiter = self._waiting.pop(fields[0], None)
                     if waiter is not None and not waiter.done():
                         waiter.set_result(DovecotReply(verb, [_unescaped(field) for field in fields[1:]]))
-        except (DovecotAway, OSError) as error:
+        except (DovecotUnavailable, OSError) as error:
             return str(error)
         finally:
             waiting, self._waiting = self._waiting, {}
             for waiter in waiting.values():
                 if not waiter.done():
-                    waiter.set_exception(DovecotAway("the connection to Dovecot ended"))
+                    waiter.set_exception(DovecotUnavailable("the connection to Dovecot ended"))
             self._writer.close()
 
     def retire(self) -> None:
@@ -126,7 +126,7 @@ class DovecotConnection:
             DovecotUnavailable: the request timed out, or the connection ended.
         """
         if self._writer.is_closing():
-            raise DovecotAway("the connection to Dovecot ended")
+            raise DovecotUnavailable("the connection to Dovecot ended")
         waiter: asyncio.Future[DovecotReply] = asyncio.get_running_loop().create_future()
         self._waiting[id] = waiter
         self._open.add(id)
@@ -135,13 +135,13 @@ class DovecotConnection:
             async with asyncio.timeout(REPLY_S):
                 return await waiter
         except TimeoutError:
-            raise DovecotAway("Dovecot does not answer") from None
+            raise DovecotUnavailable("Dovecot does not answer") from None
 
     async def _line(self) -> list[str]:
         try:
             line = await self._reader.readuntil(b"\n")
         except (asyncio.IncompleteReadError, asyncio.LimitOverrunError):
-            raise DovecotAway("Dovecot has closed the connection") from None
+            raise DovecotUnavailable("Dovecot has closed the connection") from None
         return line[:-1].decode("utf-8", "replace").split("\t")
 
 

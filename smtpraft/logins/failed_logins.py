@@ -16,13 +16,13 @@ _MINUTE_S: Final = 60.0
 _DAY_S: Final = 86_400.0
 
 
-class Guesses:
+class FailedLogins:
     """Counts a node's failed logins by client network, and bans networks that exceed a limit."""
 
-    def __init__(self, bans: Bans, *, spares: Callable[[str], bool], now_s: Callable[[], float]) -> None:
+    def __init__(self, bans: Bans, *, is_exempt: Callable[[str], bool], now_s: Callable[[], float]) -> None:
         """Failures of clients for which `is_exempt` is True are not counted. `now_s` is a monotonic clock."""
         self._bans = bans
-        self._spares = spares
+        self._is_exempt = is_exempt
         self._now_s = now_s
         self._failures: dict[str, array[float]] = {}
 
@@ -32,7 +32,7 @@ class Guesses:
 
     def failed(self, client: str) -> None:
         """Count a failed login, and ban the client's network if it has reached a limit."""
-        if self._spares(client):
+        if self._is_exempt(client):
             return
         try:
             network = network_of(client)

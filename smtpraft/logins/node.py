@@ -13,7 +13,7 @@ from smtpraft.logins.bans import Bans
 from smtpraft.logins.cluster import ClusterLogins
 from smtpraft.logins.conversation import Logins
 from smtpraft.logins.dovecot import DovecotLogins
-from smtpraft.logins.failed_logins import Guesses
+from smtpraft.logins.failed_logins import FailedLogins
 from smtpraft.logins.hashing import Hashing
 from smtpraft.logins.passwords import NoArgon2, check_argon2
 from smtpraft.logins.users import Users
@@ -38,11 +38,11 @@ class NodeLogins:
         self.reload(config)
         self._hashing = Hashing()
         self.users = Users(records, self._hashing, now_ms=now_ms, serves=self._serves)
-        self.bans = Bans(records, now_ms=now_ms, spares=self._spares)
-        guesses = Guesses(self.bans, spares=self._spares, now_s=passed_s)
+        self.bans = Bans(records, now_ms=now_ms, is_exempt=self._is_exempt)
+        failed_logins = FailedLogins(self.bans, is_exempt=self._is_exempt, now_s=passed_s)
         place = parse_users(config.auth.users)
-        self._dovecot = None if place is None else DovecotLogins(place, guesses, home=lambda: self._home)
-        self._cluster = ClusterLogins(records, self._hashing, guesses)
+        self._dovecot = None if place is None else DovecotLogins(place, failed_logins, home=lambda: self._home)
+        self._cluster = ClusterLogins(records, self._hashing, failed_logins)
         self.logins: Logins = self._dovecot or self._cluster
         if place is None and config.tls.cert_file:  # without a certificate nobody can log in
             try:
@@ -74,7 +74,7 @@ class NodeLogins:
     def _serves(self, domain: str) -> bool:
         return canonical_domain(domain) in self._domains
 
-    def _spares(self, client: str) -> bool:
+    def _is_exempt(self, client: str) -> bool:
         """True for clients that are never banned because senders share their address: loopback, relays, proxies."""
         try:
             address = ipaddress.ip_address(client)

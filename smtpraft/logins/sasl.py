@@ -16,7 +16,7 @@ log = logging.getLogger("smtpraft.logins.talk")
 
 Ask: TypeAlias = Callable[[bytes], Awaitable[bytes]]
 """Sends a challenge and returns the client's response."""
-Side: TypeAlias = Callable[[bytes | None, Ask], Coroutine[None, None, Step]]
+Mechanism: TypeAlias = Callable[[bytes | None, Ask], Coroutine[None, None, Step]]
 """A mechanism's server side. Takes the initial response, or None. Raises Malformed, or SmtpRaftError if unavailable."""
 
 MESSAGE_BYTES_MAX: Final = 4096
@@ -37,24 +37,24 @@ def refused(client: str, name: str, reason: str) -> Step:
     return WRONG
 
 
-class Talk:
+class SaslConversation:
     """Implements `conversation.Conversation` by running a mechanism's coroutine in a task."""
 
-    def __init__(self, side: Side, tasks: set[asyncio.Task[Any]], on_malformed: Callable[[], None]) -> None:
+    def __init__(self, mechanism: Mechanism, tasks: set[asyncio.Task[Any]], on_malformed: Callable[[], None]) -> None:
         """The conversation's task is kept in `tasks`, whose owner may cancel it.
 
         `on_malformed` is called if the client sends a message that is malformed or too long.
         """
         self._on_malformed = on_malformed
-        self._side = side
+        self._mechanism = mechanism
         self._tasks = tasks
         self._task: asyncio.Task[None] | None = None
         self._answer: asyncio.Future[bytes] | None = None
-        self._heard: Callable[[Step], None]
+        self._on_step: Callable[[Step], None]
 
-    def hear(self, response: bytes | None, heard: Callable[[Step], None]) -> None:
+    def hear(self, response: bytes | None, on_step: Callable[[Step], None]) -> None:
         """Start the mechanism with `response`, or pass `response` on as the answer to its pending challenge."""
-        self._heard = heard
+        self._on_step = on_step
         if self._task is None:
             self._task = asyncio.get_running_loop().create_task(self._run(response), name="login")
             self._tasks.add(self._task)
@@ -71,7 +71,7 @@ class Talk:
 
     async def _ask(self, challenge: bytes) -> bytes:
         self._answer = asyncio.get_running_loop().create_future()
-        self._heard(Step(LoginResult.CHALLENGE, challenge))
+        self._on_step(Step(LoginResult.CHALLENGE, challenge))
         answer = await self._answer
         _check_size(answer)
         return answer
@@ -79,7 +79,7 @@ class Talk:
     async def _run(self, response: bytes | None) -> None:
         try:
             _check_size(response or b"")
-            step = await self._side(response, self._ask)
+            step = await self._mechanism(response, self._ask)
         except Malformed:
             self._on_malformed()
             step = MALFORMED
@@ -89,7 +89,7 @@ class Talk:
         except Exception:
             log.exception("no login now")
             step = UNAVAILABLE
-        self._heard(step)
+        self._on_step(step)
 
 
 def _check_size(message: bytes) -> None:

@@ -33,12 +33,12 @@ def prepared(text: str) -> str:
         if not stringprep.in_table_b1(character)
     )
     form = ucd_3_2_0.normalize("NFKC", mapped)
-    if any(prohibits(character) for character in set(form) for prohibits in _PROHIBITED) or not _reads_one_way(form):
+    if any(prohibits(character) for character in set(form) for prohibits in _PROHIBITED) or not _is_valid_bidi(form):
         return text
     return form
 
 
-def _reads_one_way(text: str) -> bool:
+def _is_valid_bidi(text: str) -> bool:
     """True if `text` meets RFC 3454 §6: any right-to-left text is at both ends, and not mixed with left-to-right."""
     if not any(map(stringprep.in_table_d1, text)):
         return True

@@ -16,10 +16,11 @@ from typing import Final
 import msgspec
 
 from smtpraft.mail.mailbox import canonical_address, repaired, split
+from smtpraft.recipients.expansion import REACHED_MAX, ExpansionError, expanded
 from smtpraft.spool.recordclient import Records
 from smtpraft.spool.records import KEPT_RECORDS_MAX, VALUE_BYTES_MAX, Space, SpaceFull
 
-TARGETS_MAX: Final = 1000  # as many as an address may reach
+TARGETS_MAX: Final = REACHED_MAX
 ADDRESS_BYTES_MAX: Final = 320
 
 _DOMAIN: Final = re.compile(r"[^\s@<>\"\x00-\x20]+")
@@ -108,8 +109,10 @@ class Aliases:
         value = _encode(_Stored(name, found))
         if len(value) > VALUE_BYTES_MAX:
             raise AliasError(f"the targets of {name} are too long together: divide them among several aliases")
+        key = canonical_address(name)
+        self._check_expansion(key, found)
         try:
-            await self._write(canonical_address(name), value)
+            await self._write(key, value)
         except SpaceFull:
             raise AliasError(f"there are {KEPT_RECORDS_MAX} aliases, and no more fit: delete some first") from None
 
@@ -125,6 +128,34 @@ class Aliases:
         if key not in self._known:
             raise UnknownAlias(f"there is no alias {name}")
         await self._write(key, None)
+
+    def _check_expansion(self, key: str, targets: Sequence[str]) -> None:
+        """Raise AliasError if mail for the alias `key` would be refused once it has these `targets`.
+
+        Removing targets from an alias that is already unusable is allowed, so that it can be repaired step by step.
+        Aliases that name this one are not checked: finding them would mean reading all aliases for each change.
+        """
+        problem = self._expansion_problem(key, targets)
+        if not problem:
+            return
+        before = self.targets(key) if key in self else ()
+        if not (set(targets) < set(before) and self._expansion_problem(key, before)):
+            raise AliasError(
+                f"{key} would get no mail, because {problem}: change its targets, or the aliases among them"
+            )
+
+    def _expansion_problem(self, key: str, targets: Sequence[str]) -> str:
+        """Return why the alias `key` cannot be expanded if it has these `targets`; "" if it can."""
+        try:
+            expanded(
+                key,
+                lambda name: name == key or name in self,
+                lambda name: targets if name == key else self.targets(name),
+                self._serves,
+            )
+        except ExpansionError as error:
+            return str(error)
+        return ""
 
     async def _write(self, key: str, value: bytes | None) -> None:
         """Write the record, provided that it is still at the revision that this node knows."""

@@ -73,11 +73,11 @@ class ConfirmedBook:
             else:
                 found(None)
 
-        def looked_up(is_his: bool | None) -> None:
-            if is_his is False:
+        def looked_up(allowed: bool | None) -> None:
+            if allowed is False:
                 self._confirm(confirmed)
             else:
-                found(is_his)
+                found(allowed)
 
         if self._records.has_caught_up:
             self._book.may_send_as(user, address, looked_up)

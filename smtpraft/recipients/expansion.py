@@ -19,7 +19,7 @@ DEPTH_MAX: Final = 10
 REACHED_MAX: Final = 1000
 
 
-class Endless(Exception):
+class ExpansionError(Exception):
     """An alias reaches no address, too many addresses, or is nested too deeply. The operator must fix it."""
 
 
@@ -49,7 +49,7 @@ def expanded(
 
     def follow(alias: str, depth: int) -> None:
         if depth > DEPTH_MAX:
-            raise Endless(f"more than {DEPTH_MAX} aliases deep")
+            raise ExpansionError(f"it is more than {DEPTH_MAX} aliases deep")
         for target in targets_of(alias):
             local_part, domain = split(target)
             key = f"{local_part}@{canonical_domain(domain)}"
@@ -63,9 +63,9 @@ def expanded(
                     continue
             reached.setdefault(key, target)
             if len(reached) > REACHED_MAX:
-                raise Endless(f"more than {REACHED_MAX} addresses")
+                raise ExpansionError(f"it reaches more than {REACHED_MAX} addresses")
 
     follow(name, 1)
     if not reached:
-        raise Endless("nobody")
+        raise ExpansionError("its aliases form a loop that reaches nobody")
     return tuple(reached.values())

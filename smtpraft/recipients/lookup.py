@@ -29,7 +29,7 @@ from smtpraft.config import Config
 from smtpraft.mail.mailbox import canonical_address, canonical_domain, split
 from smtpraft.recipients import srs
 from smtpraft.recipients.aliases import Aliases
-from smtpraft.recipients.expansion import Endless, expanded, without_tag
+from smtpraft.recipients.expansion import ExpansionError, expanded, without_tag
 from smtpraft.recipients.grants import Grants
 from smtpraft.recipients.mailstore import KnownMailboxes, MailStore
 from smtpraft.recipients.result import RecipientAnswer
@@ -39,11 +39,11 @@ from smtpraft.spool.records import Space
 
 log = logging.getLogger("smtpraft.recipients.book")
 
-ALWAYS: Final = ("postmaster", "abuse")  # RFC 5321 §4.5.1, RFC 2142 §2
+ROLE_ADDRESSES: Final = ("postmaster", "abuse")  # RFC 5321 §4.5.1, RFC 2142 §2
 UNKNOWN: Final = RecipientAnswer("550 5.1.1 Error: no such user here")
 UNSURE: Final = "450 4.2.1 Error: the mail store cannot be asked for this address, try again later"
 NO_POSTMASTER: Final = "451 4.3.5 Error: nobody reads this address yet, try again later"
-ENDLESS: Final = RecipientAnswer("451 4.3.5 Error: the alias leads nowhere, try again later")
+BAD_ALIAS: Final = RecipientAnswer("451 4.3.5 Error: the alias leads nowhere, try again later")
 NOTIFICATIONS_ONLY: Final = RecipientAnswer("550 5.7.1 Error: this address takes notifications only")
 NO_ROUTE: Final = "451 4.3.5 Error: mail for this domain cannot be delivered yet, try again later"
 NOT_REWRITTEN: Final = RecipientAnswer("451 4.3.0 Error: the mail cannot be forwarded now, try again later")
@@ -66,7 +66,7 @@ class AddressBook:
         self._reached: dict[str, tuple[tuple[str, ...], bool] | None] = {}
         """Cache of `_reached_by`."""
         self._reached_bytes = 0
-        self._inhabited: dict[Space, frozenset[str]] = {}
+        self._domains_by_space: dict[Space, frozenset[str]] = {}
         self.aliases = Aliases(records, serves=self.serves)
         self.grants = Grants(records)
         self.reload(config)
@@ -77,7 +77,7 @@ class AddressBook:
         settings = config.smtp
         self._listed = tuple(map(canonical_domain, settings.local_domains))
         self._domains = frozenset((*self._listed, canonical_domain(settings.hostname)))
-        self._complained: set[str] = set()
+        self._logged: set[str] = set()
         self._postmaster = settings.postmaster
         self._home = settings.hostname
         self._recipients = settings.recipients
@@ -90,7 +90,7 @@ class AddressBook:
 
     def _on_records(self, space: Space) -> None:
         if space in (Space.USERS, Space.ALIASES):
-            self._inhabited.pop(space, None)
+            self._domains_by_space.pop(space, None)
             self._forget_expansions()
 
     def _forget_expansions(self) -> None:
@@ -111,9 +111,9 @@ class AddressBook:
         name = self._named(key)
         if "@" not in address or (name is not None and name in self.aliases):
             return False
-        if self._returned(split(address)[0], "") is not None:
+        if self._srs_answer(split(address)[0], "") is not None:
             return False
-        if self._is_asked(domain):
+        if self._is_verified_by_lmtp(domain):
             return self._mailboxes.is_fresh(key)
         if name is not None:
             return self._mailbox(address, name) == address
@@ -125,21 +125,21 @@ class AddressBook:
         if not domain:
             self._to_postmaster(f"postmaster@{self._home}", sender, found)
             return
-        if (returned := self._returned(local_part, sender)) is not None:
+        if (returned := self._srs_answer(local_part, sender)) is not None:
             found(returned)
             return
         key = canonical_address(address)
         name = self._named(key)
         if name is not None and name in self.aliases:
             self._to_alias(name, sender, found)
-        elif self._is_asked(key.rpartition("@")[2]):
+        elif self._is_verified_by_lmtp(key.rpartition("@")[2]):
             self._ask_store(key, address, sender, found, is_user=name is not None)
         elif name is not None:
             found(RecipientAnswer(addresses=(self._mailbox(address, name),)))
         else:
             self._find_others(key, address, sender, found, limited=self._is_limited(key.rpartition("@")[2]))
 
-    def _returned(self, local_part: str, sender: str) -> RecipientAnswer | None:
+    def _srs_answer(self, local_part: str, sender: str) -> RecipientAnswer | None:
         """Return the answer for a bounce of forwarded mail, or None if `local_part` is not one of our SRS addresses."""
         key = self._key.known
         if key is None:
@@ -174,34 +174,34 @@ class AddressBook:
         """Ask the mail store whether the mailbox exists: first as given, then without its `+tag`."""
         name = without_tag(key)
 
-        def heard(known: bool | None) -> None:
+        def on_answer(known: bool | None) -> None:
             if known is False and name != key and address[0] != '"':
-                self._mailboxes.ask(name, name, heard_of_name)
+                self._mailboxes.ask(name, name, on_untagged_answer)
             else:
-                heard_last(known, address)
+                finish(known, address)
 
-        def heard_of_name(known: bool | None) -> None:
-            heard_last(known, name)
+        def on_untagged_answer(known: bool | None) -> None:
+            finish(known, name)
 
-        def heard_last(known: bool | None, there: str) -> None:
-            if known or (known is None and (is_user or _is_always_there(key))):
+        def finish(known: bool | None, there: str) -> None:
+            if known or (known is None and (is_user or _is_role_address(key))):
                 found(RecipientAnswer(addresses=(there,)))
             elif known is None:
                 found(RecipientAnswer(UNSURE, (address,)))
             else:
                 self._find_others(key, address, sender, found, limited=True)
 
-        self._mailboxes.ask(key, address, heard)
+        self._mailboxes.ask(key, address, on_answer)
 
     def _find_others(
         self, key: str, address: str, sender: str, found: Callable[[RecipientAnswer], None], *, limited: bool
     ) -> None:
         """Resolve an address that has no known mailbox. `limited` is True if all mailboxes of the domain are known."""
         domain = key.rpartition("@")[2]
-        is_postmaster = _is_always_there(key)
+        is_postmaster = _is_role_address(key)
         if is_postmaster and self._is_strict and not self._store.keeper(domain):
             # There is no mailbox, and mail for one would only wait.
-            limited = limited or bool(self._postmaster or self._store.keeper(self._postmasters_home()))
+            limited = limited or bool(self._postmaster or self._store.keeper(self._postmaster_domain()))
         if f"@{domain}" in self.aliases:
             self._to_alias(f"@{domain}", sender, found)
         elif not limited and not is_postmaster and self._has_no_route(domain):
@@ -218,11 +218,11 @@ class AddressBook:
         domain = canonical_domain(split(address)[1])
         postmaster = self._postmaster
         if not postmaster:
-            home = self._postmasters_home()
+            home = self._postmaster_domain()
             postmaster = f"postmaster@{home}"
-            if self._is_asked(home):
+            if self._is_verified_by_lmtp(home):
                 if canonical_address(address) == canonical_address(postmaster):
-                    self._complain_once("postmaster", "nobody reads mail for %s: make it an alias", postmaster)
+                    self._log_once("postmaster", "nobody reads mail for %s: make it an alias", postmaster)
                     found(RecipientAnswer(NO_POSTMASTER, (address,)))
                 else:
                     self.find(postmaster, sender, found)
@@ -233,14 +233,14 @@ class AddressBook:
         else:
             self._forward((postmaster,), not self.serves(split(postmaster)[1]), domain, sender, found)
 
-    def _postmasters_home(self) -> str:
+    def _postmaster_domain(self) -> str:
         """Return the domain whose postmaster serves all others: the hostname, else the first local one with a route."""
         return next((domain for domain in (self._home, *self._listed) if self._store.keeper(domain)), self._home)
 
     def _to_alias(self, name: str, sender: str, found: Callable[[RecipientAnswer], None]) -> None:
         reached = self._reached_by(name)
         if reached is None:
-            found(ENDLESS)
+            found(BAD_ALIAS)
         else:
             self._forward(*reached, name.rpartition("@")[2], sender, found)
 
@@ -253,7 +253,7 @@ class AddressBook:
             return self._reached[name]
         try:
             found = expanded(name, self.aliases.__contains__, self.aliases.targets, self.serves)
-        except Endless as error:
+        except ExpansionError as error:
             log.warning("mail refused for an alias name=%r reason=%r", name, str(error))
             found = ()
         addresses = tuple(dict.fromkeys(map(self._as_delivered, found)))
@@ -294,7 +294,7 @@ class AddressBook:
 
     # --- Which mailboxes exist
 
-    def _is_asked(self, domain: str) -> bool:
+    def _is_verified_by_lmtp(self, domain: str) -> bool:
         """True if the mailboxes of `domain` must be verified with an LMTP server."""
         if self._store.keeper(domain) != "lmtp":
             return False
@@ -317,12 +317,12 @@ class AddressBook:
         """True if `domain` has no route, so that its mail would only bounce, possibly to forged senders."""
         if not self._is_strict or self._store.keeper(domain):
             return False
-        self._complain_once(domain, "no route for domain=%r, its mail is refused for now", domain)
+        self._log_once(domain, "no route for domain=%r, its mail is refused for now", domain)
         return True
 
-    def _complain_once(self, about: str, text: str, *values: str) -> None:
-        if about not in self._complained:
-            self._complained.add(about)
+    def _log_once(self, about: str, text: str, *values: str) -> None:
+        if about not in self._logged:
+            self._logged.add(about)
             log.error(text, *values)
 
     def _is_limited(self, domain: str) -> bool:
@@ -340,10 +340,10 @@ class AddressBook:
 
     def _domains_in(self, space: Space) -> frozenset[str]:
         """Return the domains that have a user, or an alias."""
-        domains = self._inhabited.get(space)
+        domains = self._domains_by_space.get(space)
         if domains is None:
             domains = frozenset(key.rpartition("@")[2] for key in self._records.of(space))
-            self._inhabited[space] = domains
+            self._domains_by_space[space] = domains
         return domains
 
     # --- Send-as permissions
@@ -363,10 +363,10 @@ class AddressBook:
         if other is not None:
             found(self._leads_to(other, name))
             return
-        everybody = f"@{domain}"
-        if everybody not in self.aliases or not self._leads_to(everybody, name):
+        catch_all = f"@{domain}"
+        if catch_all not in self.aliases or not self._leads_to(catch_all, name):
             found(False)
-        elif self._is_asked(domain):
+        elif self._is_verified_by_lmtp(domain):
             self._mailboxes.ask(key, address, lambda known: found(None if known is None else not known))
         else:
             found(True)
@@ -380,5 +380,5 @@ class AddressBook:
         return any(user in (key, self._named(key) or without_tag(key)) for key in keys)
 
 
-def _is_always_there(key: str) -> bool:
-    return key.rpartition("@")[0] in ALWAYS
+def _is_role_address(key: str) -> bool:
+    return key.rpartition("@")[0] in ROLE_ADDRESSES

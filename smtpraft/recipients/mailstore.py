@@ -41,28 +41,28 @@ class KnownMailboxes:
 
     def is_fresh(self, key: str) -> bool:
         """True if the store confirmed this mailbox so recently that `ask` would not query it again."""
-        said_at = self._yes.said_at.get(key)
-        return said_at is not None and self._clock() - said_at < YES_FRESH_S
+        answered_at = self._yes.answered_at.get(key)
+        return answered_at is not None and self._clock() - answered_at < YES_FRESH_S
 
     def ask(self, key: str, address: str, answered: Answered) -> None:
         """Like `MailStore.ask`, but cached under `key`, the canonical form of `address`."""
         now = self._clock()
-        said_at = self._yes.said_at.get(key)
-        if said_at is not None and now - said_at < YES_S:
-            if now - said_at >= YES_FRESH_S:
+        answered_at = self._yes.answered_at.get(key)
+        if answered_at is not None and now - answered_at < YES_S:
+            if now - answered_at >= YES_FRESH_S:
                 self._store.ask(address, lambda known: self._remember(key, known))
             answered(True)
             return
-        said_at = self._no.said_at.get(key)
-        if said_at is not None and now - said_at < NO_S:
+        answered_at = self._no.answered_at.get(key)
+        if answered_at is not None and now - answered_at < NO_S:
             answered(False)
             return
 
-        def heard(known: bool | None) -> None:
+        def on_answer(known: bool | None) -> None:
             self._remember(key, known)
             answered(known)
 
-        self._store.ask(address, heard)
+        self._store.ask(address, on_answer)
 
     def _remember(self, key: str, known: bool | None) -> None:
         if known is None:
@@ -76,17 +76,17 @@ class _Answers:
     """The time of each cached answer, by canonical address. Beyond `bytes_max` the oldest are dropped."""
 
     def __init__(self, bytes_max: int) -> None:
-        self.said_at: OrderedDict[str, float] = OrderedDict()
+        self.answered_at: OrderedDict[str, float] = OrderedDict()
         self._room_bytes = bytes_max
 
     def add(self, key: str, now: float) -> None:
-        self.said_at[key] = now
+        self.answered_at[key] = now
         self._room_bytes -= _size_bytes(key)
         while self._room_bytes < 0:
-            self.discard(next(iter(self.said_at)))
+            self.discard(next(iter(self.answered_at)))
 
     def discard(self, key: str) -> None:
-        if self.said_at.pop(key, None) is not None:
+        if self.answered_at.pop(key, None) is not None:
             self._room_bytes += _size_bytes(key)
 
 

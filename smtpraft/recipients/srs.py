@@ -57,8 +57,8 @@ def rewritten(sender: str, domain: str, key: bytes, now_ms: int) -> str:
     else:
         rest, kind = local_part, 0
     mac = _mac(key, kind, day, home, rest)
-    said = _LETTERS[day >> 5] + _LETTERS[day & 31]
-    found = f"SRS1={mac}{said}={home}={rest}" if kind else f"SRS0={mac}={said}={home}={rest}"
+    day_code = _LETTERS[day >> 5] + _LETTERS[day & 31]
+    found = f"SRS1={mac}{day_code}={home}={rest}" if kind else f"SRS0={mac}={day_code}={home}={rest}"
     if len(found.encode()) > LOCAL_PART_BYTES_MAX or not _DOT_STRING.fullmatch(found):
         return sender
     return f"{found}@{domain}"
@@ -74,8 +74,8 @@ def original(local_part: str, key: bytes, now_ms: int) -> str | None:
     match = _OURS[kind].fullmatch(local_part)
     if match is None:
         return None
-    said = match["day"].upper()
-    day = _LETTERS.index(said[0]) << 5 | _LETTERS.index(said[1])
+    day_code = match["day"].upper()
+    day = _LETTERS.index(day_code[0]) << 5 | _LETTERS.index(day_code[1])
     home, rest = match["domain"], match["rest"]
     if not hmac.compare_digest(_mac(key, kind, day, home, rest), match["mac"].upper()):
         return None

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 _VERSION: Final = b"\xa0"  # the tag [0]; absent in version 1 certificates
 _FIELDS_BEFORE_KEY: Final = 5  # serial number, algorithm, issuer, validity, subject (RFC 5280 §4.1)
 
-_FOR_PEOPLE: Final = ("mail", "smtp", "submission")
+_SHARED_NAME_LABELS: Final = ("mail", "smtp", "submission")
 
 
 def is_for(certified: Iterable[str], wanted: Sequence[str]) -> bool:
@@ -51,7 +51,7 @@ def name_for_people(certified: Iterable[str], hostname: str) -> str:
     That is a certified name shared by all nodes, such as `mail.example.org`, if there is one; otherwise `hostname`.
     """
     names = [name.lower() for name in certified]
-    return next((name for word in _FOR_PEOPLE for name in names if name.startswith(f"{word}.")), hostname)
+    return next((name for word in _SHARED_NAME_LABELS for name in names if name.startswith(f"{word}.")), hostname)
 
 
 def _canonical(name: str) -> str:

@@ -75,7 +75,7 @@ class TlsLayer(asyncio.Transport, asyncio.BufferedProtocol):
         """Records that were received and that OpenSSL has not been given yet."""
         self._early: list[bytes] = []
         """Plaintext that the session wrote before the handshake finished."""
-        self._has_heard = False
+        self._has_received = False
         self._is_working = False
         self._is_secure = False
         self._is_paused = False
@@ -132,19 +132,19 @@ class TlsLayer(asyncio.Transport, asyncio.BufferedProtocol):
             self._is_secure = True
             self._unread = self._incoming.read() + self._unread  # data that arrived with the end of the handshake
             early, self._early = self._early, []
-            self._say_agreed(None)
+            self._report_handshake(None)
             if early:
                 self.write(b"".join(early))
-            self._read_on()
+            self._resume_reading()
         elif not isinstance(error, ssl.SSLWantReadError):
-            self._say_agreed(error)
+            self._report_handshake(error)
         elif self._unread:
             unread, self._unread = self._unread, b""
             self._take_handshake(unread)
         elif not self._transport.is_closing():
             self._transport.resume_reading()
 
-    def _say_agreed(self, error: Exception | None) -> None:
+    def _report_handshake(self, error: Exception | None) -> None:
         agreed, self._agreed = self._agreed, None
         if agreed is not None:
             agreed(error)
@@ -163,7 +163,7 @@ class TlsLayer(asyncio.Transport, asyncio.BufferedProtocol):
     @property
     def has_heard(self) -> bool:
         """True if the peer has sent any data."""
-        return self._has_heard
+        return self._has_received
 
     # --- The session's transport
 
@@ -195,7 +195,7 @@ class TlsLayer(asyncio.Transport, asyncio.BufferedProtocol):
         if self._outgoing.pending:
             sockets.write(self._transport, self._fd, self._outgoing.read())
 
-    def _say_goodbye(self) -> None:
+    def _send_close_notify(self) -> None:
         if self._is_secure and not self._has_ended and not self._transport.is_closing():
             with contextlib.suppress(ssl.SSLError):  # we do not wait for the peer's close_notify
                 self.connection.unwrap()
@@ -205,7 +205,7 @@ class TlsLayer(asyncio.Transport, asyncio.BufferedProtocol):
     def write_eof(self) -> None:
         """Send close_notify and half-close. Reading continues, so that no reset discards what was written."""
         if self._is_secure:
-            self._say_goodbye()
+            self._send_close_notify()
             self._transport.write_eof()
         else:
             self.close()
@@ -217,7 +217,7 @@ class TlsLayer(asyncio.Transport, asyncio.BufferedProtocol):
     def close(self) -> None:
         """Send close_notify and close once the buffer is flushed. During the handshake, just close."""
         self._agreed = None
-        self._say_goodbye()
+        self._send_close_notify()
         self._transport.close()
 
     def abort(self) -> None:
@@ -252,23 +252,23 @@ class TlsLayer(asyncio.Transport, asyncio.BufferedProtocol):
         """Resume passing data to the session, from the next loop iteration."""
         if self._is_paused:
             self._is_paused = False
-            self._loop.call_soon(self._read_on)
+            self._loop.call_soon(self._resume_reading)
 
-    def _read_on(self) -> None:
+    def _resume_reading(self) -> None:
         """Process the buffered data, for which no event will come; then resume reading from the socket."""
-        if self._is_secure and self._listens():
+        if self._is_secure and self._may_read():
             unread, self._unread = self._unread, b""
             if self._incoming.pending or self.connection.pending():
                 self._read_text()
             self._take_records(memoryview(unread))
-            if self._listens():
+            if self._may_read():
                 self._transport.resume_reading()
 
     def _take_turn(self) -> None:
         self._waits_for_turn = False
-        self._read_on()
+        self._resume_reading()
 
-    def _listens(self) -> bool:
+    def _may_read(self) -> bool:
         return not (self._is_paused or self._waits_for_turn or self._transport.is_closing())
 
     # --- The protocol of the socket's transport
@@ -287,7 +287,7 @@ class TlsLayer(asyncio.Transport, asyncio.BufferedProtocol):
             self._take_handshake(self._buffer[:nbytes])
 
     def _take_handshake(self, data: bytes | memoryview) -> None:
-        self._has_heard = True
+        self._has_received = True
         self._incoming.write(data)
         self._work()
 
@@ -299,7 +299,7 @@ class TlsLayer(asyncio.Transport, asyncio.BufferedProtocol):
         for begin in range(0, len(data), SLICE_BYTES):
             if self._has_ended or self._transport.is_closing():
                 return
-            if self._turns.is_spent and self._listens():
+            if self._turns.is_spent and self._may_read():
                 self._waits_for_turn = True
                 self._transport.pause_reading()
                 self._turns.wait(self._take_turn, begin > 0)
@@ -352,7 +352,7 @@ class TlsLayer(asyncio.Transport, asyncio.BufferedProtocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Fail an unfinished handshake, and notify the session."""
-        self._say_agreed(ConnectionResetError("connection lost"))
+        self._report_handshake(ConnectionResetError("connection lost"))
         self._session.connection_lost(exc)
 
     def pause_writing(self) -> None:

@@ -150,7 +150,7 @@ class ServerLayer(TlsLayer):
 
     def take_over(self, transport: asyncio.Transport) -> None:
         """Start the handshake on `transport`, and its timeout. The client's next byte must begin the handshake."""
-        self._timer = self._loop.call_later(HANDSHAKE_S, self._too_late)
+        self._timer = self._loop.call_later(HANDSHAKE_S, self._time_out)
         self.begin(transport, self._threads, self._handshake_ended)
 
     def _handshake_ended(self, error: Exception | None) -> None:
@@ -159,8 +159,8 @@ class ServerLayer(TlsLayer):
         if error is not None:
             self._transport.close()  # the alert has been written
 
-    def _too_late(self) -> None:
-        self._say_agreed(TimeoutError("no handshake in time"))
+    def _time_out(self) -> None:
+        self._report_handshake(TimeoutError("no handshake in time"))
 
     def close(self) -> None:
         self._stop_timer()

@@ -124,7 +124,7 @@ def judge() -> Iterator[Judge]:
 
 
 class Counted:
-    """In the place of `Guesses`: what is counted, and who is banned."""
+    """In the place of `FailedLogins`: what is counted, and who is banned."""
 
     def __init__(self) -> None:
         self.failures: list[str] = []
@@ -199,7 +199,7 @@ async def test_dovecot_says_who_a_client_is(
 async def test_clients_are_told_to_come_again_while_dovecot_is_away(
     judge: Judge, ask: Callable[[Address | str], DovecotLogins], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(module, "PATIENCE_S", 0.1)
+    monkeypatch.setattr(module, "WAIT_CONNECTED_S", 0.1)
     logins = ask(judge.socket)
     assert logins.mechanisms == ("PLAIN",)
     assert await plain(logins, "anna@example.org", "correct horse") == Step(LoginResult.UNAVAILABLE)

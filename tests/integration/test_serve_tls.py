@@ -169,7 +169,7 @@ def test_files_that_cannot_be_used_are_named_with_what_to_do(tmp_path: Path, sho
         CertificateSettings(one.key_file, one.cert_file),
         CertificateSettings(str(damaged), one.key_file),
     )
-    assert "damaged; copy the files anew" in broken
+    assert "damaged; copy the files again" in broken
     assert mixed.startswith(f"tls.cert_file: {one.cert_file} and {other.key_file}: the key belongs to another")
     assert missing == f"tls.more: {gone} cannot be read: No such file or directory"
     assert without == f"tls.more: {one.cert_file} holds no private key; name its file as key_file"

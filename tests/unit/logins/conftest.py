@@ -41,7 +41,7 @@ class Site:
         return Records(Node(self.bench), self.bench.machine, self.client, level=lambda: LEVEL)
 
     def more_bans(self, records: Records) -> Bans:
-        return Bans(records, now_ms=self.clock, spares=self.spared.__contains__)
+        return Bans(records, now_ms=self.clock, is_exempt=self.spared.__contains__)
 
 
 class Node(Single):

@@ -75,7 +75,7 @@ async def test_an_operator_ends_a_ban(site: Site) -> None:
     await settled()
     await site.bans.delete("2001:db8::5")
     assert not site.bans.holds("2001:db8::1")
-    for network, why in (("2001:db8::/64", "is not banned"), ("example.org", "no address")):
+    for network, why in (("2001:db8::/64", "is not banned"), ("example.org", "not an IP address")):
         with pytest.raises(BanError, match=why):
             await site.bans.delete(network)
 

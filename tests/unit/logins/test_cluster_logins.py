@@ -15,7 +15,7 @@ from smtpraft.logins import cluster, passwords
 from smtpraft.logins.bans import FIRST_MS
 from smtpraft.logins.cluster import ClusterLogins
 from smtpraft.logins.conversation import LoginResult, Step
-from smtpraft.logins.failed_logins import A_DAY, A_MINUTE, Guesses
+from smtpraft.logins.failed_logins import A_DAY, A_MINUTE, FailedLogins
 from smtpraft.logins.hashing import Busy, Hashing
 from smtpraft.logins.node import NodeLogins
 from smtpraft.logins.users import UserError
@@ -61,7 +61,7 @@ async def logins(site: Site, clock: Clock) -> ClusterLogins:
 def node(site: Site, clock: Clock) -> ClusterLogins:
     records = site.more_records()
     records.start()
-    guesses = Guesses(site.more_bans(records), spares=site.spared.__contains__, now_s=clock)
+    guesses = FailedLogins(site.more_bans(records), is_exempt=site.spared.__contains__, now_s=clock)
     return ClusterLogins(records, site.hashing, guesses)
 
 

@@ -9,7 +9,7 @@ import pytest
 from smtpraft.logins.bans import FIRST_MS, Ban
 from smtpraft.logins.cluster import ClusterLogins
 from smtpraft.logins.conversation import LoginResult
-from smtpraft.logins.failed_logins import Guesses
+from smtpraft.logins.failed_logins import FailedLogins
 from smtpraft.logins.users import AppPassword, Person
 from smtpraft.spool.records import Space
 
@@ -29,7 +29,7 @@ async def test_who_was_added_by_this_release_logs_in_for_ever(site: Site, passwo
         Person("anna@example.org", True, [AppPassword("phone", NOW_MS + 1)], NOW_MS),
         Person("bert@example.org", False, [], 1),
     ]
-    guesses = Guesses(site.bans, spares=lambda client: True, now_s=lambda: 0.0)
+    guesses = FailedLogins(site.bans, is_exempt=lambda client: True, now_s=lambda: 0.0)
     logins = ClusterLogins(site.records, site.hashing, guesses)
     for mechanism in (plain, scram):
         assert (await mechanism(logins, "anna@example.org", password)).outcome is LoginResult.WELCOME

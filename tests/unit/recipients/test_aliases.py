@@ -30,12 +30,12 @@ async def test_an_alias_is_written_read_and_deleted(records: Records) -> None:
     [
         ("sales", ["anna@example.org"], "has no domain"),
         ("sales@example.org", ["anna"], "has no domain"),
-        ("sales@example.org", [], "needs somebody"),
+        ("sales@example.org", [], "needs at least one target"),
         ("sales@example.org", ["anna@example.org, bert@example.org"], "no"),
         ("sales@example.org", ["@example.org"], "no"),
-        ("@", ["anna@example.org"], "is no domain"),
-        ("@a@b", ["anna@example.org"], "is no domain"),
-        ("@a b", ["anna@example.org"], "is no domain"),
+        ("@", ["anna@example.org"], "is not a domain"),
+        ("@a@b", ["anna@example.org"], "is not a domain"),
+        ("@a b", ["anna@example.org"], "is not a domain"),
         ("sales@example.org", [f"{n}@example.org" for n in range(1001)], "1000 at most"),
         ("sales@example.org", [f"{n}{'x' * 200}@example.org" for n in range(1000)], "too long together"),
         ("sales@example.com", ["anna@example.org"], "smtp.local_domains"),
@@ -52,3 +52,35 @@ async def test_what_can_never_work_is_refused(records: Records, name: str, targe
 async def test_who_deletes_what_is_not_there_is_told(records: Records) -> None:
     with pytest.raises(AliasError, match="no alias sales@"):
         await Aliases(records).delete("sales@example.org")
+
+
+async def test_an_alias_whose_mail_would_be_refused_is_not_written(records: Records) -> None:
+    aliases = Aliases(records)
+    for name in ("north", "south"):
+        await aliases.put(f"{name}@example.org", [f"{name}{number}@far.example" for number in range(501)])
+    for depth in range(10):
+        await aliases.put(f"level{depth}@example.org", [f"level{depth + 1}@example.org"])
+    await aliases.put("ping@example.org", ["pong@example.org"])
+    for name, targets, why in [
+        ("both@example.org", ["north@example.org", "south@example.org"], "more than 1000 addresses"),
+        ("top@example.org", ["level0@example.org"], "more than 10 aliases deep"),
+        ("Pong@example.org", ["ping+tag@example.org"], "reaches nobody"),
+    ]:
+        with pytest.raises(AliasError, match=why):
+            await aliases.put(name, targets)
+        assert aliases.get(name) is None
+    await aliases.put("pong@example.org", ["ping@example.org", "pong@example.org"])  # its own mailbox ends the loop
+    with pytest.raises(AliasError, match="reaches nobody"):
+        await aliases.put("pong@example.org", ["ping@example.org"])
+
+
+async def test_an_alias_past_its_limit_can_lose_targets_but_not_gain_any(records: Records) -> None:
+    aliases = Aliases(records)
+    lists = [f"list{number}@example.org" for number in range(3)]
+    await aliases.put("all@example.org", lists)
+    for name in lists:
+        await aliases.put(name, [f"{number}.{name}" for number in range(600)])
+    with pytest.raises(AliasError, match="more than 1000 addresses"):
+        await aliases.put("all@example.org", [*lists, "anna@example.org"])
+    await aliases.put("all@example.org", lists[:2])
+    assert aliases.targets("all@example.org") == lists[:2]

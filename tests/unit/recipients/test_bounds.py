@@ -18,8 +18,8 @@ async def test_an_alias_past_its_limit_is_expanded_once_until_it_changes(
     records: Records, caplog: pytest.LogCaptureFixture
 ) -> None:
     town = Town(records, Store("smtp"))
-    await town.alias("many@example.org", *(f"{number}@example.com" for number in range(REACHED_MAX)))
     await town.alias("all@example.org", "many@example.org", "one.more@example.com")
+    await town.alias("many@example.org", *(f"{number}@example.com" for number in range(REACHED_MAX)))
     assert {town.reached("all@example.org") for _ in range(5)} == {"451 4.3.5"}
     assert town.may_send_as("1@example.com", "all@example.org") is False
     assert caplog.text.count(f"more than {REACHED_MAX} addresses") == 1

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smtpraft.recipients.expansion import Endless, expanded, without_tag
+from smtpraft.recipients.expansion import ExpansionError, expanded, without_tag
 
 
 def reached(name: str, aliases: Mapping[str, Sequence[str]]) -> list[str]:
@@ -48,7 +48,7 @@ def test_an_alias_reaches_everybody_once(aliases: dict[str, list[str]], found: l
     ],
 )
 def test_what_leads_nowhere_or_everywhere_is_refused(aliases: dict[str, list[str]], why: str) -> None:
-    with pytest.raises(Endless, match=why):
+    with pytest.raises(ExpansionError, match=why):
         reached("all", aliases)
 
 
@@ -65,7 +65,7 @@ def test_whatever_leads_where_it_ends(aliases: dict[str, list[str]]) -> None:
     for name in aliases:
         try:
             found = reached(name, aliases)
-        except Endless:
+        except ExpansionError:
             continue
         assert len(set(found)) == len(found)
         for one in found:

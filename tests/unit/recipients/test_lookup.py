@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
+import msgspec
 import pytest
 
 from smtpraft.config import Config, SmtpSettings
@@ -214,7 +215,10 @@ async def test_an_alias_that_leads_nowhere_is_the_operators_to_mend(records: Rec
     town = Town(records, Store())
     await town.alias("a@example.org", "b@example.org")
     assert town.reached("a@example.org") == ("b@example.org",)
-    await town.alias("b@example.org", "a@example.org")
+    await town.alias("b@example.org", "a@example.org", "c@example.org")
+    await town.alias("c@example.org", "d@example.org")
+    # `put` refuses to close the loop, but an older release or a concurrent change on another node can.
+    await records.write(Space.ALIASES, "c@example.org", msgspec.msgpack.encode(["c@example.org", ["a@example.org"]]))
     assert town.reached("a@example.org") == "451 4.3.5"
 
 
