@@ -11,7 +11,7 @@ import pytest
 from pytest_benchmark.fixture import BenchmarkFixture
 
 from benches.bench_fastlog import grouped, half  # noqa: F401  the fixture
-from smtpraft.bench.micro import PEERS, QUESTIONS, Trio
+from smtpraft.bench.micro import BENCHMARKS, PEERS, Trio
 
 
 @pytest.mark.parametrize("batch", [1, 64])
@@ -40,10 +40,10 @@ def bench_idle_turn(benchmark: BenchmarkFixture) -> None:
     grouped(benchmark, "a tick of the leader, heartbeats included")(tick)
 
 
-@pytest.mark.parametrize("question", [question for question in QUESTIONS if question != "heartbeats"])
+@pytest.mark.parametrize("question", [question for question in BENCHMARKS if question != "heartbeats"])
 def bench_micro_question(half: ModuleType, question: str) -> None:  # noqa: F811
     """Check that each benchmark of `smtpraft bench --only micro` runs; that command does its own timing."""
-    assert QUESTIONS[question](half)() > 0
+    assert BENCHMARKS[question](half)() > 0
 
 
 def bench_heartbeats_of_an_interval(benchmark: BenchmarkFixture, half: ModuleType) -> None:  # noqa: F811

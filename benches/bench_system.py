@@ -34,7 +34,7 @@ def bench_a_little_mail(tmp_path: Path) -> None:
     cluster = BenchCluster(tmp_path / "nodes", 1)
     try:
         cluster.begin()
-        mail.note(plan, "smtpraft", Case("4k", 10), NodesTarget(cluster, "all nodes"), 0.5)
+        mail.record(plan, "smtpraft", Case("4k", 10), NodesTarget(cluster, "all nodes"), 0.5)
         cluster.end()
     finally:
         cluster.kill()

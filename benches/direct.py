@@ -72,8 +72,8 @@ def measure(directory: Path, seconds: float, rounds: int) -> list[tuple[str, ...
             writes = ways(Path(scratch, str(size)), buffer)
             medians: dict[str, list[float]] = {name: [] for name in writes}
             for _ in range(rounds):
-                for name, taken in one_round(writes, size, seconds / rounds / len(SIZES)).items():
-                    medians[name].append(median(taken))
+                for name, durations in one_round(writes, size, seconds / rounds / len(SIZES)).items():
+                    medians[name].append(median(durations))
             first, *others = medians
             base = medians[first]
             row = [str(size // 1024), f"{median(base) * 1e6:.0f}"]
@@ -86,7 +86,7 @@ def measure(directory: Path, seconds: float, rounds: int) -> list[tuple[str, ...
 
 def one_round(writes: dict[str, Write], size: int, seconds: float) -> dict[str, list[float]]:
     """Return the duration of each batch in seconds, by method."""
-    taken: dict[str, list[float]] = {name: [] for name in writes}
+    durations: dict[str, list[float]] = {name: [] for name in writes}
     offset, until = 0, time.perf_counter() + seconds
     while time.perf_counter() < until:
         for name, write in writes.items():
@@ -94,9 +94,9 @@ def one_round(writes: dict[str, Write], size: int, seconds: float) -> dict[str, 
                 at = (offset + number * size) % SEGMENT_BYTES
                 began = time.perf_counter()
                 write(size, at)
-                taken[name].append(time.perf_counter() - began)
+                durations[name].append(time.perf_counter() - began)
         offset += TURN * size
-    return taken
+    return durations
 
 
 def main() -> int:

@@ -10,7 +10,7 @@ from typing import Final
 from benches.system import budget, document, exim, peers, tls
 from smtpraft.bench import figures as kept
 from smtpraft.bench.run import SUITES, choose, run, show
-from smtpraft.bench.targets import judge, rows
+from smtpraft.bench.targets import check_target, rows
 from smtpraft.client.exits import CommandError
 
 ALL: Final = {
@@ -41,7 +41,7 @@ def main() -> int:
     except CommandError as error:
         print("\n".join(error.lines), file=sys.stderr)
         return int(error.status)
-    verdicts = [judge(row, figures) for row in rows()]
+    verdicts = [check_target(row, figures) for row in rows()]
     show(figures, verdicts, arguments.write_out)
     if arguments.write:
         document.write(arguments.write, figures, verdicts)

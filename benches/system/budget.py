@@ -66,7 +66,7 @@ def budget(plan: BenchPlan, cluster: BenchCluster, where: Where, sessions: int, 
     found = load.send_mail(target.ports(), target.recipient, sessions, SIZES["4k"], seconds=seconds)
     target.wait_delivered()
     after = {node.id: _threads(_pid(node.process)) for node in cluster.nodes}
-    plan.say(f"{found.count} messages, {found.rate:.0f}/s, p50 {found.p50_ms:.2f} ms, p99 {found.p99_ms:.2f} ms")
+    plan.progress(f"{found.count} messages, {found.rate:.0f}/s, p50 {found.p50_ms:.2f} ms, p99 {found.p99_ms:.2f} ms")
     followers = 0
     for node in cluster.nodes:
         followers += node is not leader
@@ -159,7 +159,7 @@ def _threads(pid: int) -> dict[int, tuple[str, int, int, int]]:
 
 @contextmanager
 def _cluster(plan: BenchPlan) -> Iterator[BenchCluster]:
-    with plan.place("budget") as place:
+    with plan.temp_dir("budget") as place:
         (place / "site").mkdir()
         (place / "site" / "sitecustomize.py").write_text(_NAMES)
         cluster = BenchCluster(place / "nodes", 1)

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Final
 
 from benches.system.smtptools import wait_listening
-from smtpraft.bench.processes import cpu_seconds, family
+from smtpraft.bench.processes import cpu_seconds, process_tree
 
 PLACE: Final = Path("/var/lib/smtpraft-bench/exim")
 BINARY: Final = PLACE / "usr/sbin/exim4"
@@ -145,7 +145,7 @@ class Exim(Instance):
     def cpu_s(self) -> Mapping[str, float]:
         """Return the CPU seconds of the daemon and of its running and finished sessions."""
         assert self._process is not None
-        return {"exim": sum(cpu_seconds(pid, dead_children=True) for pid in family(self._process.pid))}
+        return {"exim": sum(cpu_seconds(pid, dead_children=True) for pid in process_tree(self._process.pid))}
 
 
 @dataclass(frozen=True)

@@ -33,7 +33,7 @@ class Sample:
     disk_mib: tuple[float, ...]
 
 
-def watch(cluster: BenchCluster, messages: int, say: Callable[[str], None]) -> list[Sample]:
+def watch(cluster: BenchCluster, messages: int, progress: Callable[[str], None]) -> list[Sample]:
     """Send `messages` to all nodes; return one sample from before, and one after each tenth."""
     target = NodesTarget(cluster, "all nodes")
     samples = [_sample(cluster, 0, 0.0)]
@@ -42,7 +42,7 @@ def watch(cluster: BenchCluster, messages: int, say: Callable[[str], None]) -> l
         target.wait_delivered()
         samples.append(_sample(cluster, step * (messages // STEPS), found.rate))
         resident = ", ".join(f"{mib:.0f}" for mib in samples[-1].resident_mib)
-        say(f"{samples[-1].messages} messages: {resident} MiB, {samples[-1].rate:.0f}/s")
+        progress(f"{samples[-1].messages} messages: {resident} MiB, {samples[-1].rate:.0f}/s")
     return samples
 
 

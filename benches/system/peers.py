@@ -20,7 +20,7 @@ from smtpraft.bench.suite import BenchPlan, Target
 from smtpraft.cluster.network.ports import free_ports
 
 ONE, TEN, HUNDRED = Case("4k", 1), Case("4k", 10), Case("4k", 100)
-ANEW, LARGE = Case("4k", 10, anew=True), Case("100k", 10)
+RECONNECTING, LARGE = Case("4k", 10, anew=True), Case("100k", 10)
 RELAYED_S: Final = 2.0
 SOURCE_S: Final = 1.5
 
@@ -29,7 +29,7 @@ def mail_beside_peers(plan: BenchPlan) -> None:
     """Run each mail load against every system in turn, for several rounds."""
     sink_port, postfix_port, exim_port = free_ports(3)
     with ExitStack() as stack:
-        place = stack.enter_context(plan.place("peers"))
+        place = stack.enter_context(plan.temp_dir("peers"))
         stack.enter_context(smtptools.sink(sink_port))
         cluster = BenchCluster(place / "nodes", sink_port)
         stack.callback(cluster.kill)
@@ -59,12 +59,12 @@ def mail_beside_peers(plan: BenchPlan) -> None:
         for target in (everywhere, *peers, *likewise):  # warm up processes and caches
             mail.run_case(target, HUNDRED, plan.seconds(1.0))
         for number in range(1, plan.rounds + 1):
-            plan.say(f"round {number}/{plan.rounds}")
-            for case in (HUNDRED, TEN, ONE, ANEW, LARGE):
+            plan.progress(f"round {number}/{plan.rounds}")
+            for case in (HUNDRED, TEN, ONE, RECONNECTING, LARGE):
                 ours = leader if case is ONE else everywhere
                 for target in (ours, *peers, *(likewise if case in (ONE, TEN, HUNDRED) else ())):
-                    if not (target.name == "exim" and case is ANEW):  # Exim delays its reply to QUIT
-                        mail.note(plan, target.name, case, target, plan.seconds(1.5))
+                    if not (target.name == "exim" and case is RECONNECTING):  # Exim delays its reply to QUIT
+                        mail.record(plan, target.name, case, target, plan.seconds(1.5))
             for name, target in relays.items():
                 relayed(plan, f"{name}.relay.4k.100", target)
             _beside_smtp_source(plan, leader)
@@ -74,17 +74,17 @@ def mail_beside_peers(plan: BenchPlan) -> None:
         cluster.end()
 
 
-def relayed(plan: BenchPlan, key: str, target: Target, *, note: bool = True) -> None:
+def relayed(plan: BenchPlan, key: str, target: Target, *, record: bool = True) -> None:
     """Measure the rate of relaying to the sink, from the first submission until the queue is empty."""
     before = sum(target.cpu_s().values())
     began = time.monotonic()
     found = load.send_mail(target.ports(), target.recipient, 100, SIZES["4k"], seconds=plan.seconds(RELAYED_S))
     target.wait_delivered()
     seconds = time.monotonic() - began
-    if note:
+    if record:
         plan.figures.add(f"{key}.rate", found.count / seconds)
         plan.figures.add(f"{key}.cpu_us", (sum(target.cpu_s().values()) - before) / found.count * 1e6)
-        plan.say(f"{key:28} {found.count / seconds:7.0f}/s")
+        plan.progress(f"{key:28} {found.count / seconds:7.0f}/s")
     os.sync()
 
 
@@ -101,14 +101,14 @@ def _beside_smtp_source(plan: BenchPlan, target: Target) -> None:
     target.wait_delivered()
     plan.figures.add("generator.ours.rate", ours.rate)
     plan.figures.add("generator.source.rate", theirs)
-    plan.say(f"generator  10 sessions: ours {ours.rate:.0f}/s, smtp-source {theirs:.0f}/s")
+    plan.progress(f"generator  10 sessions: ours {ours.rate:.0f}/s, smtp-source {theirs:.0f}/s")
     os.sync()
 
 
 def log_beside_peers(plan: BenchPlan) -> None:
     """Run writes of 256 B from 1 and 100 clients against every system in turn, for several rounds."""
     with ExitStack() as stack:
-        place = stack.enter_context(plan.place("logpeers"))
+        place = stack.enter_context(plan.temp_dir("logpeers"))
         ours = LogCluster(place / "ours")
         stack.callback(ours.end)
         ours.begin()
@@ -130,7 +130,7 @@ def log_beside_peers(plan: BenchPlan) -> None:
         if theirs is not None:
             load.write_etcd(theirs.client_ports, 100, 256, seconds=plan.seconds(0.8))
         for number in range(1, plan.rounds + 1):
-            plan.say(f"round {number}/{plan.rounds}")
+            plan.progress(f"round {number}/{plan.rounds}")
             for clients in (1, 10, 100):
                 seconds = plan.seconds(1.5)
                 logwrites.write(plan, "smtpraft", ours, clients, 256, seconds)
@@ -138,10 +138,10 @@ def log_beside_peers(plan: BenchPlan) -> None:
                     before = theirs.cpu_s()
                     ports = theirs.client_ports if clients > 1 else [theirs.leader_port()]
                     found = load.write_etcd(ports, clients, 256, seconds=seconds)
-                    logwrites.note(plan, "etcd", found, clients, 256, theirs.cpu_s() - before)
+                    logwrites.record(plan, "etcd", found, clients, 256, theirs.cpu_s() - before)
                     os.sync()
                 if other is not None:
                     before = other.cpu_s()
                     found = load.write_log([other.leader_port()], clients, 256, seconds=seconds)
-                    logwrites.note(plan, "pysyncobj", found, clients, 256, other.cpu_s() - before)
+                    logwrites.record(plan, "pysyncobj", found, clients, 256, other.cpu_s() - before)
                     os.sync()

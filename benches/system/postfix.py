@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import Final, Literal
 
 from smtpraft.bench.cluster import RELAY_DOMAIN
-from smtpraft.bench.processes import cpu_seconds, family
+from smtpraft.bench.processes import cpu_seconds, process_tree
 from smtpraft.bench.suite import BenchFailed
 
 START_TIMEOUT_S: Final = 20.0
@@ -181,7 +181,7 @@ class Postfix(Instance):
         assert self._process is not None
         master = self._process.pid
         cpu_s: defaultdict[str, float] = defaultdict(float)
-        for pid, name in family(master).items():
+        for pid, name in process_tree(master).items():
             cpu_s["ended" if pid == master else name] += cpu_seconds(pid, dead_children=True)
         return cpu_s
 

@@ -19,14 +19,14 @@ TLS_DOMAIN: Final = "tls.example"
 CLIENTS_S: Final = 8.0
 SIZE_BYTES: Final = 4096
 KEPT: Final = 100
-ANEW: Final = 10
+RECONNECTING: Final = 10
 
 
 def relay_inside_tls(plan: BenchPlan) -> None:
     """Measure relaying with and without TLS. No certificate is verified, as with most mail on the internet."""
     plain_port, tls_port, postfix_port = free_ports(3)
     with ExitStack() as stack:
-        place = stack.enter_context(plan.place("tls"))
+        place = stack.enter_context(plan.temp_dir("tls"))
         stack.enter_context(sink(plain_port))
         stack.enter_context(sink(tls_port, file := certificate(place)))
         routes = f"{RELAY_DOMAIN}=smtp://127.0.0.1:{plain_port},{TLS_DOMAIN}=smtp://127.0.0.1:{tls_port},*=discard:"
@@ -47,9 +47,9 @@ def relay_inside_tls(plan: BenchPlan) -> None:
             targets["postfix.relay-clear"] = PostfixTarget(instance, "relay")
             targets["postfix.relay-tls"] = PostfixTarget(instance, "tls")
         for number in range(plan.rounds + 1):
-            plan.say(f"round {number}/{plan.rounds}" if number else "warm-up")
+            plan.progress(f"round {number}/{plan.rounds}" if number else "warm-up")
             for name, target in targets.items():
-                relayed(plan, f"{name}.4k.100", target, note=number > 0)
+                relayed(plan, f"{name}.4k.100", target, record=number > 0)
                 if number and name.endswith("-tls"):
                     _relayed_from_tls(plan, f"{name}-both.4k.100", target)
         cluster.end()
@@ -60,7 +60,7 @@ def _relayed_from_tls(plan: BenchPlan, name: str, target: Target) -> None:
     load = Load(target.ports(), target.recipient, SIZE_BYTES, trusting_all(), anew=False)
     found = rate(load, KEPT, plan.seconds(CLIENTS_S), target.wait_delivered)
     plan.figures.add(f"{name}.rate", found)
-    plan.say(f"{name:36} {found:7.0f}/s")
+    plan.progress(f"{name:36} {found:7.0f}/s")
     os.sync()
 
 
@@ -68,7 +68,7 @@ def clients_inside_tls(plan: BenchPlan) -> None:
     """Measure 100 open sessions with and without TLS; and a TLS session per message, also against Postfix."""
     (port,) = free_ports(1)
     with ExitStack() as stack:
-        place = stack.enter_context(plan.place("clients"))
+        place = stack.enter_context(plan.temp_dir("clients"))
         file = certificate(place)
         cluster = BenchCluster(place / "nodes", port, environ={"SMTPRAFT_TLS__CERT_FILE": str(file)})
         stack.callback(cluster.kill)
@@ -86,16 +86,19 @@ def clients_inside_tls(plan: BenchPlan) -> None:
         loads = {
             f"smtpraft.clients-clear.4k.{KEPT}": (ours, None, False),
             f"smtpraft.clients-tls.4k.{KEPT}": (ours, context, False),
-            **{f"{name}.clients-tls.4k.{ANEW}.anew": (server, context, True) for name, server in servers.items()},
+            **{
+                f"{name}.clients-tls.4k.{RECONNECTING}.anew": (server, context, True)
+                for name, server in servers.items()
+            },
         }
         for number in range(plan.rounds + 1):
-            plan.say(f"round {number}/{plan.rounds}" if number else "warm-up")
+            plan.progress(f"round {number}/{plan.rounds}" if number else "warm-up")
             for name, (target, tls, anew) in loads.items():
                 load = Load(target.ports(), target.recipient, SIZE_BYTES, tls, anew)
-                found = rate(load, ANEW if anew else KEPT, plan.seconds(CLIENTS_S))
+                found = rate(load, RECONNECTING if anew else KEPT, plan.seconds(CLIENTS_S))
                 target.wait_delivered()
                 if number:
                     plan.figures.add(f"{name}.rate", found)
-                    plan.say(f"{name:36} {found:7.0f}/s")
+                    plan.progress(f"{name:36} {found:7.0f}/s")
                 os.sync()
         cluster.end()

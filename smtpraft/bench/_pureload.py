@@ -156,7 +156,7 @@ class _Run:
         self._sockets.remove(session.socket)
         session.socket.close()
 
-    def _say(self, session: _Session, data: bytes) -> None:
+    def _send(self, session: _Session, data: bytes) -> None:
         session.left = memoryview(data)
         self._write(session)
 
@@ -166,11 +166,11 @@ class _Run:
             try:
                 session.left = session.left[session.socket.send(session.left) :]
             except BlockingIOError:
-                self._want_room(session, True)
+                self._watch_writable(session, True)
                 return
-        self._want_room(session, False)
+        self._watch_writable(session, False)
 
-    def _want_room(self, session: _Session, wanted: bool) -> None:
+    def _watch_writable(self, session: _Session, wanted: bool) -> None:
         if session.writing != wanted:
             session.writing = wanted
             events = selectors.EVENT_READ | (selectors.EVENT_WRITE if wanted else 0)
@@ -218,7 +218,7 @@ class _Run:
         if self._protocol == GRPC:
             struct.pack_into(">I", message, 5, session.stream)
             struct.pack_into(">I", message, self._second_frame_at + 5, session.stream)
-        self._say(session, bytes(message))
+        self._send(session, bytes(message))
 
     # ---- replies ----
 
@@ -240,12 +240,12 @@ class _Run:
         elif session.step == 1 and not self._may_begin(now):
             session.step = _QUIT
         if session.step == _QUIT:
-            self._say(session, self._commands[5])
+            self._send(session, self._commands[5])
             return
         if session.step == 1:
             self._begun += 1
         session.step += 1
-        self._say(session, self._commands[session.step - 1])
+        self._send(session, self._commands[session.step - 1])
 
     def _framed(self, session: _Session, now: int) -> None:
         """Handle a 12-byte reply: status u32 (0 if the write is stored) | index u64."""

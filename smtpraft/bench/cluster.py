@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, Literal
 
-from smtpraft.bench.processes import cpu_seconds, family, wait_calm
+from smtpraft.bench.processes import cpu_seconds, process_tree, wait_idle
 from smtpraft.bench.suite import BenchFailed
 from smtpraft.client.api import ApiClient, Json
 from smtpraft.demo.nodes import DemoCluster, DemoNode
@@ -47,7 +47,7 @@ class BenchCluster(DemoCluster):
     def begin(self) -> None:
         """Start all nodes and wait until each can commit."""
         asyncio.run(self.start())
-        wait_calm()
+        wait_idle()
 
     def end(self) -> None:
         """Stop all nodes with SIGTERM, as a service manager would."""
@@ -78,7 +78,7 @@ class BenchCluster(DemoCluster):
         """Return each node's CPU seconds since its start, SMTP workers included. The leader's key is `leader`."""
         leader = self.find_leader()
         return {
-            "leader" if node is leader else node.id: sum(map(cpu_seconds, family(node.process.pid)))
+            "leader" if node is leader else node.id: sum(map(cpu_seconds, process_tree(node.process.pid)))
             for node in self.nodes
             if node.process is not None
         }

@@ -20,7 +20,7 @@ def measure(plan: BenchPlan) -> None:
     """Queue messages while the destination is down; then start it, flush the queue and time the delivery."""
     messages = plan.count(MESSAGES, 500)
     (sink_port,) = free_ports(1)
-    with plan.place("drain") as place:
+    with plan.temp_dir("drain") as place:
         cluster = BenchCluster(place / "nodes", sink_port)
         try:
             cluster.begin()
@@ -37,7 +37,7 @@ def measure(plan: BenchPlan) -> None:
                 cluster.wait_delivered()
                 seconds = time.monotonic() - began
             plan.figures.add("drain.rate", queued / seconds)
-            plan.say(f"drained {queued} messages in {seconds:.1f} s")
+            plan.progress(f"drained {queued} messages in {seconds:.1f} s")
             cluster.end()
         finally:
             cluster.kill()

@@ -36,13 +36,13 @@ def measure(plan: BenchPlan) -> None:
     Raises:
         BenchFailed: the cluster stopped accepting mail, or a transfer failed.
     """
-    with plan.place("failover") as place:
+    with plan.temp_dir("failover") as place:
         cluster = BenchCluster(place / "nodes", 1)
         try:
             cluster.begin()
             gc.disable()  # collecting over the records of 30,000 messages would pause every session for 0.17 s
             for part, work in (("kills", _kill_leaders), ("hand-overs", _hand_over)):
-                customers = _Customers(cluster, plan)
+                customers = _Clients(cluster, plan)
                 with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
                     runner.run(customers.run(work))
                 for error in customers.errors_on_survivors[:5]:
@@ -68,26 +68,26 @@ class _Steady(Supply):
 
 
 @dataclass
-class _Customers:
+class _Clients:
     cluster: BenchCluster
     plan: BenchPlan
     book: Book = field(default_factory=Book)
     down: DemoNode | None = None
     errors_on_survivors: list[str] = field(default_factory=list)
 
-    async def run(self, work: Callable[[_Customers], Awaitable[None]]) -> None:
+    async def run(self, work: Callable[[_Clients], Awaitable[None]]) -> None:
         supply = _Steady()
         try:
             async with asyncio.TaskGroup() as tasks:
                 for number, node in enumerate(CLIENTS_PER_NODE * self.cluster.nodes):
-                    sender = DemoClient(number, [node.smtp_port], supply, self.book, self._hears(node))
+                    sender = DemoClient(number, [node.smtp_port], supply, self.book, self._error_callback(node))
                     tasks.create_task(sender.run(), name=f"client of {node.id}")
                 await work(self)
                 supply.wants_more = False
         except ExceptionGroup as group:
             raise group.exceptions[0] from None
 
-    def _hears(self, node: DemoNode) -> Callable[[Exception], None]:
+    def _error_callback(self, node: DemoNode) -> Callable[[Exception], None]:
         def trouble(error: Exception) -> None:
             if node is not self.down:
                 self.errors_on_survivors.append(f"{type(error).__name__}: {error}")
@@ -95,7 +95,7 @@ class _Customers:
         return trouble
 
 
-async def _kill_leaders(customers: _Customers) -> None:
+async def _kill_leaders(customers: _Clients) -> None:
     """Measure the time from each kill to the first 250 for a message whose final dot was sent after the kill."""
     plan, cluster = customers.plan, customers.cluster
     kills = plan.count(KILLS, 2)
@@ -112,13 +112,13 @@ async def _kill_leaders(customers: _Customers) -> None:
                 raise BenchFailed(f"no 250 within {NEXT_REPLY_S:.0f} s after the kill of {node.id}")
             await asyncio.sleep(0.005)
         plan.figures.add("failover.wait_ms", kill.seconds * 1000)
-        plan.say(f"kill {number}/{kills}: {node.id}, next 250 after {kill.seconds * 1000:.0f} ms")
+        plan.progress(f"kill {number}/{kills}: {node.id}, next 250 after {kill.seconds * 1000:.0f} ms")
         node.kill()
         await cluster.restart(node)
         customers.down = None
 
 
-async def _hand_over(customers: _Customers) -> None:
+async def _hand_over(customers: _Clients) -> None:
     """Measure the longest time that any session waits for a reply during each leadership transfer."""
     plan, cluster = customers.plan, customers.cluster
     count = plan.count(HAND_OVERS, 3)
@@ -134,7 +134,7 @@ async def _hand_over(customers: _Customers) -> None:
         await asyncio.sleep(HAND_OVER_WATCH_S)
         pause_ms = customers.book.longest_pause_s * 1000
         plan.figures.add("handover.pause_ms", pause_ms)
-        plan.say(f"hand-over {number}/{count}: pause {pause_ms:.1f} ms")
+        plan.progress(f"hand-over {number}/{count}: pause {pause_ms:.1f} ms")
 
 
 def _messages() -> Iterator[bytes]:

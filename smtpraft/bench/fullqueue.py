@@ -49,17 +49,17 @@ RUN_S: Final = 2.0
 def measure(plan: BenchPlan) -> None:
     """Record `queue.full.*` and `queue.short.*`. The two nodes run side by side and get the load alternately."""
     full = plan.count(FULL, 20_000)
-    with plan.place("queue") as place:
+    with plan.temp_dir("queue") as place:
         began = time.monotonic()
-        build(place / "full", full, LOG_BYTES * full // FULL, plan.say)
-        build(place / "short", SHORT, LOG_BYTES // FULL * SHORT, plan.say)
-        plan.say(f"built queues of {full} and {SHORT} messages in {time.monotonic() - began:.0f} s")
+        build(place / "full", full, LOG_BYTES * full // FULL, plan.progress)
+        build(place / "short", SHORT, LOG_BYTES // FULL * SHORT, plan.progress)
+        plan.progress(f"built queues of {full} and {SHORT} messages in {time.monotonic() - began:.0f} s")
         for number in range(1, RESTARTS + 1):
             with node(place / "full") as running:
                 plan.figures.add("queue.full.ready_s", running.ready_s)
                 time.sleep(SETTLE_S)
                 plan.figures.add("queue.full.resident_mb", memory_mib(running.pid)[0] * (1 << 20) / 1e6)
-                plan.say(f"restart {number}/{RESTARTS}: ready after {running.ready_s:.1f} s")
+                plan.progress(f"restart {number}/{RESTARTS}: ready after {running.ready_s:.1f} s")
         with node(place / "full") as big, node(place / "short") as small:
             time.sleep(SETTLE_S)
             for number in range(plan.rounds + 1):
@@ -73,7 +73,9 @@ def measure(plan: BenchPlan) -> None:
                         plan.figures.add(f"queue.{name}.cpu_us", cpu_us)
                         plan.figures.add(f"queue.{name}.rate", found.rate)
                         plan.figures.add(f"queue.{name}.p50_ms", found.p50_ms)
-                        plan.say(f"queue {number}/{plan.rounds}: {name:5} {found.rate:6.0f}/s  CPU {cpu_us:5.0f} µs")
+                        plan.progress(
+                            f"queue {number}/{plan.rounds}: {name:5} {found.rate:6.0f}/s  CPU {cpu_us:5.0f} µs"
+                        )
             plan.figures.add("queue.full.resident_after_mb", memory_mib(big.pid)[0] * (1 << 20) / 1e6)
 
 
@@ -86,7 +88,7 @@ class Running:
     ready_s: float
 
 
-def build(directory: Path, messages: int, log_bytes: int, say: Callable[[str], None]) -> None:
+def build(directory: Path, messages: int, log_bytes: int, progress: Callable[[str], None]) -> None:
     """Create a data directory with `messages` queued messages and a log of about `log_bytes`."""
     directory.mkdir()
     cluster_id = derive_cluster_id("restart", [NODE])
@@ -148,7 +150,7 @@ def build(directory: Path, messages: int, log_bytes: int, say: Callable[[str], N
             append([command(commands.encode_operator(commands.HOLD, None, held, to, commands.OPERATOR_BATCH_MAX))])
             held = to
         if sent % 100_000 < BATCH:
-            say(f"queued {sent} messages")
+            progress(f"queued {sent} messages")
     while applier.work():
         pass
     machine.checkpoint()

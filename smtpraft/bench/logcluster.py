@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Final
 
 import smtpraft
-from smtpraft.bench.processes import cpu_seconds, wait_calm
+from smtpraft.bench.processes import cpu_seconds, wait_idle
 from smtpraft.bench.suite import BenchFailed
 from smtpraft.cluster.network.ports import free_ports
 
@@ -57,7 +57,7 @@ class LogCluster:
             if process.stdout.readline() != b"ready\n":
                 words = (self._directory / f"{plan['id']}.log").read_text("utf-8", "replace")[-2000:]
                 raise BenchFailed(f"{plan['id']} did not start:\n{words}")
-        wait_calm()
+        wait_idle()
 
     def leader_port(self) -> int:
         """Return the leader's client port.

@@ -15,7 +15,7 @@ VALUES: Final = (256, 4096)
 RUN_S: Final = 2.0
 
 
-def note(plan: BenchPlan, name: str, found: Load, clients: int, value_bytes: int, cpu_s: float) -> None:
+def record(plan: BenchPlan, name: str, found: Load, clients: int, value_bytes: int, cpu_s: float) -> None:
     """Record and print the figures of one run under the prefix `name`."""
     prefix = f"{name}.log.{value_bytes}.{clients}"
     plan.figures.add(f"{prefix}.rate", found.rate)
@@ -23,7 +23,7 @@ def note(plan: BenchPlan, name: str, found: Load, clients: int, value_bytes: int
     plan.figures.add(f"{prefix}.p99_ms", found.p99_ms)
     plan.figures.add(f"{prefix}.cpu_us", cpu_s / found.count * 1e6)
     plan.figures.shapes[f"{prefix}.wait_ms"] = found.distribution()
-    plan.say(
+    plan.progress(
         f"{name:10} {value_bytes:5} B x {clients:4}  {found.rate:8.0f}/s  p50 {found.p50_ms:8.3f} ms  "
         f"p99 {found.p99_ms:8.3f} ms  CPU {cpu_s / found.count * 1e6:6.0f} µs"
     )
@@ -34,13 +34,13 @@ def write(plan: BenchPlan, name: str, cluster: LogCluster, clients: int, value_b
     before = cluster.cpu_s()
     ports = cluster.client_ports if clients > 1 else [cluster.leader_port()]
     found = load.write_log(ports, clients, value_bytes, seconds=seconds)
-    note(plan, name, found, clients, value_bytes, cluster.cpu_s() - before)
+    record(plan, name, found, clients, value_bytes, cluster.cpu_s() - before)
     os.sync()
 
 
 def measure(plan: BenchPlan) -> None:
     """Measure every combination of client count and value size once."""
-    with plan.place("log") as place:
+    with plan.temp_dir("log") as place:
         cluster = LogCluster(place)
         try:
             cluster.begin()

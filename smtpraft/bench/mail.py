@@ -46,7 +46,7 @@ def run_case(target: Target, case: Case, seconds: float) -> tuple[Load, float]:
     return found, cpu_us
 
 
-def note(plan: BenchPlan, name: str, case: Case, target: Target, seconds: float) -> Load:
+def record(plan: BenchPlan, name: str, case: Case, target: Target, seconds: float) -> Load:
     """Run `case` and record its figures under the prefix `name`."""
     found, cpu_us = run_case(target, case, seconds)
     prefix = f"{name}.{case.name}"
@@ -55,7 +55,7 @@ def note(plan: BenchPlan, name: str, case: Case, target: Target, seconds: float)
     plan.figures.add(f"{prefix}.p99_ms", found.p99_ms)
     plan.figures.add(f"{prefix}.cpu_us", cpu_us)
     plan.figures.shapes[f"{prefix}.wait_ms"] = found.distribution()  # only the last round's is kept
-    plan.say(
+    plan.progress(
         f"{name:10} {case.name:18} {found.rate:7.0f}/s  p50 {found.p50_ms:8.3f} ms  p99 {found.p99_ms:8.3f} ms  "
         f"CPU {cpu_us:6.0f} µs"
     )
@@ -65,16 +65,16 @@ def note(plan: BenchPlan, name: str, case: Case, target: Target, seconds: float)
 def measure(plan: BenchPlan) -> None:
     """Compare one session's latency with its lower bound; then measure every size and session count on all nodes."""
     if plan.target:
-        _grid(plan, MailLoad(plan.target))
+        _grid(plan, ExternalTarget(plan.target))
         return
     (sink_port,) = free_ports(1)
-    with plan.place("mail") as place:
+    with plan.temp_dir("mail") as place:
         cluster = BenchCluster(place / "nodes", sink_port)
         try:
             cluster.begin()
             leader, everywhere = NodesTarget(cluster, "leader"), NodesTarget(cluster, "all nodes")
             run_case(leader, Case("4k", 10), plan.seconds(_WARM_UP_S))
-            beside_the_floor(plan, leader)
+            against_lower_bound(plan, leader)
             _grid(plan, everywhere)
             changes = cluster.leader_changes()
             plan.figures.add("smtpraft.leader_changes", changes)
@@ -85,7 +85,7 @@ def measure(plan: BenchPlan) -> None:
             cluster.kill()
 
 
-def beside_the_floor(plan: BenchPlan, leader: Target) -> None:
+def against_lower_bound(plan: BenchPlan, leader: Target) -> None:
     """In each round, measure the lower bound on latency (`floor`), then the latency of one session at the leader."""
     for number in range(1, plan.rounds + 1):
         least = floor.measure(plan.directory, plan.seconds(1.0))
@@ -98,7 +98,7 @@ def beside_the_floor(plan: BenchPlan, leader: Target) -> None:
         plan.figures.add("smtpraft.floor.4k.1.p99_us", found.p99_ms * 1e3)
         plan.figures.add("smtpraft.floor.4k.1.cpu_us", cpu_us)
         plan.figures.add("generator.cpu_us", found.cpu_us)
-        plan.say(
+        plan.progress(
             f"floor {number}/{plan.rounds}: sync {least.sync_p50_us:.0f} µs, trip {least.trip_p50_us:.0f} µs, "
             f"1 session {found.p50_ms * 1e3:.0f} µs"
         )
@@ -107,7 +107,7 @@ def beside_the_floor(plan: BenchPlan, leader: Target) -> None:
 def _grid(plan: BenchPlan, target: Target) -> None:
     for size in SIZES:
         for sessions in SESSIONS:
-            note(plan, "grid", Case(size, sessions), target, plan.seconds(RUN_S if sessions > 1 else 1.0))
+            record(plan, "grid", Case(size, sessions), target, plan.seconds(RUN_S if sessions > 1 else 1.0))
 
 
 def halves(plan: BenchPlan) -> None:
@@ -118,13 +118,13 @@ def halves(plan: BenchPlan) -> None:
     if plan.target:
         plan.figures.reasons["halves."] = "a cluster was given"
         return
-    with plan.place("halves") as place:
+    with plan.temp_dir("halves") as place:
         clusters: dict[str, BenchCluster] = {}
         try:
             for name, environ in (("compiled", {}), ("pure", {"SMTPRAFT_PURE": "1"})):
                 clusters[name] = BenchCluster(place / name, 1, environ=environ)
                 clusters[name].begin()
-            in_turn(plan, {name: NodesTarget(cluster, "all nodes") for name, cluster in clusters.items()})
+            alternate(plan, {name: NodesTarget(cluster, "all nodes") for name, cluster in clusters.items()})
             for cluster in clusters.values():
                 cluster.end()
         finally:
@@ -132,7 +132,7 @@ def halves(plan: BenchPlan) -> None:
                 cluster.kill()
 
 
-def in_turn(plan: BenchPlan, targets: dict[str, NodesTarget]) -> None:
+def alternate(plan: BenchPlan, targets: dict[str, NodesTarget]) -> None:
     """Record `halves.NAME.*` for each target, alternating between the targets in every round."""
     case = Case("4k", 100)
     for target in targets.values():
@@ -143,11 +143,11 @@ def in_turn(plan: BenchPlan, targets: dict[str, NodesTarget]) -> None:
             plan.figures.add(f"halves.{name}.rate", found.rate)
             plan.figures.add(f"halves.{name}.p99_ms", found.p99_ms)
             plan.figures.add(f"halves.{name}.cpu_us", cpu_us)
-            plan.say(f"halves {number}/{plan.rounds}: {name:8} {found.rate:6.0f}/s")
+            plan.progress(f"halves {number}/{plan.rounds}: {name:8} {found.rate:6.0f}/s")
 
 
 @dataclass(frozen=True)
-class MailLoad:
+class ExternalTarget:
     """An already running cluster as a benchmark target. Only client-side figures are available."""
 
     smtp_ports: Sequence[int]

@@ -31,20 +31,20 @@ from smtpraft.types import NodeId
 PEERS: Final = 4  # in a cluster of five
 REPEATS: Final = 9
 CACHE_BYTES: Final = 1 << 20  # the logs here evict the bytes of old entries, as a node's log does
-_HALVES: Final = (("compiled", "smtpraft._fastlog"), ("pure", "smtpraft._purelog"))
+_IMPLEMENTATIONS: Final = (("compiled", "smtpraft._fastlog"), ("pure", "smtpraft._purelog"))
 _BEAT: Final = (3, 1_000_000, 77, 999_000, 12345, 1_000_000, 999_999, 2**63, 10**12)
 
 
-def measure(figures: Figures, rounds: int, say: Callable[[str], None]) -> None:
+def measure(figures: Figures, rounds: int, progress: Callable[[str], None]) -> None:
     """Record `micro.compiled.*`, `micro.pure.*`, `micro.cycle.*` and `micro.call`, one value per round."""
-    halves = [(name, import_module(module)) for name, module in _HALVES if find_spec(module) is not None]
+    halves = [(name, import_module(module)) for name, module in _IMPLEMENTATIONS if find_spec(module) is not None]
     if len(halves) < 2:
         figures.reasons["micro.compiled."] = "the compiled extensions are not built"
     for number in range(1, rounds + 1):
         gc.collect()
         gc.disable()
         try:
-            for question, ask in QUESTIONS.items():
+            for question, ask in BENCHMARKS.items():
                 _note(figures, {f"micro.{name}.{question}.us": ask(half) for name, half in halves})
             _note(
                 figures,
@@ -56,7 +56,7 @@ def measure(figures: Figures, rounds: int, say: Callable[[str], None]) -> None:
             )
         finally:
             gc.enable()
-        say(f"micro {number}/{rounds}")
+        progress(f"micro {number}/{rounds}")
 
 
 def _note(figures: Figures, samples: dict[str, Callable[[], float]]) -> None:
@@ -157,7 +157,7 @@ def _quorum(half: ModuleType, voters: int) -> Callable[[], float]:
     return lambda: _timed(10_000, work)
 
 
-QUESTIONS: Final[dict[str, Callable[[ModuleType], Callable[[], float]]]] = {
+BENCHMARKS: Final[dict[str, Callable[[ModuleType], Callable[[], float]]]] = {
     "append100": lambda half: _append(half, 100, 40),
     "append1": lambda half: _append(half, 1, 2000),
     "verify_append": _verify_append,

@@ -10,7 +10,7 @@ from typing import Final
 
 _TICKS_PER_S: Final = os.sysconf("SC_CLK_TCK")
 _MIB: Final = 1 << 20
-CALM_SHARE: Final = 0.15
+IDLE_SHARE: Final = 0.15
 
 
 def cpu_seconds(pid: int, *, dead_children: bool = False) -> float:
@@ -30,14 +30,14 @@ def busy_share(seconds: float) -> float:
     return 1 - (spent[3] + spent[4]) / max(1, sum(spent))  # idle, iowait (proc_stat(5))
 
 
-def wait_calm(seconds: float = 5.0) -> None:
+def wait_idle(seconds: float = 5.0) -> None:
     """Wait up to `seconds` for the machine to go idle. A newly started node is busy filling segments with zeros."""
     deadline = time.monotonic() + seconds
-    while time.monotonic() < deadline and busy_share(0.3) > CALM_SHARE:
+    while time.monotonic() < deadline and busy_share(0.3) > IDLE_SHARE:
         pass
 
 
-def family(pid: int) -> dict[int, str]:
+def process_tree(pid: int) -> dict[int, str]:
     """Return the names of a process and all its descendants, by pid."""
     parents: dict[int, tuple[int, str]] = {}
     for entry in os.scandir("/proc"):

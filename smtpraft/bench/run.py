@@ -19,7 +19,7 @@ from smtpraft._version import __version__
 from smtpraft.bench import drain, failover, fullqueue, load, logwrites, mail, micro
 from smtpraft.bench.figures import Figures
 from smtpraft.bench.suite import BenchPlan
-from smtpraft.bench.targets import TargetResult, judge, rows
+from smtpraft.bench.targets import TargetResult, check_target, rows
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.output import print_json, print_rows
 from smtpraft.errors import SmtpRaftError
@@ -28,7 +28,7 @@ from smtpraft.fastlog import COMPILED
 Suite = Callable[[BenchPlan], None]
 
 SUITES: Final[Mapping[str, Suite]] = {
-    "micro": lambda plan: micro.measure(plan.figures, plan.rounds, plan.say),
+    "micro": lambda plan: micro.measure(plan.figures, plan.rounds, plan.progress),
     "mail": mail.measure,
     "log": logwrites.measure,
     "halves": mail.halves,
@@ -68,7 +68,7 @@ def bench(arguments: Namespace) -> int:
         target=_ports(arguments.target),
     )
     figures.reasons |= dict.fromkeys(_peer_names(), WITH_PEERS)
-    verdicts = [judge(row, figures) for row in rows()]
+    verdicts = [check_target(row, figures) for row in rows()]
     if arguments.output:
         figures.dump(Path(arguments.output))
     show(figures, verdicts, arguments.write_out)
@@ -94,7 +94,7 @@ def run(
     quick: bool,
     directory: str | None = None,
     target: Sequence[int] = (),
-    say: Callable[[str], None] | None = None,
+    progress: Callable[[str], None] | None = None,
 ) -> Figures:
     """Run `suites`, each in a directory below `directory` (default: the system's temporary directory).
 
@@ -114,15 +114,15 @@ def run(
         figures.warnings.append(f"NOTHING IS SYNCED: {place} is on {kind}, whose syncs do nothing; use --directory")
     if not load.COMPILED:
         figures.warnings.append("the load generator is the pure-Python one: it takes CPU time from the nodes")
-    tell = say or _say
+    progress = progress or _print_progress
     for warning in figures.warnings:
-        tell(_coloured(warning, _RED, sys.stderr.isatty()))
+        progress(_coloured(warning, _RED, sys.stderr.isatty()))
     try:
         for number, (name, suite) in enumerate(suites.items(), start=1):
             started = time.monotonic()
-            tell(f"[{number}/{len(suites)}] {name}")
-            suite(BenchPlan(figures, place, rounds, quick, tell, target))
-            tell(f"[{number}/{len(suites)}] {name}: {time.monotonic() - started:.0f} s")
+            progress(f"[{number}/{len(suites)}] {name}")
+            suite(BenchPlan(figures, place, rounds, quick, progress, target))
+            progress(f"[{number}/{len(suites)}] {name}: {time.monotonic() - started:.0f} s")
     except SmtpRaftError as error:
         raise CommandError(Exit.UNAVAILABLE, f"{name}: {error}") from error
     finally:
@@ -189,11 +189,11 @@ def grid_rows(figures: Figures) -> list[tuple[str, ...]]:
         if name.startswith("grid.") and name.endswith(".rate"):
             prefix = name.removesuffix(".rate")
             cells = [figures.median(f"{prefix}.{part}") or 0.0 for part in ("rate", "p50_ms", "p99_ms", "cpu_us")]
-            found.append((_spoken(prefix), f"{cells[0]:.0f}", f"{cells[1]:.3f}", f"{cells[2]:.3f}", f"{cells[3]:.0f}"))
+            found.append((_label(prefix), f"{cells[0]:.0f}", f"{cells[1]:.3f}", f"{cells[2]:.3f}", f"{cells[3]:.0f}"))
     return found
 
 
-def _spoken(prefix: str) -> str:
+def _label(prefix: str) -> str:
     _, kind, size, many, *_ = prefix.split(".")
     if kind == "mail":
         return f"mail, {size[:-1]} {size[-1].upper()}B, {many} session{'s' if many != '1' else ''}"
@@ -240,7 +240,7 @@ def _coloured(text: str, colour: str, wanted: bool) -> str:
     return f"{colour}{text}{_PLAIN}" if wanted else text
 
 
-def _say(line: str) -> None:
+def _print_progress(line: str) -> None:
     print(line, file=sys.stderr, flush=True)
 
 

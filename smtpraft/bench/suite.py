@@ -22,20 +22,20 @@ class BenchPlan:
     directory: Path
     rounds: int
     quick: bool
-    say: Callable[[str], None]
+    progress: Callable[[str], None]
     target: Sequence[int] = ()
     """The SMTP ports of an already running cluster. If empty, the suite starts its own."""
 
-    def seconds(self, usual: float) -> float:
-        """Return the duration of a run: `usual` seconds, but at most 0.5 in quick mode."""
-        return min(usual, 0.5) if self.quick else usual
+    def seconds(self, default: float) -> float:
+        """Return the duration of a run: `default` seconds, but at most 0.5 in quick mode."""
+        return min(default, 0.5) if self.quick else default
 
-    def count(self, usual: int, quick: int) -> int:
-        """Return `quick` in quick mode, otherwise `usual`."""
-        return quick if self.quick else usual
+    def count(self, default: int, quick: int) -> int:
+        """Return `quick` in quick mode, otherwise `default`."""
+        return quick if self.quick else default
 
     @contextmanager
-    def place(self, name: str) -> Iterator[Path]:
+    def temp_dir(self, name: str) -> Iterator[Path]:
         """Yield a temporary directory and remove it afterwards."""
         path = Path(tempfile.mkdtemp(prefix=f"{name}-", dir=self.directory))
         path.chmod(0o755)  # a compared system, such as Postfix, may run as another user

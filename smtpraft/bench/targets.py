@@ -107,7 +107,7 @@ def rows(path: Path | None = None) -> list[Row]:
     return found
 
 
-def judge(row: Row, figures: Figures) -> TargetResult:
+def check_target(row: Row, figures: Figures) -> TargetResult:
     """Check one target. Ratios are taken round by round if all figures have as many values, else against medians."""
     for name in (row.figure, *row.over):
         if not figures.values.get(name):
@@ -119,10 +119,10 @@ def judge(row: Row, figures: Figures) -> TargetResult:
             values = [value / sum(below) for value, *below in zip(values, *parts, strict=True)]
         else:
             values = [value / sum(median(part) for part in parts) for value in values]
-    return TargetResult(row, tuple(values), taken(values, row.take))
+    return TargetResult(row, tuple(values), statistic(values, row.take))
 
 
-def taken(values: Sequence[float], how: str) -> float:
+def statistic(values: Sequence[float], how: str) -> float:
     """Return the median or the 99th percentile of `values`, as `how` says."""
     if how == "median":
         return median(values)

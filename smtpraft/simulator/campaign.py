@@ -52,20 +52,20 @@ class Totals:
     elections: int = 0
     faults: Counter[str] = field(default_factory=Counter)
 
-    def add(self, day: Day) -> None:
+    def add(self, result: Day) -> None:
         """Add the result of one run."""
         self.seeds += 1
-        self.failed += day.failed
-        self.simulated_s += day.simulated_us / S
-        self.cpu_s += day.real_s
-        self.events += day.events
-        self.checks += day.checks
-        self.commits += day.commits
-        self.writes += day.writes
-        self.acknowledged += day.acknowledged
-        self.reads += day.reads
-        self.elections += day.elections
-        self.faults.update(day.faults)
+        self.failed += result.failed
+        self.simulated_s += result.simulated_us / S
+        self.cpu_s += result.real_s
+        self.events += result.events
+        self.checks += result.checks
+        self.commits += result.commits
+        self.writes += result.writes
+        self.acknowledged += result.acknowledged
+        self.reads += result.reads
+        self.elections += result.elections
+        self.faults.update(result.faults)
 
     @property
     def speed(self) -> float:

@@ -19,9 +19,9 @@ from smtpraft.simulator.judges.clocks import Clocks
 from smtpraft.simulator.judges.invariants import Invariants
 from smtpraft.simulator.judges.leases import Leases
 from smtpraft.simulator.judges.reference import Reference
-from smtpraft.simulator.judges.snapshots import SnapshotJudge
+from smtpraft.simulator.judges.snapshots import SnapshotChecker
 from smtpraft.simulator.loop import VirtualLoop
-from smtpraft.simulator.mail.judge import MailJudge
+from smtpraft.simulator.mail.judge import MailChecker
 from smtpraft.simulator.mail.poison import PoisonBug
 from smtpraft.simulator.network import Frame, Network
 from smtpraft.simulator.plan import Plan
@@ -56,10 +56,10 @@ class Cluster:
         self.reference = Reference(directory, self.invariants)
         self.clocks = Clocks(plan)
         self.leases = Leases(plan, lambda: self.timeline.now)
-        self.snapshots = SnapshotJudge()
+        self.snapshots = SnapshotChecker()
         self._opened: dict[NodeId, tuple[bytes, int]] = {}
         """Each node's open session: the nonce that opened it, and its number."""
-        self.mail_judge = MailJudge(lambda: self.timeline.now) if plan.has("mail") else None
+        self.mail_judge = MailChecker(lambda: self.timeline.now) if plan.has("mail") else None
         """None in runs without SMTP traffic."""
         self.poison = PoisonBug()
         self.calm = False
@@ -94,7 +94,7 @@ class Cluster:
 
     def is_member(self, host: Host) -> bool:
         """True if the host is a voter or learner, so that the leader replicates to it."""
-        if host.stranger:
+        if host.has_new_directory:
             return False
         state = self.members()
         return host.id in {*state.voters, *state.learners, *state.voters_outgoing}
@@ -122,7 +122,7 @@ class Cluster:
         self._history.append(_MIX.pack(self.timeline.now, number, *facts))
 
     def note(self, node: str, kind: str, text: str) -> None:
-        """Record a step in the trace and in the history checksum."""
+        """Record a step in the trace and in the history checksum. Rewording `text` changes the digest of a seed."""
         self.trace.append((self.timeline.now, node, kind, text))
         self._history.append(f"{self.timeline.now} {node} {kind} {text}".encode())
 

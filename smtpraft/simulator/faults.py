@@ -69,7 +69,7 @@ class Faults:
 
     def start(self) -> None:
         """Start injecting faults, and restart the nodes that the previous round left down."""
-        self.world.network.storm(self.world.plan)
+        self.world.network.apply_plan(self.world.plan)
         for host in self.world.hosts.values():
             host.stays_down = False
             if host.process is None:
@@ -97,7 +97,7 @@ class Faults:
     def _up(self) -> list[Host]:
         return [host for host in self.world.hosts.values() if host.process is not None]
 
-    def _some(self) -> Host | None:
+    def _pick_node(self) -> Host | None:
         """Return a random running node, biased towards leaders; None if no node is running."""
         now = self.world.timeline.now
         up = [host for host in self._up() if host.paused_until <= now]
@@ -119,14 +119,14 @@ class Faults:
             self.world.network.heal()
             self.world.note("-", "heal", "all links")
 
-    def _halves(self) -> tuple[list[Host], list[Host]]:
+    def _two_groups(self) -> tuple[list[Host], list[Host]]:
         hosts = list(self.world.hosts.values())
         self.random.shuffle(hosts)
         cut = self.random.randint(1, max(1, len(hosts) - 1))
         return hosts[:cut], hosts[cut:]
 
     def _partition(self, *, both_ways: bool = True) -> None:
-        ones, others = self._halves()
+        ones, others = self._two_groups()
         self.world.network.heal()
         self.world.network.separate([host.id for host in ones], [host.id for host in others], both_ways=both_ways)
         names = " | ".join(",".join(host.id for host in half) for half in (ones, others))
@@ -137,7 +137,7 @@ class Faults:
         self._partition(both_ways=False)
 
     def _isolate_leader(self) -> None:
-        leader = self._some()
+        leader = self._pick_node()
         if leader is None:
             return
         others = [host.id for host in self.world.hosts.values()]
@@ -156,7 +156,7 @@ class Faults:
 
     def _stale_leader(self) -> None:
         """Send reads to a leader whose frames are dropped while delayed acknowledgements still arrive (thesis §6.4)."""
-        leader = self._some()
+        leader = self._pick_node()
         if leader is None:
             return
         world, random = self.world, self.random
@@ -165,8 +165,8 @@ class Faults:
         late = random.choice((300, 1000, 2000)) * MS
         network.late_us[leader.id] = late
         begin = random.randrange(late)
-        timeline.after(begin, self._silence, leader.id, others)
-        timeline.after(begin + late + random.randrange(1 * S), self._be_heard, leader.id)
+        timeline.after(begin, self._drop_outgoing, leader.id, others)
+        timeline.after(begin + late + random.randrange(1 * S), self._restore_links, leader.id)
         self.workload.ask_often(leader, begin + late)
         world.fault(leader.id, "stale-leader", f"{late // MS} ms")
 
@@ -183,24 +183,24 @@ class Faults:
         leader = random.choice(leaders)
         late = random.choice((1500, 2500)) * MS
         for at in range(0, late, plan.tick_us):
-            world.timeline.after(at, self._be_late, leader.id, at)
+            world.timeline.after(at, self._set_delay, leader.id, at)
         election = plan.election_ticks * plan.tick_us
-        world.timeline.after(late, self._silence, leader.id, list(world.hosts))
+        world.timeline.after(late, self._drop_outgoing, leader.id, list(world.hosts))
         world.timeline.after(late + election, self.workload.ask_often, leader, late - election)
-        world.timeline.after(2 * late + random.randrange(500 * MS), self._be_heard, leader.id)
+        world.timeline.after(2 * late + random.randrange(500 * MS), self._restore_links, leader.id)
         world.fault(leader.id, "lag", f"{late // MS} ms")
 
-    def _be_late(self, node: NodeId, late_us: int) -> None:
+    def _set_delay(self, node: NodeId, late_us: int) -> None:
         if not self.world.calm:
             self.world.network.late_us[node] = late_us
 
-    def _silence(self, node: NodeId, others: list[NodeId]) -> None:
+    def _drop_outgoing(self, node: NodeId, others: list[NodeId]) -> None:
         if not self.world.calm:
             self.world.network.separate([node], others, both_ways=False)
 
-    def _be_heard(self, node: NodeId) -> None:
+    def _restore_links(self, node: NodeId) -> None:
         self.world.network.late_us.pop(node, None)
-        self._mend(node)
+        self._heal_node(node)
 
     def _bridge(self) -> None:
         """Split the cluster into two groups whose only common peer is one node (openraft#2080)."""
@@ -227,21 +227,21 @@ class Faults:
         self.random.shuffle(some)
         for node in some:
             at += self.random.randrange(300 * MS)
-            timeline.after(at, self._mend, node)
+            timeline.after(at, self._heal_node, node)
         self.world.fault("-", "swizzle", ",".join(some))
 
     def _separate(self, node: NodeId, others: list[NodeId]) -> None:
         if not self.world.calm:
             self.world.network.separate([node], others)
 
-    def _mend(self, node: NodeId) -> None:
+    def _heal_node(self, node: NodeId) -> None:
         if not self.world.calm:
-            self.world.network.mend(node)
+            self.world.network.heal_node(node)
 
     # Processes and clocks.
 
     def _crash(self) -> None:
-        host = self._some()
+        host = self._pick_node()
         writing = [each for each in self._up() if each.process is not None and each.process.log_writer.in_flight]
         if writing and self.random.random() < 0.5:
             host = self.random.choice(writing)
@@ -253,14 +253,14 @@ class Faults:
             host.crash("crash-all")
 
     def _pause(self) -> None:
-        host = self._some()
+        host = self._pick_node()
         if host is not None:
             duration = self._duration()
             host.paused_until = self.world.timeline.now + duration
             self.world.fault(host.id, "pause", f"{duration // MS} ms")
 
     def _jump(self) -> None:
-        host = self._some()
+        host = self._pick_node()
         if host is not None:
             skew = self.random.choice((-3600, -5, 5, 86400)) * S
             host.jump(skew)
@@ -269,7 +269,7 @@ class Faults:
     # Disks.
 
     def _stall(self) -> None:
-        host = self._some()
+        host = self._pick_node()
         if host is not None:
             duration = self._duration()
             until = self.world.timeline.now + duration
@@ -281,14 +281,14 @@ class Faults:
             self.world.fault(host.id, "stall", f"{what} {duration // MS} ms")
 
     def _full(self) -> None:
-        host = self._some()
+        host = self._pick_node()
         if host is not None and host.disk.capacity_bytes is None:
             host.disk.capacity_bytes = 0
             self.world.fault(host.id, "full")
             self.world.timeline.after(self._duration(), host.make_room)
 
     def _eio(self) -> None:
-        host = self._some()
+        host = self._pick_node()
         if host is not None:
             host.fail_next = self.random.choice(("write", "sync"))
             self.world.fault(host.id, "eio", f"the next {host.fail_next}")
@@ -297,7 +297,7 @@ class Faults:
         """Damage a node's log, provided that the damaged and replaced nodes remain a minority."""
         world = self.world
         hurt = sum(host.damaged or host.replaced for host in world.hosts.values())
-        host = self._some()
+        host = self._pick_node()
         if host is None or host.damaged or 2 * (hurt + 1) >= world.plan.nodes or world.plan.has("membership"):
             return
         host.crash("crash")
@@ -309,7 +309,7 @@ class Faults:
         """Crash a node and damage the second copy of its hard state."""
         world = self.world
         hurt = sum(host.damaged or host.replaced for host in world.hosts.values())
-        host = self._some()
+        host = self._pick_node()
         if host is None or host.damaged or 2 * (hurt + 1) >= world.plan.nodes:
             return
         host.crash("crash")
@@ -367,7 +367,7 @@ class Faults:
             host.crash("crash", back_us=back_us)
 
     def _transfer(self) -> None:
-        host = self._some()
+        host = self._pick_node()
         if host is not None and host.process is not None:
             to = self.random.choice(list(self.world.hosts))
             self.world.fault(host.id, "transfer", to)
@@ -376,7 +376,7 @@ class Faults:
                 delay = 2 * (self.world.network.delay_us + self.world.network.jitter_us)
                 others = list(self.world.hosts)
                 at = self.random.choice((0, self.random.randrange(delay)))
-                self.world.timeline.after(at, self._deafen, host.id, others)
+                self.world.timeline.after(at, self._drop_incoming, host.id, others)
                 self.workload.ask_often(host, 300 * MS)
             host.run(host.process, host.process.transfer, to)
 
@@ -398,7 +398,7 @@ class Faults:
             return
         leader.run(leader.process, leader.process.transfer, to.id)
         self.world.network.separate([to.id], list(self.world.hosts), both_ways=False)
-        self.world.timeline.after(self.random.choice((500, 1000, 3000)) * MS, self._mend, to.id)
+        self.world.timeline.after(self.random.choice((500, 1000, 3000)) * MS, self._heal_node, to.id)
 
     def _outrun(self) -> None:
         """Delay one follower's replies to the leader, and report its connection as broken without losing frames.
@@ -414,15 +414,15 @@ class Faults:
         late = random.choice((200, 400, 700)) * MS
         world.network.late_link, world.network.late_link_us = (other.id, leader.id), late
         for number in range(1, 7):
-            world.timeline.after(number * late // 2, self._break_off, leader, other.id)
-        world.timeline.after(late * 6, self._be_in_time)
+            world.timeline.after(number * late // 2, self._report_unreachable, leader, other.id)
+        world.timeline.after(late * 6, self._end_link_delay)
         world.fault(other.id, "outrun", f"{late // MS} ms late at {leader.id}")
 
-    def _break_off(self, leader: Host, peer: NodeId) -> None:
+    def _report_unreachable(self, leader: Host, peer: NodeId) -> None:
         if leader.process is not None and not self.world.calm:
             leader.process.unreachable(peer)
 
-    def _be_in_time(self) -> None:
+    def _end_link_delay(self) -> None:
         self.world.network.late_link = None
 
     def _forgetful(self) -> None:
@@ -442,7 +442,7 @@ class Faults:
         silence = (plan.election_ticks + 1) * plan.tick_us * 21 // 20
         self.workload.rest_until(world.timeline.now + silence + 100 * MS)
         world.network.separate([leader.id], [candidate.id])
-        world.timeline.after(silence, self._deafen, leader.id, list(world.hosts))
+        world.timeline.after(silence, self._drop_incoming, leader.id, list(world.hosts))
         back = random.randrange(1, 10) * MS
         for host in others:
             world.timeline.after(silence + random.randrange(1 * MS), self._crash_of, host, back)
@@ -451,13 +451,13 @@ class Faults:
         world.timeline.after(silence, self.workload.ask_often, leader, plan.election_ticks * plan.tick_us)
         world.fault(leader.id, "forgetful", f"{candidate.id} after {silence // MS} ms")
 
-    def _deafen(self, node: NodeId, others: list[NodeId]) -> None:
+    def _drop_incoming(self, node: NodeId, others: list[NodeId]) -> None:
         if not self.world.calm:
             self.world.network.separate(others, [node], both_ways=False)
             self._heal_later()
 
     def _campaign(self) -> None:
-        host = self._some()
+        host = self._pick_node()
         if host is not None:
             self._campaign_at(host)
 
@@ -467,14 +467,14 @@ class Faults:
             host.run(host.process, host.process.campaign)
 
     def _forget_leader(self) -> None:
-        host = self._some()
+        host = self._pick_node()
         if host is not None and host.process is not None:
             self.world.fault(host.id, "forget-leader")
             host.run(host.process, host.process.forget_leader)
 
     def _change_members(self) -> None:
         """Add, remove, promote or demote a member; sometimes two at once, through joint consensus (thesis §4.3)."""
-        host = self._some()
+        host = self._pick_node()
         if host is not None and self.random.random() < 0.3:
             self._command_at(host)
         elif host is not None:
@@ -606,7 +606,7 @@ class _Muting:
         if session not in world.clocks.ended_sessions and world.timeline.now < until:
             world.timeline.after(MUTE_POLL_US, self._poll, host, session, until)
             return
-        world.network.mend(host.id)
+        world.network.heal_node(host.id)
         self._workload.rest_until(world.timeline.now)
         if host.process is not None:
             host.run(host.process, host.process.wires.look)  # Reconnect first: that empties the fast path.

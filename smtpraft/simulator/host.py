@@ -86,7 +86,7 @@ class Host:
         """True if the node refuses to start on its damaged disk, so that an operator must replace it."""
         self.rotten = False
         """True if the hard state copy was damaged and the node has not started since."""
-        self.stranger = False
+        self.has_new_directory = False
         """True if the node has a new data directory and has not yet seen it in the membership."""
         self.replaced = False
         """True if the node lost its data directory and is not yet a voter with the new one."""
@@ -195,16 +195,18 @@ class Host:
         """Return how long the next write and sync takes."""
         if self.world.calm:
             return CALM_US
-        usual = self.world.plan.disk_us
+        typical = self.world.plan.disk_us
         draw = self.random.random()
         slow = draw > 0.98 and self._slow
-        latency = usual // 2 + int(draw * usual * (20 if slow else 1))
+        latency = typical // 2 + int(draw * typical * (20 if slow else 1))
         return max(latency, self.stalled_until - self.world.timeline.now)
 
     def apply_latency_us(self) -> int:
         """Return how long the next transaction takes."""
-        usual = self.world.plan.apply_us
-        return max(usual // 2 + int(self.random.random() * usual), self.apply_stalled_until - self.world.timeline.now)
+        typical = self.world.plan.apply_us
+        return max(
+            typical // 2 + int(self.random.random() * typical), self.apply_stalled_until - self.world.timeline.now
+        )
 
     def read_latency_us(self) -> int:
         """Return how long the next read from the log takes."""
@@ -451,22 +453,22 @@ class Host:
         random, disk = self.random, self.disk
         path = f"{PROMISES}/{PROMISES_FILE}"
         if not disk.list_directory(PROMISES).count(PROMISES_FILE):
-            return "nothing: there is no hard state copy yet"
+            return "nothing: there are no promises yet"
         self.rotten = True
         slots = random.choice(([0], [1], [0, 1]))
         match random.choice(("flip", "zeros", "gone" if len(slots) > 1 else "flip")):
             case "gone":
                 disk.lose(path)
                 self.received = ("", 0)
-                return "loses the hard state copy"
+                return "loses the promises"
             case "zeros":
                 for slot in slots:
                     disk.damage(path, slot * SLOT_BYTES, bytes(512))
-                return f"zeros in the hard state copy, slots {slots}"
+                return f"zeros in the promises, slots {slots}"
             case _:
                 for slot in slots:
                     disk.flip(path, 8 * (slot * SLOT_BYTES + random.randrange(128)) + random.randrange(8))
-                return f"flips a bit of the hard state copy, slots {slots}"
+                return f"flips a bit of the promises, slots {slots}"
 
     def wipe(self) -> None:
         """Delete the data directory. The node comes back with its name and nothing else."""
@@ -481,7 +483,7 @@ class Host:
         self.conf_state = ConfState()
         self.conf_index = self.applied = self.replays_to = 0
         self.vouched = self.received = ("", 0)
-        self.stranger = self.replaced = True
+        self.has_new_directory = self.replaced = True
         self._killed = True
 
     def admitted(self) -> None:
@@ -557,7 +559,7 @@ class Host:
     def members_are(self, index: int, conf_state: ConfState, members: Mapping[NodeId, Member]) -> None:
         """Record the membership that the process has applied, as of the entry at `index`."""
         self.conf_index, self.conf_state = index, conf_state
-        self.stranger = self.stranger and members.get(self.id) != self.member
+        self.has_new_directory = self.has_new_directory and members.get(self.id) != self.member
 
     def reopened(self, machine: StateMachine, applied: int) -> None:
         """Check the applied index and the contents of a spool that was just opened (R6, D7)."""

@@ -24,19 +24,19 @@ class Party:
     """The outside end of a connection to a node: an SMTP client or a destination server."""
 
     line: VirtualConnection
-    """The connection; set before `met` or `heard` is called."""
+    """The connection; set before `connected` or `received` is called."""
 
-    def met(self) -> None:
+    def connected(self) -> None:
         """Called when a node's connection to this party is established."""
 
-    def heard(self, data: bytes, told_by: object) -> None:
-        """Called with received data. `told_by` is the result of the sender's `Loop.introduce` when it sent the data."""
+    def received(self, data: bytes, sender_state: object) -> None:
+        """Called with received data. `sender_state` is what the sender's `Loop.introduce` returned at the time."""
 
-    def left(self) -> None:
+    def closed(self) -> None:
         """Called when the node has closed the connection, or its process has died."""
 
 
-SILENCE: Final = Party()
+BLACK_HOLE: Final = Party()
 """A destination that drops packets: a connection attempt neither succeeds nor fails."""
 
 
@@ -54,11 +54,11 @@ class Loop(Protocol):
         """Schedule `callback` for the end of the current event."""
 
     def introduce(self) -> object:
-        """Return a description of the process's current state, which is passed to `Party.heard` with the data."""
+        """Return a description of the process's current state, which is passed to `Party.received` with the data."""
 
 
 class VirtualConnection(asyncio.Transport):
-    """One connection: an asyncio transport for the node, and `say`, `hang_up` and `reset` for the party."""
+    """One connection: an asyncio transport for the node, and `send`, `close_gracefully` and `reset` for the party."""
 
     def __init__(self, timeline: Timeline, loop: Loop, party: Party, peer: Address, delay_us: int) -> None:
         super().__init__()
@@ -169,14 +169,14 @@ class VirtualConnection(asyncio.Transport):
 
     # The party's end.
 
-    def say(self, data: bytes, pause_us: int = 0, was_read: Callable[[], object] | None = None) -> None:
+    def send(self, data: bytes, pause_us: int = 0, was_read: Callable[[], object] | None = None) -> None:
         """Send `data` to the node after `pause_us`. `was_read` is called when the node reads the last piece."""
         last = (len(data) - 1) // PIECE_BYTES
         for number in range(last + 1):
             piece = data[number * PIECE_BYTES : (number + 1) * PIECE_BYTES]
             self._to_node(pause_us, self._arrived, piece, was_read if number == last else None)
 
-    def hang_up(self) -> None:
+    def close_gracefully(self) -> None:
         """Close the party's end: the node reads the data sent so far, and then EOF."""
         if not self._over:
             self._over = True
@@ -197,14 +197,14 @@ class VirtualConnection(asyncio.Transport):
             self._closing = True
             self._lost()
 
-    def _tell(self, data: bytes, told_by: object) -> None:
+    def _tell(self, data: bytes, sender_state: object) -> None:
         if not self._over:
-            self._party.heard(data, told_by)
+            self._party.received(data, sender_state)
 
     def _leave(self) -> None:
         if not self._over:
             self._over = True
-            self._party.left()
+            self._party.closed()
 
     def die(self) -> None:
         """Close the connection because the node's process has died."""
@@ -271,27 +271,27 @@ class VirtualInternet:
         party = self._parties[address]()
         if party is None:
             raise ConnectionRefusedError(errno.ECONNREFUSED, os.strerror(errno.ECONNREFUSED))
-        if party is SILENCE:
+        if party is BLACK_HOLE:
             await asyncio.Event().wait()
         connection = VirtualConnection(self._timeline, loop, party, address, delay_us)
         party.line = connection
         protocol = factory()
         connection.begin(protocol)
-        self._timeline.after(0, party.met)
+        self._timeline.after(0, party.connected)
         return connection, protocol
 
     # Parties.
 
     def answer(self, address: Address, called: Callable[[], Party | None]) -> None:
-        """Register a destination. For each connection, `called` returns a party, None to refuse, or `SILENCE`."""
+        """Register a destination. For each connection, `called` returns a party, None to refuse, or `BLACK_HOLE`."""
         self._parties[address] = called
 
     def call(self, party: Party, peer: Address, address: Address) -> None:
-        """Connect `party`, from address `peer`, to the node at `address`. If none listens, `party.left` is called."""
+        """Connect `party`, from address `peer`, to the node at `address`. If none listens, `party.closed` is called."""
         delay_us = self._draw_delay_us()
         listener = self._listeners.get(address)
         if listener is None or listener.loop.closed:
-            self._timeline.after(2 * delay_us, party.left)
+            self._timeline.after(2 * delay_us, party.closed)
             return
         connection = VirtualConnection(self._timeline, listener.loop, party, peer, delay_us)
         party.line = connection

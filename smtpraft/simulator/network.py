@@ -69,7 +69,7 @@ class Network:
         if link in self.cut:
             self.lost += 1
             return False
-        if self._leads and frame.kind in LEADING and self._is_not_heard(link, frame.kind):
+        if self._leads and frame.kind in LEADING and self._is_dropped(link, frame.kind):
             # Half of the time the sender notices, and resends from the match index that it knows, which may be far
             # behind.
             self.lost += 1
@@ -127,7 +127,7 @@ class Network:
                     if both_ways:
                         self.cut.add((other, one))
 
-    def storm(self, plan: Plan) -> None:
+    def apply_plan(self, plan: Plan) -> None:
         """Restore every link, and set delay, loss and duplication to the plan's values."""
         self.heal()
         self.late_us.clear()
@@ -145,12 +145,12 @@ class Network:
         self.loss_ppm = self.repeat_ppm = 0
         self.delay_us = self.jitter_us = CALM_US
 
-    def mend(self, node: NodeId) -> None:
+    def heal_node(self, node: NodeId) -> None:
         """Restore all links to and from one node."""
         self.version += 1
         self.cut.difference_update([link for link in self.cut if node in link])
 
-    def _is_not_heard(self, link: tuple[NodeId, NodeId], kind: int) -> bool:
+    def _is_dropped(self, link: tuple[NodeId, NodeId], kind: int) -> bool:
         sender, to = link
         return sender != self._leads or (kind == FRAME_APP and to not in self._reached)
 

@@ -27,7 +27,7 @@ _MARK: Final = 2**60
 
 
 @dataclass(slots=True)
-class Wanted:
+class RandomRequest:
     """A command to submit. `key`, `value` and `expected` describe a key-value operation; `value` None is a delete."""
 
     command: bytes
@@ -43,7 +43,7 @@ class Wanted:
 
 
 @dataclass(slots=True)
-class Knowledge:
+class KnownState:
     """The clients' shared knowledge of the queue and the map, from which they choose their next commands."""
 
     messages: list[MessageId] = field(default_factory=list)
@@ -54,27 +54,27 @@ class Knowledge:
     """True if the run has real SMTP traffic and delivery; these clients then leave messages alone."""
 
 
-def want(number: int, known: Knowledge, random: Random) -> Wanted:
+def random_request(number: int, known: KnownState, random: Random) -> RandomRequest:
     """Return a random next command that carries `number`."""
-    wanted = _want(number, known, random)
+    wanted = _random_request(number, known, random)
     wanted.patient = wanted.foreseen is None and random.random() < 0.6
     return wanted
 
 
-def _want(number: int, known: Knowledge, random: Random) -> Wanted:
+def _random_request(number: int, known: KnownState, random: Random) -> RandomRequest:
     draw = random.random()
     if known.has_mail and draw < 0.95:
         return _key(number, known, random)
     if draw < 0.35 or (draw >= 0.65 and not known.messages):
-        return Wanted(_accept(number, random), foreseen=id_of_entry)
+        return RandomRequest(_accept(number, random), foreseen=id_of_entry)
     if draw < 0.65:
         return _key(number, known, random)
     if draw < 0.85:
         return _outcome(number, known, random)
     if draw < 0.95:
-        return Wanted(_operate(number, known, random))
+        return RandomRequest(_operate(number, known, random))
     known.uploads += 1
-    return Wanted(commands.encode_chunk(1 + known.uploads % 3, random.randrange(2), [_body(number, random)]))
+    return RandomRequest(commands.encode_chunk(1 + known.uploads % 3, random.randrange(2), [_body(number, random)]))
 
 
 def _body(number: int, random: Random) -> bytes:
@@ -87,16 +87,16 @@ def _accept(number: int, random: Random) -> bytes:
     return commands.encode_accept(Envelope(sender, recipients, smtputf8=not sender.isascii()), [_body(number, random)])
 
 
-def _key(number: int, known: Knowledge, random: Random) -> Wanted:
+def _key(number: int, known: KnownState, random: Random) -> RandomRequest:
     key = random.choice(KEYS)
     expected = known.revisions.get(key, ABSENT) if random.random() < 0.4 else None
     if random.random() < 0.15:
-        return Wanted(commands.encode_key(commands.KEY_DELETE, key, expected, b""), key, None, expected)
+        return RandomRequest(commands.encode_key(commands.KEY_DELETE, key, expected, b""), key, None, expected)
     value = b"%d " % number
-    return Wanted(commands.encode_key(commands.KEY_PUT, key, expected, value), key, value, expected)
+    return RandomRequest(commands.encode_key(commands.KEY_PUT, key, expected, value), key, value, expected)
 
 
-def _outcome(number: int, known: Knowledge, random: Random) -> Wanted:
+def _outcome(number: int, known: KnownState, random: Random) -> RandomRequest:
     message = random.choice(known.messages[-20:])
     attempt = known.attempts.get(message, 0) + 1
     known.attempts[message] = attempt
@@ -106,10 +106,10 @@ def _outcome(number: int, known: Knowledge, random: Random) -> Wanted:
     bounce = b"Subject: it failed\r\n\r\n" if state is RecipientState.FAILED and random.random() < 0.7 else b""
     outcome = Outcome(message, index_of(message), results, bounce)
     command = commands.encode_outcomes([commands.outcome_header(outcome)], [bounce] if bounce else [])
-    return Wanted(command, undelivered=None if state is RecipientState.DELIVERED else message)
+    return RandomRequest(command, undelivered=None if state is RecipientState.DELIVERED else message)
 
 
-def _operate(number: int, known: Knowledge, random: Random) -> bytes:
+def _operate(number: int, known: KnownState, random: Random) -> bytes:
     op = random.choice(commands.OPERATOR_OPS)
     return commands.encode_operator(op, [number_of(random.choice(known.messages[-20:])), _MARK + number])
 

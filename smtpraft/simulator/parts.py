@@ -21,9 +21,9 @@ from smtpraft.simulator.judges import facts
 from smtpraft.simulator.judges.clocks import Clocks
 from smtpraft.simulator.judges.invariants import Invariants
 from smtpraft.simulator.judges.leases import Leases
-from smtpraft.simulator.judges.snapshots import SnapshotJudge
+from smtpraft.simulator.judges.snapshots import SnapshotChecker
 from smtpraft.simulator.loop import VirtualLoop
-from smtpraft.simulator.mail.judge import MailJudge
+from smtpraft.simulator.mail.judge import MailChecker
 from smtpraft.simulator.mail.poison import PoisonBug
 from smtpraft.simulator.network import Frame, Network
 from smtpraft.simulator.plan import Plan
@@ -68,8 +68,8 @@ class Cluster(Protocol):
     invariants: Invariants
     clocks: Clocks
     leases: Leases
-    snapshots: SnapshotJudge
-    mail_judge: MailJudge | None
+    snapshots: SnapshotChecker
+    mail_judge: MailChecker | None
     poison: PoisonBug
     cluster_id: bytes
     calm: bool

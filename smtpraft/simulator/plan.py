@@ -165,7 +165,7 @@ _WAKING: Final[Choices] = {
 """A paused leader resumes, and receives acknowledgements and its successor's entries in one turn."""
 _AIMED: Final[Choices] = {"aimed_ppm": (50_000,), "nodes": (3, 4, 5)}
 
-SHARP: Final[tuple[tuple[str, Choices], ...]] = (
+TARGETED: Final[tuple[tuple[str, Choices], ...]] = (
     ("usurp stall", {**_USURPED, **_BUSY}),
     ("power crash crash-persist", {"nodes": (3,)}),
     ("snapshot crawl outrun", {"nodes": (3,), **_OUTRUN}),
@@ -273,11 +273,11 @@ class Plan:
         if late.random() < 0.6:
             theme = late.choice(LATE_THEMES).split()
             drawn = frozenset(theme)
-        sharp: Choices = {}
+        targeted: Choices = {}
         if only is None and seed % 2:
-            kinds, sharp = SHARP[seed // 2 % len(SHARP)]
+            kinds, targeted = TARGETED[seed // 2 % len(TARGETED)]
             drawn = frozenset(kinds.split())
-            if kinds in MUTED and seed // 2 // len(SHARP) % 2:
+            if kinds in MUTED and seed // 2 // len(TARGETED) % 2:
                 drawn = frozenset({"mute"})
         faults = drawn if only is None else only
         # Some runs use the product's default tick; most use coarser ones, which simulate faster.
@@ -285,7 +285,7 @@ class Plan:
             ((10, 15, 5), (25, 6, 2), *[(50, 5, 2)] * 4, *[(50, 8, 2)] * 2, *[(100, 5, 1)] * 4)
         )
         slow = "delay" in faults
-        day = cls(
+        plan = cls(
             seed=seed,
             nodes=nodes or size,
             seconds=seconds,
@@ -316,7 +316,7 @@ class Plan:
             piece_bytes=Random(f"pieces {seed}").choice((150, 600, 2_000, 10_000)),
             mail_every_us=mail.choice((200_000, 400_000, 1_000_000)),
         )
-        wanted: dict[str, object] = {name: late.choice(values) for name, values in sharp.items()}
+        wanted: dict[str, object] = {name: late.choice(values) for name, values in targeted.items()}
         if "lease_reads" in wanted:
             wanted["lease_reads"] = wanted["lease_reads"] == 1
         if nodes is not None:
@@ -325,7 +325,7 @@ class Plan:
             wanted["faults"] = faults | ({"mail", "poison"} if mail.random() < POISON_SHARE else {"mail"})
         if isinstance(rounds := wanted.get("rounds"), int):
             wanted["rounds"] = min(rounds, max(1, seconds // 5))
-        return replace(day, **wanted)  # type: ignore[arg-type]
+        return replace(plan, **wanted)  # type: ignore[arg-type]
 
     def has(self, fault: str) -> bool:
         """True if this kind of fault is enabled in the run."""

@@ -63,7 +63,7 @@ class Day:
     reads: int = 0
     elections: int = 0
     hand_overs: int = 0
-    letters: int = 0
+    messages: int = 0
     """The number of messages that were answered with 250."""
     repeats: int = 0
     """The number of (message, recipient) pairs that were delivered more than once."""
@@ -86,12 +86,12 @@ def live(plan: Plan, directory: str | None = None) -> Day:
     """Execute one run and return its result. A violation is reported in the result, not raised."""
     base = directory or (str(_MEMORY) if _MEMORY.is_dir() else None)
     work = tempfile.mkdtemp(prefix="smtpraft-simulate-", dir=base)
-    day = Day(plan)
+    result = Day(plan)
     begun = process_time()
     vfs = apsw.vfs_names()[0]
     apsw.set_default_vfs(VFS)
     changed = [*(_SOONER if plan.has("snapshot") else ()), *(_SMALLER if plan.has("mail") else ())]
-    usual = [(module, name, getattr(module, name)) for module, name, _ in changed]
+    saved = [(module, name, getattr(module, name)) for module, name, _ in changed]
     for module, name, value in changed:
         setattr(module, name, value)
     world = World(plan, work)
@@ -103,39 +103,39 @@ def live(plan: Plan, directory: str | None = None) -> Day:
                 world.run()
                 caught.check()
         except Violation as violation:
-            day.rule, day.text = violation.rule, violation.text
+            result.rule, result.text = violation.rule, violation.text
             cause = violation.__cause__
             if cause is not None:
-                day.text += "\n" + "".join(traceback.format_exception(cause)[-6:])
+                result.text += "\n" + "".join(traceback.format_exception(cause)[-6:])
         except Exception as error:
             # A failed assertion in the product, or a bug in the simulator: report either.
-            day.rule, day.text = "ERROR", "".join(traceback.format_exception(error))
+            result.rule, result.text = "ERROR", "".join(traceback.format_exception(error))
     finally:
         world.close()
         apsw.set_default_vfs(vfs)
-        for module, name, value in usual:
+        for module, name, value in saved:
             setattr(module, name, value)
         if collects:
             gc.enable()
         shutil.rmtree(work, ignore_errors=True)
-    day.real_s = process_time() - begun
-    day.simulated_us = world.timeline.now
-    day.events = world.timeline.events_done
-    day.checks = world.invariants.checks
-    day.digest = world.digest
-    day.commits = world.invariants.commit_index
-    day.writes = len(world.workload.writes)
-    day.acknowledged = sum(write.outcome == "done" for write in world.workload.writes)
-    day.reads = world.workload.reads_done
-    day.elections = world.elections
-    day.hand_overs = world.hand_overs
-    if world.post is not None:
-        day.letters, day.repeats = world.post.judge.counts()
+    result.real_s = process_time() - begun
+    result.simulated_us = world.timeline.now
+    result.events = world.timeline.events_done
+    result.checks = world.invariants.checks
+    result.digest = world.digest
+    result.commits = world.invariants.commit_index
+    result.writes = len(world.workload.writes)
+    result.acknowledged = sum(write.outcome == "done" for write in world.workload.writes)
+    result.reads = world.workload.reads_done
+    result.elections = world.elections
+    result.hand_overs = world.hand_overs
+    if world.traffic is not None:
+        result.messages, result.repeats = world.traffic.checker.counts()
     from_front = sum(each.messages_in_lane for each in world.smtp_statistics)
-    day.lane = world.lane_used + Counter(front=from_front, lane=from_front)
-    day.faults = world.faults_seen
-    if day.failed:
-        day.trace = [
+    result.lane = world.lane_used + Counter(front=from_front, lane=from_front)
+    result.faults = world.faults_seen
+    if result.failed:
+        result.trace = [
             f"{at / S:10.6f}  {node:<4} {kind:<8} {text}" for at, node, kind, text in list(world.trace)[-TRACE_SHOWN:]
         ]
-    return day
+    return result

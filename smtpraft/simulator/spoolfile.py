@@ -49,7 +49,7 @@ class SpoolFile:
     def close(self) -> None:
         """Close the database as a process exit would. The process may never have opened it."""
         if self._machine is not None:
-            close_as_it_is(self._machine)
+            close_without_checkpoint(self._machine)
             self._machine = None
 
     def look(self, machine: SpoolMachine) -> None:
@@ -106,7 +106,7 @@ class SpoolFile:
         return salt, at
 
 
-def close_as_it_is(machine: SpoolMachine) -> None:
+def close_without_checkpoint(machine: SpoolMachine) -> None:
     """Close the database as a process exit would, without SQLite's final checkpoint."""
     connection = machine._store._connection
     if connection is not None:

@@ -32,7 +32,7 @@ from smtpraft.simulator.judges.linearizability import (
     Undecided,
     check,
 )
-from smtpraft.simulator.operations import KEYS, Knowledge, Wanted, number_in, want
+from smtpraft.simulator.operations import KEYS, KnownState, RandomRequest, number_in, random_request
 from smtpraft.simulator.process import Process
 from smtpraft.simulator.timeline import MS
 from smtpraft.simulator.violation import Violation
@@ -48,18 +48,18 @@ STEPS_MAX: Final = 30_000
 class ClientWrite:
     """One client command. `outcome` is open, done, refused or unknown.
 
-    `certain_at` is the time at which the client was told of the commit, before the command was applied. `certain_by` is
+    `committed_at` is when the client was told of the commit, before the command was applied. `committed_by` is
     its node's commit index at that time. Both are 0 if the client was not told.
     """
 
     number: int
     node: NodeId
-    wanted: Wanted
+    wanted: RandomRequest
     called_at: int
     outcome: str = "open"
     answer: object = None
-    certain_at: int = 0
-    certain_by: int = 0
+    committed_at: int = 0
+    committed_by: int = 0
 
 
 class Workload:
@@ -71,7 +71,7 @@ class Workload:
         self.writes: list[ClientWrite] = []
         self.reads_done = 0
         self.undecided = 0
-        self._known = Knowledge(has_mail=world.plan.has("mail"))
+        self._known = KnownState(has_mail=world.plan.has("mail"))
         self._history: list[Operation[KeyValueCall]] = []
         self._open: Counter[NodeId] = Counter()
         self._accepted_by: dict[MessageId, NodeId] = {}
@@ -142,7 +142,7 @@ class Workload:
         """Submit a random write at `host`, which must be running."""
         assert host.process is not None
         number = len(self.writes)
-        write = ClientWrite(number, host.id, want(number, self._known, self.random), self.world.timeline.now)
+        write = ClientWrite(number, host.id, random_request(number, self._known, self.random), self.world.timeline.now)
         self.writes.append(write)
         host.run(host.process, self._submit, host.process, write, deadline_s)
         return write
@@ -173,10 +173,10 @@ class Workload:
         """Handle the report that a write is committed: every later read, on any node, must see its effect."""
         process.look()
         commit = process.core.commit_index
-        if write.outcome != "open" or write.certain_by:
-            before = f"{write.outcome}, committed by {write.certain_by}"
+        if write.outcome != "open" or write.committed_by:
+            before = f"{write.outcome}, committed by {write.committed_by}"
             raise Violation("Q8", f"{write.node} reports write {write.number} committed at {commit}; it was {before}")
-        write.certain_at, write.certain_by = self.world.timeline.now, commit
+        write.committed_at, write.committed_by = self.world.timeline.now, commit
         self._seen_index = max(self._seen_index, commit)
         self.world.invariants.answered_at(process, commit)
         self._read_at_leader(process)
@@ -186,7 +186,7 @@ class Workload:
         self._open[write.node] -= 1
         if write.outcome != "open":
             raise Violation("Q8", f"{write.node} answers write {write.number} again, which was {write.outcome}")
-        if write.certain_by and error is not None and not (isinstance(error, OutcomeUnknown) and process.forgets):
+        if write.committed_by and error is not None and not (isinstance(error, OutcomeUnknown) and process.forgets):
             raise Violation("Q8", f"{write.node} reported write {write.number} committed, and then {error!r}")
         match error:
             case None:
@@ -230,7 +230,7 @@ class Workload:
             call = Delete(revision, wanted.expected, done)
         else:
             call = Put(wanted.value, revision, wanted.expected, done)
-        returned_at = None if answer is None else write.certain_at or self.world.timeline.now
+        returned_at = None if answer is None else write.committed_at or self.world.timeline.now
         if revision is not None:
             self._known.revisions[wanted.key] = ABSENT if wanted.value is None and done else revision
         self._history.append(Operation(wanted.key, call, write.called_at, returned_at, write.node))
@@ -284,7 +284,7 @@ class Workload:
 
     # Final checks.
 
-    def judge(self, hosts: list[Host], commands: list[tuple[int, Command]]) -> None:
+    def check(self, hosts: list[Host], commands: list[tuple[int, Command]]) -> None:
         """Compare the clients' replies with `commands`, the applied commands of the log with their sessions.
 
         Raises:
@@ -308,10 +308,10 @@ class Workload:
             if write.outcome == "refused" and write.number in applied:
                 at = applied[write.number]
                 raise Violation("Q2", f"write {write.number} was refused at {write.node}, and is applied at {at}")
-            if write.certain_by and not 0 < applied.get(write.number, 0) <= write.certain_by:
+            if write.committed_by and not 0 < applied.get(write.number, 0) <= write.committed_by:
                 at = applied.get(write.number, 0)
                 raise Violation(
-                    "Q8", f"write {write.number} was committed by {write.certain_by}, and is applied at {at}"
+                    "Q8", f"write {write.number} was committed by {write.committed_by}, and is applied at {at}"
                 )
         try:
             broken = check(KeyValueModel(), self._history, steps_max=STEPS_MAX)

@@ -15,7 +15,7 @@ from smtpraft.simulator.drills import Drills
 from smtpraft.simulator.faults import Faults
 from smtpraft.simulator.host import Host
 from smtpraft.simulator.mail.poison_drill import PoisonDrill
-from smtpraft.simulator.mail.post import Post
+from smtpraft.simulator.mail.traffic import MailTraffic
 from smtpraft.simulator.plan import Plan
 from smtpraft.simulator.timeline import S
 from smtpraft.simulator.violation import Violation
@@ -36,7 +36,7 @@ class World(Cluster):
         super().__init__(plan, directory)
         self.hand_overs = 0
         """The number of leadership transfers requested in recovery phases."""
-        self.post = Post(self, self.mail_judge) if self.mail_judge is not None else None
+        self.traffic = MailTraffic(self, self.mail_judge) if self.mail_judge is not None else None
         self.workload = Workload(self)
         self.faults = Faults(self, self.workload)
 
@@ -53,8 +53,8 @@ class World(Cluster):
             self.calm = False
             self.faults.start()
             self.workload.start()
-            if self.post is not None:
-                self.post.start()
+            if self.traffic is not None:
+                self.traffic.start()
             self.timeline.run_until(self.timeline.now + self.plan.seconds * S // self.plan.rounds)
             core = self._converge()
             for host in core:
@@ -62,12 +62,12 @@ class World(Cluster):
                     self.reference.compare(host.id, host.process.machine, host.applied)
         if self.plan.has("drills"):
             Drills(self, self.workload).run()
-        if self.plan.has("poison") and self.post is not None:
-            PoisonDrill(self, self.post).run()
+        if self.plan.has("poison") and self.traffic is not None:
+            PoisonDrill(self, self.traffic).run()
         commands = self._commands()
-        self.workload.judge(core, commands)
-        if self.post is not None:
-            self.post.judge_all(commands)
+        self.workload.check(core, commands)
+        if self.traffic is not None:
+            self.traffic.check_all(commands)
 
     def _commands(self) -> list[tuple[int, Command]]:
         """Return every command that took effect, with its session, by replaying the whole log."""
@@ -95,14 +95,14 @@ class World(Cluster):
         core = self.faults.heal_a_majority()
         self.calm = True
         self.workload.stop_on(core)
-        if self.post is not None:
-            self.post.stop()
+        if self.traffic is not None:
+            self.traffic.stop()
         begun = self.timeline.now
         if not self.timeline.run_until(begun + CONVERGE_S * S, stop=lambda: self._leads(core)):
             raise Violation("L1", f"no leader among {', '.join(host.id for host in core)} within {CONVERGE_S} s")
-        self._hand_over_to_nobody(core)
-        if self.post is not None:
-            self._deliver(self.post)
+        self._transfer_to_broken_node(core)
+        if self.traffic is not None:
+            self._deliver(self.traffic)
         self.workload.last_write(core)
         begun = self.timeline.now
         if not self.timeline.run_until(begun + CONVERGE_S * S, stop=lambda: self._agree(core)):
@@ -115,12 +115,12 @@ class World(Cluster):
             raise Violation("L6", f"a healed majority goes from term {terms} to {now}: {self._states(core)}")
         return core
 
-    def _deliver(self, post: Post) -> None:
+    def _deliver(self, traffic: MailTraffic) -> None:
         """Check M1: every accepted message reaches a final state."""
-        if not self.timeline.run_until(self.timeline.now + DELIVERED_S * S, stop=lambda: post.settled):
-            raise Violation("M1", f"after {DELIVERED_S} s there is no final state for {post.judge.owed_text()}")
+        if not self.timeline.run_until(self.timeline.now + DELIVERED_S * S, stop=lambda: traffic.settled):
+            raise Violation("M1", f"after {DELIVERED_S} s there is no final state for {traffic.checker.owed_text()}")
 
-    def _hand_over_to_nobody(self, core: list[Host]) -> None:
+    def _transfer_to_broken_node(self, core: list[Host]) -> None:
         """If the plan has transfers, request one to a permanently broken node. It may stall the leader only briefly."""
         broken = [host for host in self.hosts.values() if host not in core and self.is_member(host)]
         if not self.plan.has("transfer") or not broken:
@@ -134,7 +134,9 @@ class World(Cluster):
     def _hand_over(self, core: list[Host]) -> None:
         """Check L2: after a leadership transfer with no writes in progress, a read is still answered."""
         leaders = [host for host in core if host.process is not None and host.process.core.role is Role.LEADER]
-        to = self.random.choice([host for host in core if host.id in self.members().voters and not host.stranger])
+        to = self.random.choice(
+            [host for host in core if host.id in self.members().voters and not host.has_new_directory]
+        )
         if leaders and leaders[0].process is not None:
             self.hand_overs += to is not leaders[0]
             leaders[0].run(leaders[0].process, leaders[0].process.transfer, to.id)
@@ -155,7 +157,7 @@ class World(Cluster):
         members = {*state.voters, *state.learners, *state.voters_outgoing}
         last = -1
         for host in core:
-            if host.id not in members or host.stranger:
+            if host.id not in members or host.has_new_directory:
                 continue
             process = host.process
             if process is None:

@@ -12,7 +12,7 @@ from smtpraft.spool.uploads import Uploads
 def history(order: Order) -> tuple[object, ...]:
     _, day = live_order(order)
     assert not day.failed, f"{day.rule}: {day.text}\nagain: {order.replay()}"
-    return day.digest, day.events, day.commits, day.letters, day.repeats
+    return day.digest, day.events, day.commits, day.messages, day.repeats
 
 
 @pytest.mark.skipif(server.Front is None, reason="the lane is switched off, or not compiled")

@@ -49,7 +49,7 @@ def test_restart_keeps_term_and_vote() -> None:
     specification.restart(moved(AT, vote=N2), 5, N2)
     refuses("not those on the disk", specification.restart, AT, 5, N2)
     refuses("not those on the disk", specification.restart, AT, 6, NO_NODE)
-    refuses("is a follower", specification.restart, moved(AT, role=LEADER), 5, NO_NODE)
+    refuses("as a follower", specification.restart, moved(AT, role=LEADER), 5, NO_NODE)
 
 
 def test_timeout_begins_the_next_term_with_the_own_vote() -> None:
@@ -71,7 +71,7 @@ def test_who_leads_has_the_votes_of_a_quorum() -> None:
     refuses("no quorum", specification.become_leader, stands, LEADS, THREE, {N1: True, N2: False})
     refuses("no quorum", specification.become_leader, stands, LEADS, THREE, {N1: True, N4: True})
     refuses("no quorum", specification.become_leader, stands, LEADS, JOINT, {N1: True})
-    refuses("no candidate", specification.become_leader, AT, LEADS, THREE, {N1: True, N2: True})
+    refuses("not a candidate", specification.become_leader, AT, LEADS, THREE, {N1: True, N2: True})
 
 
 def test_only_a_leader_appends_entries_and_of_its_own_term() -> None:
@@ -96,9 +96,11 @@ def test_a_leader_commits_what_a_quorum_has_of_its_own_term() -> None:
 def test_a_candidate_tells_its_term_and_the_end_of_its_log() -> None:
     stands = moved(LEADS, role=CANDIDATE)
     specification.request_vote(stands, Message(VOTE, N2, N1, 5, log_term=5, index=5))
-    refuses("end of its log", specification.request_vote, stands, Message(VOTE, N2, N1, 5, log_term=5, index=6))
-    refuses("not its term", specification.request_vote, stands, Message(VOTE, N2, N1, 6, log_term=5, index=5))
-    refuses("no candidate", specification.request_vote, AT, Message(VOTE, N2, N1, 5, log_term=5, index=5))
+    refuses("wrong last log entry", specification.request_vote, stands, Message(VOTE, N2, N1, 5, log_term=5, index=6))
+    refuses(
+        "not of the current term", specification.request_vote, stands, Message(VOTE, N2, N1, 6, log_term=5, index=5)
+    )
+    refuses("not a candidate", specification.request_vote, AT, Message(VOTE, N2, N1, 5, log_term=5, index=5))
 
 
 def test_a_leader_sends_entries_of_its_log() -> None:
@@ -107,10 +109,10 @@ def test_a_leader_sends_entries_of_its_log() -> None:
 
     specification.append_entries(LEADS, says(3, 2, 4, 5), 0, term_at)
     specification.append_entries(LEADS, says(5, 5, 0, 0), 0, term_at)
-    refuses("of another term", specification.append_entries, LEADS, says(3, 1, 4, 5), 0, term_at)
-    refuses("do not follow", specification.append_entries, LEADS, says(3, 2, 5, 5), 0, term_at)
-    refuses("none of its log", specification.append_entries, LEADS, says(3, 2, 4, 6), 0, term_at)
-    refuses("more than it has committed", specification.append_entries, LEADS, says(3, 2, 4, 5, 3), 0, term_at)
+    refuses("has another term", specification.append_entries, LEADS, says(3, 1, 4, 5), 0, term_at)
+    refuses("not consecutive", specification.append_entries, LEADS, says(3, 2, 5, 5), 0, term_at)
+    refuses("not in its log", specification.append_entries, LEADS, says(3, 2, 4, 6), 0, term_at)
+    refuses("commit index above its own", specification.append_entries, LEADS, says(3, 2, 4, 5, 3), 0, term_at)
     refuses("only a leader", specification.append_entries, AT, says(3, 2, 4, 5), 0, term_at)
 
 
@@ -132,8 +134,8 @@ def test_one_vote_a_term_and_for_no_older_log() -> None:
     refuses("a second vote", handle, moved(AT, vote=N3), moved(AT, vote=N3), asks, yes)
     refuses("older", handle, AT, moved(AT, vote=N2), Message(VOTE, N1, N2, 5, log_term=4, index=9), yes)
     refuses("older", handle, AT, moved(AT, vote=N2), Message(VOTE, N1, N2, 5, log_term=5, index=4), yes)
-    refuses("says that it does not", handle, AT, moved(AT, vote=N2), asks, no)
-    refuses("and does not", handle, AT, AT, asks, yes)
+    refuses("replies with a refusal", handle, AT, moved(AT, vote=N2), asks, no)
+    refuses("does not record it", handle, AT, AT, asks, yes)
     refuses("did not ask", handle, AT, moved(AT, vote=N3), asks, no)
     refuses("more changes", handle, AT, moved(AT, vote=N2, commit_index=5), asks, yes)
 
@@ -159,12 +161,12 @@ def test_a_follower_takes_the_entries_of_its_leader() -> None:
     after = State(5, NO_NODE, FOLLOWER, 6, 6, 5)
     handle(AT, after, message, taken)
     handle(AT, AT, message, None)
-    refuses("something changes", handle, AT, after, message, None)
-    refuses("does not end as", handle, AT, moved(after, last_index=5), message, taken)
-    refuses("not what the leader says", handle, AT, moved(after, commit_index=5), message, taken)
-    refuses("not what the leader says", handle, AT, moved(AT, commit_index=5), message, Taken(4, 5, 5))
+    refuses("the state changes", handle, AT, after, message, None)
+    refuses("does not end with the appended", handle, AT, moved(after, last_index=5), message, taken)
+    refuses("does not follow from the leader", handle, AT, moved(after, commit_index=5), message, taken)
+    refuses("does not follow from the leader", handle, AT, moved(AT, commit_index=5), message, Taken(4, 5, 5))
     refuses("does not follow", handle, AT, moved(after, vote=N2), message, taken)
-    refuses("another leader", handle, LEADS, after, message, taken)
+    refuses("two leaders", handle, LEADS, after, message, taken)
 
 
 def test_a_leader_notes_what_the_answer_says() -> None:
@@ -180,22 +182,22 @@ def test_what_is_stale_or_lost_changes_nothing() -> None:
     stale = Message(APP_RESP, N1, N2, 4, index=4)
     specification.drop_stale_response(AT, AT, stale)
     refuses("changes something", specification.drop_stale_response, AT, moved(AT, commit_index=4), stale)
-    refuses("something changes", specification.drop_message, AT, moved(AT, commit_index=4))
+    refuses("the state changes", specification.drop_message, AT, moved(AT, commit_index=4))
 
 
 def test_a_pre_vote_changes_nothing() -> None:
     asks, yes = Message(PRE_VOTE, N1, N2, 6, log_term=5, index=5), Message(PRE_VOTE_RESP, N2, N1, 6)
     specification.pre_vote(AT, moved(AT, role=PRE_CANDIDATE))
     specification.answer_pre_vote(AT, AT, asks, yes)
-    refuses("asking changes", specification.pre_vote, AT, moved(AT, role=PRE_CANDIDATE, term=6))
-    refuses("answering changes", specification.answer_pre_vote, AT, moved(AT, vote=N2), asks, yes)
+    refuses("a pre-vote changes", specification.pre_vote, AT, moved(AT, role=PRE_CANDIDATE, term=6))
+    refuses("answering a pre-vote changes", specification.answer_pre_vote, AT, moved(AT, vote=N2), asks, yes)
     older = Message(PRE_VOTE, N1, N2, 6, log_term=2, index=5)
     refuses("an older log", specification.answer_pre_vote, AT, AT, older, yes)
 
 
 def test_learners_neither_stand_nor_count() -> None:
     specification.stands(THREE, N1)
-    refuses("no voter", specification.stands, THREE, N4)
+    refuses("not a voter", specification.stands, THREE, N4)
     assert not specification.is_quorum(THREE, [N1, N4])
 
 
@@ -209,26 +211,26 @@ def test_joint_members_need_both_majorities() -> None:
 def test_a_promise_to_a_leader_is_kept() -> None:
     asks = Message(VOTE, N1, N2, 6, log_term=5, index=5)
     specification.promise(AT, AT, asks, None)
-    refuses("has promised", specification.promise, AT, AT, asks, Message(VOTE_RESP, N2, N1, 6))
-    refuses("has promised", specification.promise, AT, moved(AT, term=6), asks, None)
+    refuses("lease is valid", specification.promise, AT, AT, asks, Message(VOTE_RESP, N2, N1, 6))
+    refuses("lease is valid", specification.promise, AT, moved(AT, term=6), asks, None)
 
 
 def test_a_leader_without_a_majority_gives_up() -> None:
     specification.follow_again(LEADS, moved(LEADS, role=FOLLOWER))
     refuses("more changes", specification.follow_again, LEADS, moved(LEADS, role=FOLLOWER, vote=NO_NODE))
     specification.hears_a_quorum(100, {N1: 100, N2: 70, N3: 0}, THREE, 10)
-    refuses("long heard", specification.hears_a_quorum, 100, {N1: 100, N2: 60, N3: 0}, THREE, 10)
+    refuses("without recent contact", specification.hears_a_quorum, 100, {N1: 100, N2: 60, N3: 0}, THREE, 10)
 
 
 def test_leadership_goes_to_voters() -> None:
     specification.hand_over(LEADS, Message(MessageType.TIMEOUT_NOW, N2, N1, 5), THREE)
-    refuses("no voter", specification.hand_over, LEADS, Message(MessageType.TIMEOUT_NOW, N4, N1, 5), THREE)
+    refuses("not a voter", specification.hand_over, LEADS, Message(MessageType.TIMEOUT_NOW, N4, N1, 5), THREE)
 
 
 def test_a_heartbeat_tells_of_what_its_receiver_has() -> None:
     message = Message(HEARTBEAT, N2, N1, 5, commit=2)
     specification.heartbeat(LEADS, message, 2)
-    refuses("not known to have", specification.heartbeat, LEADS, message, 1)
+    refuses("above the match index", specification.heartbeat, LEADS, message, 1)
     specification.handle_heartbeat(AT, AT, message)
     refuses("more changes", specification.handle_heartbeat, AT, moved(AT, commit_index=3), message)
 
@@ -238,7 +240,7 @@ def test_a_voter_tells_what_is_committed() -> None:
     learn = specification.learn_committed
     tells = Message(VOTE_RESP, N1, N2, 5, context=bytes(7) + b"\x04" + bytes(7) + b"\x02")
     learn(stands, moved(stands, commit_index=4), tells, term_at)
-    refuses("another than the voter's", learn, stands, moved(stands, commit_index=5), tells, term_at)
+    refuses("differs from the voter's", learn, stands, moved(stands, commit_index=5), tells, term_at)
     other = Message(VOTE_RESP, N1, N2, 5, context=bytes(7) + b"\x04" + bytes(7) + b"\x03")
     refuses("another entry", learn, stands, moved(stands, commit_index=4), other, term_at)
 
@@ -249,7 +251,14 @@ def test_a_snapshot_replaces_what_has_less() -> None:
     handle(AT, State(5, NO_NODE, FOLLOWER, 9, 9, 5), snapshot, term_at)
     handle(AT, moved(AT, commit_index=4), SnapshotMeta(4, 2, ConfState()), term_at)
     refuses("another entry", handle, AT, moved(AT, commit_index=4), SnapshotMeta(4, 3, ConfState()), term_at)
-    refuses("goes back", handle, AT, State(5, NO_NODE, FOLLOWER, 1, 1, 1), SnapshotMeta(1, 1, ConfState()), term_at)
+    refuses(
+        "not above the commit index",
+        handle,
+        AT,
+        State(5, NO_NODE, FOLLOWER, 1, 1, 1),
+        SnapshotMeta(1, 1, ConfState()),
+        term_at,
+    )
     refuses("does not end with", handle, AT, State(5, NO_NODE, FOLLOWER, 9, 10, 5), snapshot, term_at)
 
 

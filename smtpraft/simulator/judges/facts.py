@@ -23,7 +23,7 @@ class Machine(Protocol):
     member: Member
     damaged: bool
     """True if its disk has lost synced data that is not fully restored yet."""
-    stranger: bool
+    has_new_directory: bool
     """True if it has a new data directory, and has not yet learned that this directory is a member."""
     write_failed: bool
     applied: int

@@ -109,7 +109,7 @@ class Invariants:
         R17: a node that lost its data directory must not take part under its old name until it is admitted again.
         """
         core = process.core
-        if process.host.stranger:
+        if process.host.has_new_directory:
             raise Violation("R17", f"{process.id} lost its directory, and campaigns before it is a member again")
         if core.role is Role.CANDIDATE or core.role is Role.PRE_CANDIDATE:
             for index in range(core.applied_index + 1, min(core.commit_index, self.commit_index) + 1):

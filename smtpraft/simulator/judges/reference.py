@@ -16,7 +16,7 @@ import apsw
 from smtpraft.cluster.base.machine import Item, Skipped
 from smtpraft.cluster.state.sessions import Sessions
 from smtpraft.fastlog import ENTRY_NORMAL
-from smtpraft.simulator.spoolfile import close_as_it_is
+from smtpraft.simulator.spoolfile import close_without_checkpoint
 from smtpraft.simulator.violation import Violation
 from smtpraft.spool.machine import SpoolMachine
 from smtpraft.types import NodeId
@@ -72,7 +72,7 @@ class Reference:
 
     def close(self) -> None:
         """Close the database."""
-        close_as_it_is(self._machine)
+        close_without_checkpoint(self._machine)
 
 
 def contents(machine: SpoolMachine) -> int:

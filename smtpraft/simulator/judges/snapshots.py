@@ -8,7 +8,7 @@ from smtpraft.storage import HardState
 from smtpraft.types import NodeId
 
 
-class SnapshotJudge:
+class SnapshotChecker:
     """The snapshot checker for one cluster."""
 
     def __init__(self) -> None:

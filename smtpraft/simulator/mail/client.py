@@ -8,17 +8,17 @@ from random import Random
 from typing import Final, cast
 
 from smtpraft.simulator.internet import Party
-from smtpraft.simulator.mail.judge import Letter, MailJudge, Speaker
+from smtpraft.simulator.mail.judge import MailChecker, SentMessage, Speaker
 from smtpraft.simulator.timeline import MS, S, Timeline
 
-PATIENCE_US: Final = 12 * S
+REPLY_TIMEOUT_US: Final = 12 * S
 """The time that the client waits for a reply before it disconnects."""
-LETTERS_MAX: Final = 3
+MESSAGES_MAX: Final = 3
 DOMAINS: Final = ("one.example", "two.example", "three.example")
 
 
 @dataclass(frozen=True, slots=True)
-class Say:
+class Send:
     """A client's next write, the pause before it, and the number of replies to wait for."""
 
     data: bytes
@@ -26,143 +26,143 @@ class Say:
     pause_us: int = 0
 
 
-Talk = Generator[Say, list[str], None]
+Dialogue = Generator[Send, list[str], None]
 
 
 class MailClient(Party):
     """One SMTP session of a simulated client. `over` is called when it ends for any reason."""
 
     def __init__(
-        self, timeline: Timeline, random: Random, judge: MailJudge, node: str, over: Callable[[MailClient], object]
+        self, timeline: Timeline, random: Random, checker: MailChecker, node: str, over: Callable[[MailClient], object]
     ) -> None:
         self._timeline = timeline
         self._random = random
-        self._judge = judge
+        self._checker = checker
         self._node = node
         self._over = over
-        self._talk = self._session()
-        self._heard = b""
+        self._dialogue = self._session()
+        self._received = b""
         self._commit_index = 0
         """The node's commit index when it wrote the most recently received data."""
         self._replies: list[str] = []
-        self._wanted = next(self._talk).replies
+        self._wanted = next(self._dialogue).replies
         self._asked = 0
-        self._letter: Letter | None = None
+        self._message: SentMessage | None = None
         """The message whose final dot awaits a reply."""
         self._watch()
 
     # The connection.
 
-    def heard(self, data: bytes, told_by: object) -> None:
-        self._commit_index = cast(Speaker, told_by).commit_index
-        *lines, self._heard = (self._heard + data).split(b"\r\n")
+    def received(self, data: bytes, sender_state: object) -> None:
+        self._commit_index = cast(Speaker, sender_state).commit_index
+        *lines, self._received = (self._received + data).split(b"\r\n")
         self._replies += [line.decode() for line in lines if line[3:4] != b"-"]
         while self._wanted and len(self._replies) >= self._wanted:
             replies, self._replies = self._replies[: self._wanted], self._replies[self._wanted :]
             self._go_on(replies)
 
-    def left(self) -> None:
+    def closed(self) -> None:
         if self._wanted:
             self._end()
 
     def _go_on(self, replies: list[str]) -> None:
         try:
-            say = self._talk.send(replies)
+            step = self._dialogue.send(replies)
         except StopIteration:
             self._end()
             return
-        self._wanted = say.replies
+        self._wanted = step.replies
         self._watch()
-        self.line.say(say.data, say.pause_us)
-        if not say.replies:
+        self.line.send(step.data, step.pause_us)
+        if not step.replies:
             self._end()
 
     def _watch(self) -> None:
         self._asked += 1
-        self._timeline.after(PATIENCE_US, self._lose_patience, self._asked)
+        self._timeline.after(REPLY_TIMEOUT_US, self._time_out, self._asked)
 
-    def _lose_patience(self, asked: int) -> None:
+    def _time_out(self, asked: int) -> None:
         if self._wanted and asked == self._asked:
             self._end()
 
     def _end(self) -> None:
         """Close the connection. A message that still awaits its reply gets the outcome `unknown`."""
         self._wanted = 0
-        if self._letter is not None:
-            self._judge.answered(self._letter, "unknown", "")
-            self._letter = None
+        if self._message is not None:
+            self._checker.answered(self._message, "unknown", "")
+            self._message = None
         if hasattr(self, "line"):
-            self.line.hang_up()
+            self.line.close_gracefully()
         self._over(self)
 
     # The SMTP dialogue.
 
-    def _session(self) -> Talk:
+    def _session(self) -> Dialogue:
         random = self._random
-        yield Say(b"", 1)
-        yield Say(b"EHLO client.example\r\n", 1)
-        for _ in range(random.choice((1, 1, 1, 2, LETTERS_MAX))):
-            letter = self._write()
+        yield Send(b"", 1)
+        yield Send(b"EHLO client.example\r\n", 1)
+        for _ in range(random.choice((1, 1, 1, 2, MESSAGES_MAX))):
+            message = self._write()
             in_chunks = random.random() < 0.2  # RFC 3030
-            letter.sender = f"s{letter.number}@{random.choice(DOMAINS)}"
+            message.sender = f"s{message.number}@{random.choice(DOMAINS)}"
             commands = [
-                b"MAIL FROM:<%s>\r\n" % letter.sender.encode(),
-                *[b"RCPT TO:<%s>\r\n" % recipient.encode() for recipient in letter.recipients],
+                b"MAIL FROM:<%s>\r\n" % message.sender.encode(),
+                *[b"RCPT TO:<%s>\r\n" % recipient.encode() for recipient in message.recipients],
                 *([] if in_chunks else [b"DATA\r\n"]),
             ]
             pause_us = random.choice((0, 0, 0, 5 * MS, 200 * MS))
             replies: list[str] = []
             if random.random() < 0.5:  # RFC 2920
-                replies = yield Say(b"".join(commands), len(commands), pause_us)
+                replies = yield Send(b"".join(commands), len(commands), pause_us)
             else:
                 for command in commands:
                     if random.random() < 0.01:
                         return
-                    replies += yield Say(command, 1, pause_us)
+                    replies += yield Send(command, 1, pause_us)
                     if replies[-1][0] not in "23":
                         break
             if not replies[-1].startswith("250" if in_chunks else "354"):
                 if replies[-1].startswith("421"):
                     return
-                yield Say(b"RSET\r\n", 1)
+                yield Send(b"RSET\r\n", 1)
                 continue
-            if not (yield from self._content(letter, pause_us, in_chunks)):
+            if not (yield from self._content(message, pause_us, in_chunks)):
                 return
-        yield Say(b"QUIT\r\n", 0)
+        yield Send(b"QUIT\r\n", 0)
 
-    def _content(self, letter: Letter, pause_us: int, in_chunks: bool) -> Generator[Say, list[str], bool]:
+    def _content(self, message: SentMessage, pause_us: int, in_chunks: bool) -> Generator[Send, list[str], bool]:
         """Send the message's content; return True if the session can continue."""
         random = self._random
         if in_chunks:
-            cut = random.choice((0, random.randrange(len(letter.content))))
+            cut = random.choice((0, random.randrange(len(message.content))))
             if cut:
-                (reply,) = yield Say(b"BDAT %d\r\n%b" % (cut, letter.content[:cut]), 1, pause_us)
+                (reply,) = yield Send(b"BDAT %d\r\n%b" % (cut, message.content[:cut]), 1, pause_us)
                 if not reply.startswith("250"):
                     return False
-            content, end = b"BDAT %d LAST\r\n%b" % (len(letter.content) - cut, letter.content[cut:-1]), b"\n"
+            content, end = b"BDAT %d LAST\r\n%b" % (len(message.content) - cut, message.content[cut:-1]), b"\n"
         else:
-            content, end = letter.content.replace(b"\r\n.", b"\r\n.."), b".\r\n"
+            content, end = message.content.replace(b"\r\n.", b"\r\n.."), b".\r\n"
         if random.random() < 0.04:  # Disconnect in the middle, or just before the end.
-            self.line.say(content[: random.choice((random.randrange(len(content)), len(content)))])
+            self.line.send(content[: random.choice((random.randrange(len(content)), len(content)))])
             return False
         if random.random() < 0.1:
             half = random.randrange(len(content))
-            self.line.say(content[:half])
+            self.line.send(content[:half])
             content = content[half:]
             pause_us += random.choice((1, 50, 500)) * MS
-        letter.finished = True
+        message.finished = True
         if random.random() < 0.04:  # Disconnect without waiting for the reply.
-            self._judge.answered(letter, "unknown", "")
-            yield Say(content + end, 0, pause_us)
+            self._checker.answered(message, "unknown", "")
+            yield Send(content + end, 0, pause_us)
             return False
-        self._letter = letter
-        (reply,) = yield Say(content + end, 1, pause_us)
-        self._letter = None
-        self._judge.answered(letter, "taken" if reply.startswith("2") else "refused", reply, self._commit_index)
+        self._message = message
+        (reply,) = yield Send(content + end, 1, pause_us)
+        self._message = None
+        self._checker.answered(message, "taken" if reply.startswith("2") else "refused", reply, self._commit_index)
         return not reply.startswith("421")
 
-    def _write(self) -> Letter:
-        random, number = self._random, len(self._judge.letters)
+    def _write(self) -> SentMessage:
+        random, number = self._random, len(self._checker.messages)
         domains = random.sample(DOMAINS, random.choice((1, 1, 1, 2, 3)))
         recipients = [f"r{number}-{place}@{domain}" for place, domain in enumerate(domains)]
         if random.random() < 0.1:
@@ -170,6 +170,6 @@ class MailClient(Party):
         lines = 1000 if random.random() < 0.02 else random.choice((1, 10, 100))
         text = random.choice((b"", b".\r\n", b"..a line with dots\r\n", b"a line\r\n" * lines))
         content = b"Subject: letter %d\r\nX-Letter: %d\r\n\r\n%b" % (number, number, text)
-        letter = self._judge.write(tuple(recipients), content)
-        letter.node = self._node
-        return letter
+        message = self._checker.write(tuple(recipients), content)
+        message.node = self._node
+        return message

@@ -7,8 +7,8 @@ from collections.abc import Callable
 from random import Random
 from typing import Final, cast
 
-from smtpraft.simulator.internet import SILENCE, Party
-from smtpraft.simulator.mail.judge import Arrival, MailJudge, Speaker
+from smtpraft.simulator.internet import BLACK_HOLE, Party
+from smtpraft.simulator.mail.judge import Arrival, MailChecker, Speaker
 from smtpraft.simulator.timeline import MS
 from smtpraft.simulator.violation import Violation
 
@@ -16,7 +16,7 @@ _ADDRESS: Final = re.compile(rb"<([^>]*)>")
 _FAILED: Final = re.compile(rb"\r\nFinal-Recipient: rfc822; ?([^\r\n]+)\r\nAction: failed")
 _NOTIFICATION: Final = re.compile(rb"\r\nMessage-ID: ([^\r\n]+)")
 
-SOON, NEVER_AGAIN = b"451 4.3.0 not now\r\n", b"550 5.1.1 never\r\n"
+DEFERRED, REFUSED = b"451 4.3.0 not now\r\n", b"550 5.1.1 never\r\n"
 
 
 class RemoteServer:
@@ -28,14 +28,14 @@ class RemoteServer:
     def __init__(
         self,
         random: Random,
-        judge: MailJudge,
+        checker: MailChecker,
         calm: Callable[[], bool],
         hold_up: Callable[[str], int],
         *,
         pipelining: bool,
     ) -> None:
         self.random = random
-        self.judge = judge
+        self.checker = checker
         self.calm = calm
         self.hold_up = hold_up
         self.hello = b"250-destination\r\n250-PIPELINING\r\n250 8BITMIME\r\n" if pipelining else b"250 destination\r\n"
@@ -45,7 +45,7 @@ class RemoteServer:
         draw = self.random.random()
         if self.calm() or draw > 0.06:
             return _Session(self)
-        return SILENCE if draw < 0.01 else None
+        return BLACK_HOLE if draw < 0.01 else None
 
     def fails(self, share: float) -> bool:
         """True with probability `share`, except in the recovery phase."""
@@ -58,7 +58,7 @@ class _Session(Party):
     def __init__(self, destination: RemoteServer) -> None:
         self._destination = destination
         self._random = destination.random
-        self._judge = destination.judge
+        self._checker = destination.checker
         self._received = b""
         self._in_content = False
         self._silent = False
@@ -68,11 +68,11 @@ class _Session(Party):
         self._recipients: list[str] = []
         self._speaker = Speaker("", 0, 0)
 
-    def met(self) -> None:
+    def connected(self) -> None:
         self._answer(b"220 destination\r\n", 0.02)
 
-    def heard(self, data: bytes, told_by: object) -> None:
-        self._speaker = cast(Speaker, told_by)
+    def received(self, data: bytes, sender_state: object) -> None:
+        self._speaker = cast(Speaker, sender_state)
         self._received += data
         while not self._silent:
             end = b"\r\n.\r\n" if self._in_content else b"\r\n"
@@ -84,12 +84,12 @@ class _Session(Party):
                 self._in_content = False
                 self._take(received.replace(b"\r\n..", b"\r\n.") + b"\r\n")
             else:
-                self._carry_out(received)
+                self._command(received)
 
-    def left(self) -> None:
+    def closed(self) -> None:
         self._silent = True
 
-    def _carry_out(self, line: bytes) -> None:
+    def _command(self, line: bytes) -> None:
         match line[:4].upper():
             case b"EHLO":
                 self._answer(self._destination.hello, 0.01)
@@ -98,33 +98,33 @@ class _Session(Party):
                 self._sender, sender = None, _address(line)
                 self._notifies = not sender
                 if not self._notifies and self._destination.fails(0.01):
-                    self._judge.refused_all(sender)
-                    self._say(NEVER_AGAIN)
+                    self._checker.refused_all(sender)
+                    self._send(REFUSED)
                 elif self._answer(b"250 2.1.0 Ok\r\n", 0.02):
                     self._sender = sender
             case b"RCPT":
-                self._name(line)
+                self._rcpt(line)
             case b"DATA":
                 if not self._recipients:
-                    self._say(b"554 5.5.1 nobody is to have it\r\n")
+                    self._send(b"554 5.5.1 nobody is to have it\r\n")
                 elif self._answer(b"354 go on\r\n", 0.02, self._destination.hold_up(self._speaker.node)):
                     self._in_content = True
             case b"RSET":
                 self._recipients.clear()
-                self._say(b"250 2.0.0 Ok\r\n")
+                self._send(b"250 2.0.0 Ok\r\n")
             case b"QUIT":
-                self._say(b"221 2.0.0 bye\r\n")
-                self._hang_up()
+                self._send(b"221 2.0.0 bye\r\n")
+                self._disconnect()
             case _:
                 raise Violation("M6", f"{self._speaker.node} sends {line!r} where a command is expected")
 
-    def _name(self, line: bytes) -> None:
+    def _rcpt(self, line: bytes) -> None:
         recipient = _address(line)
         if not self._notifies:
-            self._judge.begun(self._speaker, recipient)
+            self._checker.begun(self._speaker, recipient)
             if self._destination.fails(0.03):
-                self._judge.refused(recipient)
-                self._say(NEVER_AGAIN)
+                self._checker.refused(recipient)
+                self._send(REFUSED)
                 return
         if self._answer(b"250 2.1.5 Ok\r\n", 0.03):
             self._recipients.append(recipient)
@@ -133,25 +133,25 @@ class _Session(Party):
         """Handle a complete message: randomly accept or refuse it, and randomly lose the reply."""
         draw = 1.0 if self._destination.calm() else self._random.random()
         if draw < 0.03:
-            self._say(SOON)
+            self._send(DEFERRED)
         elif draw < 0.05 and not self._notifies:
             for recipient in self._recipients:
-                self._judge.refused(recipient)
-            self._say(NEVER_AGAIN)
+                self._checker.refused(recipient)
+            self._send(REFUSED)
         elif draw < 0.07:
-            self._hang_up()
+            self._disconnect()
         elif draw < 0.08:
             self._silent = True
         else:
             arrivals = self._keep(content)
             if draw < 0.10:
-                self._hang_up()
+                self._disconnect()
             elif draw < 0.11:
                 self._silent = True
             else:
-                self._say(b"250 2.0.0 taken\r\n", lambda: _note_read(arrivals))
+                self._send(b"250 2.0.0 taken\r\n", lambda: _note_read(arrivals))
                 if draw < 0.13:
-                    self._hang_up()
+                    self._disconnect()
         self._recipients.clear()
 
     def _keep(self, content: bytes) -> list[Arrival]:
@@ -161,31 +161,33 @@ class _Session(Party):
             notification = _NOTIFICATION.search(content)
             assert notification is not None, content
             failed = [each.decode() for each in _FAILED.findall(content)]
-            return [self._judge.returned(self._speaker, notification[1].decode(), failed)]
-        return [self._judge.arrived(self._speaker, self._sender, recipient, content) for recipient in self._recipients]
+            return [self._checker.returned(self._speaker, notification[1].decode(), failed)]
+        return [
+            self._checker.arrived(self._speaker, self._sender, recipient, content) for recipient in self._recipients
+        ]
 
     def _answer(self, reply: bytes, trouble: float, late_us: int = 0) -> bool:
         """Send `reply` and return True; or, with probability `trouble`, defer, disconnect or stall and return False."""
         if not self._destination.fails(trouble):
-            self._say(reply, late_us=late_us)
+            self._send(reply, late_us=late_us)
             return True
         match self._random.randrange(4):
             case 0 | 1:
-                self._say(SOON)
+                self._send(DEFERRED)
             case 2:
-                self._hang_up()
+                self._disconnect()
             case _:
                 self._silent = True
         return False
 
-    def _say(self, reply: bytes, was_read: Callable[[], object] | None = None, late_us: int = 0) -> None:
+    def _send(self, reply: bytes, was_read: Callable[[], object] | None = None, late_us: int = 0) -> None:
         slow = self._destination.fails(0.02)
-        self.line.say(reply, self._random.randrange(300 * MS) if slow else late_us, was_read)
+        self.line.send(reply, self._random.randrange(300 * MS) if slow else late_us, was_read)
 
-    def _hang_up(self) -> None:
+    def _disconnect(self) -> None:
         self._silent = True
         if self._random.random() < 0.5:
-            self.line.hang_up()
+            self.line.close_gracefully()
         else:
             self.line.reset()
 

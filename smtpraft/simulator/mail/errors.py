@@ -17,7 +17,7 @@ class CaughtErrors(logging.Handler):
     def __init__(self) -> None:
         super().__init__(logging.ERROR)
         self._texts: list[str] = []
-        self._usual: list[tuple[logging.Logger, int, bool]] = []
+        self._saved: list[tuple[logging.Logger, int, bool]] = []
 
     def emit(self, record: logging.LogRecord) -> None:
         if record.exc_info:
@@ -31,15 +31,15 @@ class CaughtErrors(logging.Handler):
     def __enter__(self) -> Self:
         for area in AREAS:
             logger = logging.getLogger(area)
-            self._usual.append((logger, logger.level, logger.propagate))
+            self._saved.append((logger, logger.level, logger.propagate))
             logger.setLevel(logging.ERROR)
             logger.propagate = False
             logger.addHandler(self)
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
-        for logger, level, propagate in self._usual:
+        for logger, level, propagate in self._saved:
             logger.removeHandler(self)
             logger.setLevel(level)
             logger.propagate = propagate
-        self._usual.clear()
+        self._saved.clear()

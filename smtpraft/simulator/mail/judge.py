@@ -40,7 +40,7 @@ class Speaker(NamedTuple):
 
 
 @dataclass(slots=True)
-class Letter:
+class SentMessage:
     """A message that a client sent. `outcome` is the client's view: open, taken, refused or unknown."""
 
     number: int
@@ -69,12 +69,12 @@ class Arrival:
     was_read: bool = False
 
 
-class MailJudge:
+class MailChecker:
     """Checks all mail of one simulated cluster against the rules M1 to M8. `now` returns the timeline's time."""
 
     def __init__(self, now: Callable[[], int]) -> None:
         self._now = now
-        self.letters: list[Letter] = []
+        self.messages: list[SentMessage] = []
         self.arrivals: dict[str, list[Arrival]] = {}
         """The deliveries by recipient. Every message has recipients of its own."""
         self._working: dict[str, Speaker] = {}
@@ -90,26 +90,30 @@ class MailJudge:
 
     # Reports from clients.
 
-    def write(self, recipients: tuple[str, ...], content: bytes) -> Letter:
+    def write(self, recipients: tuple[str, ...], content: bytes) -> SentMessage:
         """Register and return a new message."""
-        letter = Letter(len(self.letters), recipients, content)
-        self.letters.append(letter)
-        return letter
+        message = SentMessage(len(self.messages), recipients, content)
+        self.messages.append(message)
+        return message
 
-    def answered(self, letter: Letter, outcome: str, answer: str, commit_index: int = 0) -> None:
+    def answered(self, message: SentMessage, outcome: str, answer: str, commit_index: int = 0) -> None:
         """Record the reply to a message's final dot, or that no reply will come.
 
         `commit_index` is the node's commit index when it wrote the reply.
         """
-        letter.outcome, letter.answer = outcome, answer
-        there = [recipient for recipient in letter.recipients if recipient in self.arrivals]
+        message.outcome, message.answer = outcome, answer
+        there = [recipient for recipient in message.recipients if recipient in self.arrivals]
         if outcome == "refused" and there:
-            raise Violation("M5", f"{letter.node} answers {answer!r} to message {letter.number}, but {there[0]} has it")
+            raise Violation(
+                "M5", f"{message.node} answers {answer!r} to message {message.number}, but {there[0]} has it"
+            )
         if outcome == "taken":
-            if not (_QUEUED.fullmatch(answer) and 0 < index_of(letter.id) <= commit_index):
-                raise Violation("M8", f"{letter.node} answers {answer!r} to message {letter.number} before its commit")
+            if not (_QUEUED.fullmatch(answer) and 0 < index_of(message.id) <= commit_index):
+                raise Violation(
+                    "M8", f"{message.node} answers {answer!r} to message {message.number} before its commit"
+                )
             settled = self.arrivals.keys() | self._returned.keys()
-            self._owed.update(dict.fromkeys(each for each in letter.recipients if each not in settled))
+            self._owed.update(dict.fromkeys(each for each in message.recipients if each not in settled))
 
     @property
     def settled(self) -> bool:
@@ -123,15 +127,15 @@ class MailJudge:
 
     def counts(self) -> tuple[int, int]:
         """Return the number of acknowledged messages, and of recipients that got a duplicate."""
-        taken = sum(letter.outcome == "taken" for letter in self.letters)
+        taken = sum(message.outcome == "taken" for message in self.messages)
         return taken, sum(len(arrivals) > 1 for arrivals in self.arrivals.values())
 
     def owed_text(self) -> str:
         """Describe the recipients that still wait for an acknowledged message."""
         return ", ".join(
-            f"{recipient} (message {letter.number}, {letter.node}: {letter.answer})"
-            for letter in self.letters
-            for recipient in letter.recipients
+            f"{recipient} (message {message.number}, {message.node}: {message.answer})"
+            for message in self.messages
+            for recipient in message.recipients
             if recipient in self._owed
         )
 
@@ -150,26 +154,28 @@ class MailJudge:
 
     def refused_all(self, sender: str) -> None:
         """Record that a destination permanently refused MAIL, and thus all recipients of that sender's one message."""
-        self._refused.update(self._letter_of(sender).recipients)
+        self._refused.update(self._message_of(sender).recipients)
 
-    def _letter_of(self, address: str) -> Letter:
-        return self.letters[int(address[1:].partition("@")[0].partition("-")[0])]
+    def _message_of(self, address: str) -> SentMessage:
+        return self.messages[int(address[1:].partition("@")[0].partition("-")[0])]
 
     def arrived(self, speaker: Speaker, sender: str, recipient: str, content: bytes) -> Arrival:
         """Record and check that a destination accepted the message for `recipient`."""
         arrival = Arrival(speaker, self._now())
-        letter = self._letter_of(recipient)
+        message = self._message_of(recipient)
         if not speaker.session:
-            raise Violation("M4", f"{speaker.node} sends message {letter.number} without a session")
-        if letter.outcome == "refused" or not letter.finished:
-            said = letter.answer or "never finished"
-            raise Violation("M5", f"{recipient} gets message {letter.number} from {speaker.node}: {said}")
-        if sender != letter.sender or recipient not in letter.recipients:
-            raise Violation("M6", f"message {letter.number} of {letter.sender} comes from {sender} to {recipient}")
-        if not (content.endswith(letter.content) and _RECEIVED.fullmatch(content[: -len(letter.content)])):
-            raise Violation("M6", f"message {letter.number} reaches {recipient} as {content!r}, not {letter.content!r}")
+            raise Violation("M4", f"{speaker.node} sends message {message.number} without a session")
+        if message.outcome == "refused" or not message.finished:
+            said = message.answer or "never finished"
+            raise Violation("M5", f"{recipient} gets message {message.number} from {speaker.node}: {said}")
+        if sender != message.sender or recipient not in message.recipients:
+            raise Violation("M6", f"message {message.number} of {message.sender} comes from {sender} to {recipient}")
+        if not (content.endswith(message.content) and _RECEIVED.fullmatch(content[: -len(message.content)])):
+            raise Violation(
+                "M6", f"message {message.number} reaches {recipient} as {content!r}, not {message.content!r}"
+            )
         if not speaker.leased:
-            raise Violation("M4", f"{speaker.node} completes message {letter.number} without a lease")
+            raise Violation("M4", f"{speaker.node} completes message {message.number} without a lease")
         self._worked_in_time(speaker, recipient)
         self.arrivals.setdefault(recipient, []).append(arrival)
         self._owed.pop(recipient, None)
@@ -218,7 +224,7 @@ class MailJudge:
 
     # The final check.
 
-    def judge(self, recorded: dict[str, set[int]]) -> None:
+    def check(self, recorded: dict[str, set[int]]) -> None:
         """Check all duplicates. `recorded` maps each recipient to the sessions that logged it as delivered.
 
         Raises:
@@ -227,9 +233,9 @@ class MailJudge:
         for recipient, arrivals in [*self.arrivals.items(), *self._notifications.items()]:
             for number, again in enumerate(arrivals[1:], 1):
                 for before in arrivals[:number]:
-                    self._judge_again(recipient, before, again, recorded.get(recipient, set()))
+                    self._check_duplicate(recipient, before, again, recorded.get(recipient, set()))
 
-    def _judge_again(self, recipient: str, before: Arrival, again: Arrival, recorded: set[int]) -> None:
+    def _check_duplicate(self, recipient: str, before: Arrival, again: Arrival, recorded: set[int]) -> None:
         one = before.speaker
         if before.was_read and one.session in recorded:
             raise Violation("M4", f"{recipient} gets a duplicate from {again.speaker}; {one} had recorded its own")

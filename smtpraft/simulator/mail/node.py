@@ -55,7 +55,7 @@ class _LeaseHolder:
         self.in_contact = node.in_contact
 
 
-class _JudgedDelivery(Delivery):
+class _CheckedDelivery(Delivery):
     """Delivery that checks for a lease at the start of each job (M4), and triggers `bug` on a poison message."""
 
     bug: PoisonBug
@@ -105,7 +105,7 @@ class MailSide:
         )
         self._smtp.use_lane(node.lane, self._client)
         self.statistics = self._smtp.statistics
-        self._delivery = _JudgedDelivery(
+        self._delivery = _CheckedDelivery(
             PATIENT if patient else DELIVERY,
             client=self._client,
             node=_LeaseHolder(node),

@@ -11,10 +11,10 @@ from random import Random
 from typing import Final
 
 from smtpraft.simulator.cluster import Cluster
-from smtpraft.simulator.mail.client import DOMAINS, MailClient, Say, Talk
-from smtpraft.simulator.mail.judge import Letter
+from smtpraft.simulator.mail.client import DOMAINS, Dialogue, MailClient, Send
+from smtpraft.simulator.mail.judge import SentMessage
 from smtpraft.simulator.mail.node import smtp_address
-from smtpraft.simulator.mail.post import Post
+from smtpraft.simulator.mail.traffic import MailTraffic
 from smtpraft.simulator.process import Process
 from smtpraft.simulator.timeline import S
 from smtpraft.simulator.violation import Violation
@@ -30,60 +30,60 @@ OTHER_MAIL_S: Final = 4
 class _PoisonClient(MailClient):
     """An SMTP client that sends one message and injects no faults."""
 
-    letter: Letter
+    message: SentMessage
 
-    def _session(self) -> Talk:
-        yield Say(b"", 1)
-        letter = self.letter
-        envelope = f"MAIL FROM:<{letter.sender}>\r\nRCPT TO:<{letter.recipients[0]}>\r\nDATA\r\n"
-        yield Say(b"EHLO client.example\r\n", 1)
-        yield Say(envelope.encode(), 3)
-        letter.finished = True
-        (reply,) = yield Say(letter.content + b".\r\n", 1)
-        self._judge.answered(letter, "taken" if reply.startswith("2") else "refused", reply, self._commit_index)
+    def _session(self) -> Dialogue:
+        yield Send(b"", 1)
+        message = self.message
+        envelope = f"MAIL FROM:<{message.sender}>\r\nRCPT TO:<{message.recipients[0]}>\r\nDATA\r\n"
+        yield Send(b"EHLO client.example\r\n", 1)
+        yield Send(envelope.encode(), 3)
+        message.finished = True
+        (reply,) = yield Send(message.content + b".\r\n", 1)
+        self._checker.answered(message, "taken" if reply.startswith("2") else "refused", reply, self._commit_index)
 
 
 class PoisonDrill:
     """Runs the poison message scenario on one cluster. `run` raises Violation if M9 does not hold."""
 
-    def __init__(self, world: Cluster, post: Post) -> None:
+    def __init__(self, world: Cluster, traffic: MailTraffic) -> None:
         self._world = world
-        self._post = post
+        self._traffic = traffic
         self._random = Random(f"poison {world.plan.seed}")
         self._struck: list[Process] = []
 
     def run(self) -> None:
         """Run the scenario, provided that all machines are running voters and there are at least three."""
         world, bug = self._world, self._world.poison
-        up = {host.id for host in world.hosts.values() if host.process is not None and not host.stranger}
+        up = {host.id for host in world.hosts.values() if host.process is not None and not host.has_new_directory}
         if len(up) < 3 or up != set(world.members().voters) or len(up) != len(world.hosts):
             return
         bug.freezes, bug.strike = self._random.random() < 0.5, self._strike
-        self._post.start()
-        letter = self._send()
+        self._traffic.start()
+        message = self._send()
         self._wait(OTHER_MAIL_S)
-        self._post.stop()
-        self._expect(f"message {letter.number} is not held alone", lambda: self._holds(1, letter.recipients))
+        self._traffic.stop()
+        self._expect(f"message {message.number} is not held alone", lambda: self._holds(1, message.recipients))
         restarts = len(self._struck)
         self._release()
-        self._expect(f"message {letter.number} is not held again", lambda: self._holds(1, letter.recipients))
+        self._expect(f"message {message.number} is not held again", lambda: self._holds(1, message.recipients))
         if len(self._struck) != restarts:
-            raise Violation("M9", f"releasing message {letter.number} costs a restart")
+            raise Violation("M9", f"releasing message {message.number} costs a restart")
         bug.senders.clear()
         self._release()
-        self._expect("mail stays in the queue", lambda: self._post.settled and self._holds(0, ()))
+        self._expect("mail stays in the queue", lambda: self._traffic.settled and self._holds(0, ()))
 
-    def _send(self) -> Letter:
-        world, judge = self._world, self._post.judge
+    def _send(self) -> SentMessage:
+        world, checker = self._world, self._traffic.checker
         host = self._random.choice(list(world.hosts.values()))
-        number = len(judge.letters)
-        letter = judge.write((f"r{number}-0@{DOMAINS[0]}",), b"Subject: poison\r\nX-Letter: %d\r\n\r\n" % number)
-        letter.node, letter.sender = host.id, f"s{number}@{DOMAINS[1]}"
-        world.poison.senders.add(letter.sender)
-        client = _PoisonClient(world.timeline, self._random, judge, host.id, lambda _: None)
-        client.letter = letter
+        number = len(checker.messages)
+        message = checker.write((f"r{number}-0@{DOMAINS[0]}",), b"Subject: poison\r\nX-Letter: %d\r\n\r\n" % number)
+        message.node, message.sender = host.id, f"s{number}@{DOMAINS[1]}"
+        world.poison.senders.add(message.sender)
+        client = _PoisonClient(world.timeline, self._random, checker, host.id, lambda _: None)
+        client.message = message
         world.internet.call(client, ("127.0.0.1", 40_000), smtp_address(host.number))
-        return letter
+        return message
 
     def _strike(self, node: str) -> None:
         world = self._world
@@ -106,7 +106,7 @@ class PoisonDrill:
             counts = {} if host.process is None else host.process.machine.counts()
             if (counts.get("poison"), counts.get("held")) != (count, count):
                 return False
-        return self._post.judge.owed == set(owed)
+        return self._traffic.checker.owed == set(owed)
 
     def _release(self) -> None:
         """Do what `smtpraft queue release ALL` does, and wait until it has had an effect."""

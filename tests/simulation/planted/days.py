@@ -40,9 +40,9 @@ def check_loaded() -> None:
         sys.exit(f"the lane is not on: no compiled {', '.join(missing)}")
 
 
-def check_used(used: Counter[str], *, commands: int, letters: int) -> None:
+def check_used(used: Counter[str], *, commands: int, messages: int) -> None:
     """Exit if the passing runs had work for a compiled part that was never used."""
-    work = {"front": letters, "lane": commands, "round": commands, "ledger": commands}
+    work = {"front": messages, "lane": commands, "round": commands, "ledger": commands}
     if idle := [part for part, count in work.items() if count >= PROOF and not used[part]]:
         sys.exit(f"the lane is not on: nothing went through {', '.join(idle)}")
 
@@ -53,7 +53,7 @@ def main() -> None:
     resource.setrlimit(resource.RLIMIT_CPU, (int(until_s) + int(sys.argv[5]), resource.RLIM_INFINITY))
     check_loaded()
     used: Counter[str] = Counter()
-    commands = letters = 0
+    commands = messages = 0
     found: dict[str, object] = {}
     seed = first
     while seed < first + count and not found and time.process_time() < until_s:
@@ -64,8 +64,8 @@ def main() -> None:
             else:
                 used += day.lane
                 commands += day.acknowledged
-                letters += day.letters
-                check_used(used, commands=commands, letters=letters)
+                messages += day.messages
+                check_used(used, commands=commands, messages=messages)
         seed += 1
     print(json.dumps({"seeds": seed, **found}))
 

@@ -9,7 +9,7 @@ import pytest
 
 from benches.system import document, svg
 from smtpraft.bench.figures import Figures
-from smtpraft.bench.targets import judge, rows
+from smtpraft.bench.targets import check_target, rows
 
 PAGE = Path(__file__).parents[3] / "docs" / "performance.md"
 
@@ -34,7 +34,7 @@ def test_the_page_has_a_place_for_everything(tmp_path: Path) -> None:
     further = page.with_name(document.FURTHER)
     page.write_text(PAGE.read_text("utf-8"), "utf-8")
     further.write_text(PAGE.with_name(document.FURTHER).read_text("utf-8"), "utf-8")
-    document.write(page, figures(), [judge(row, figures()) for row in rows()])
+    document.write(page, figures(), [check_target(row, figures()) for row in rows()])
     text = page.read_text("utf-8")
     assert "| 4 KB, 1 session" in text
     assert "9.00 (9.00 to 9.00)" in text
@@ -43,7 +43,7 @@ def test_the_page_has_a_place_for_everything(tmp_path: Path) -> None:
     assert {path.name for path in (tmp_path / "pictures").iterdir()} == {
         *("cpu.svg", "latency.svg", "queue.svg", "rate.svg"),
     }
-    document.write(page, figures(), [judge(row, figures()) for row in rows()])
+    document.write(page, figures(), [check_target(row, figures()) for row in rows()])
     assert page.read_text("utf-8") == text
 
 

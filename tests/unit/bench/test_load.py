@@ -58,7 +58,7 @@ class Smtp:
     def __init__(self, final: bytes = b"250 2.0.0 Ok\r\n", pause_s: float = 0.0) -> None:
         self.pause_s = pause_s
         self.final = final
-        self.taken: list[bytes] = []
+        self.statistic: list[bytes] = []
         self.sessions = 0
 
     def __call__(self, connection: socket.socket) -> None:
@@ -72,7 +72,7 @@ class Smtp:
                 content = []
                 while (each := lines.readline()) != b".\r\n":
                     content.append(each)
-                self.taken.append(b"".join(content))
+                self.statistic.append(b"".join(content))
                 time.sleep(self.pause_s)
                 connection.sendall(self.final)
             elif verb == b"EHLO":
@@ -89,10 +89,10 @@ def test_every_message_is_sent_whole_and_answered(half: ModuleType) -> None:
     smtp = Smtp()
     with server(smtp) as port:
         found = load.send_mail([port], "bob@example.net", 5, 4096, messages=40)
-    assert found.count == len(smtp.taken) == len(found.waits_ms) == 40
+    assert found.count == len(smtp.statistic) == len(found.waits_ms) == 40
     assert smtp.sessions == 5
-    assert {len(content) for content in smtp.taken} <= set(range(4000, 4097))
-    assert all(content.startswith(b"From: <bench@sender.example>\r\n") for content in smtp.taken)
+    assert {len(content) for content in smtp.statistic} <= set(range(4000, 4097))
+    assert all(content.startswith(b"From: <bench@sender.example>\r\n") for content in smtp.statistic)
     assert found.p50_ms <= found.p99_ms
 
 
@@ -100,15 +100,15 @@ def test_a_large_message_is_sent_in_pieces(half: ModuleType) -> None:
     smtp = Smtp()
     with server(smtp) as port:
         load.send_mail([port], "bob@example.net", 2, 3 << 20, messages=4)
-    assert len(smtp.taken) == 4
-    assert all(abs(len(content) - (3 << 20)) < 100 for content in smtp.taken)
+    assert len(smtp.statistic) == 4
+    assert all(abs(len(content) - (3 << 20)) < 100 for content in smtp.statistic)
 
 
 def test_a_session_for_each_message(half: ModuleType) -> None:
     smtp = Smtp()
     with server(smtp) as port:
         assert load.send_mail([port], "bob@example.net", 3, 1024, messages=12, anew=True).count == 12
-    assert len(smtp.taken) == 12
+    assert len(smtp.statistic) == 12
     assert 12 <= smtp.sessions <= 15  # those that find nothing left to send go
 
 
@@ -119,7 +119,7 @@ def test_it_ends_by_time(half: ModuleType) -> None:
     def answered(smtp: Smtp, seconds: float) -> int:
         with server(smtp) as port:
             ended_ns, _, _ = half.run_load(SMTP, [port], commands, 3, 12, seconds, False, 0, 0, LIMIT_S)
-        assert len(ended_ns) == len(smtp.taken)
+        assert len(ended_ns) == len(smtp.statistic)
         return len(ended_ns)
 
     assert answered(Smtp(pause_s=0.05), seconds=0.05) <= 3, "no session begins a second message"

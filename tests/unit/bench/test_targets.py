@@ -8,7 +8,7 @@ import pytest
 
 from smtpraft.bench import figures as kept
 from smtpraft.bench.figures import Figures
-from smtpraft.bench.targets import Row, judge, rows
+from smtpraft.bench.targets import Row, check_target, rows
 
 
 def row(*, over: tuple[str, ...] = ("b",), least: float | None = 2.0, take: str = "median") -> Row:
@@ -18,41 +18,41 @@ def row(*, over: tuple[str, ...] = ("b",), least: float | None = 2.0, take: str 
 
 def test_ratios_are_taken_within_a_round() -> None:
     figures = Figures(values={"a": [10.0, 100.0, 30.0], "b": [5.0, 25.0, 10.0]})
-    verdict = judge(row(), figures)
+    verdict = check_target(row(), figures)
     assert verdict.values == (2.0, 4.0, 3.0)
     assert (verdict.value, verdict.word, verdict.stretched) == (3.0, "PASS", True)
     assert verdict.measured == "3.00 (2.00 to 4.00)"
 
 
 def test_sums_below_the_line() -> None:
-    assert judge(row(over=("b", "c")), Figures(values={"a": [10.0], "b": [1.0], "c": [4.0]})).value == 2.0
+    assert check_target(row(over=("b", "c")), Figures(values={"a": [10.0], "b": [1.0], "c": [4.0]})).value == 2.0
 
 
 def test_other_rounds_are_compared_by_their_median() -> None:
-    assert judge(row(), Figures(values={"a": [6.0, 8.0], "b": [1.0, 2.0, 9.0]})).values == (3.0, 4.0)
+    assert check_target(row(), Figures(values={"a": [6.0, 8.0], "b": [1.0, 2.0, 9.0]})).values == (3.0, 4.0)
 
 
 @pytest.mark.parametrize(("value", "word"), [(1.99, "FAIL"), (2.0, "PASS")])
 def test_at_least(value: float, word: str) -> None:
-    assert judge(row(over=()), Figures(values={"a": [value]})).word == word
+    assert check_target(row(over=()), Figures(values={"a": [value]})).word == word
 
 
 @pytest.mark.parametrize(
     ("value", "word", "stretched"), [(2.01, "FAIL", False), (2.0, "PASS", False), (1.0, "PASS", True)]
 )
 def test_at_most(value: float, word: str, stretched: bool) -> None:
-    verdict = judge(row(over=(), least=None), Figures(values={"a": [value]}))
+    verdict = check_target(row(over=(), least=None), Figures(values={"a": [value]}))
     assert (verdict.word, verdict.stretched) == (word, stretched)
 
 
 def test_the_tail() -> None:
     values = [float(number) for number in range(1, 201)]
-    assert judge(row(over=(), take="p99"), Figures(values={"a": values})).value == 198.0
-    assert judge(row(over=(), take="p99"), Figures(values={"a": [1.0, 5.0, 3.0]})).value == 5.0
+    assert check_target(row(over=(), take="p99"), Figures(values={"a": values})).value == 198.0
+    assert check_target(row(over=(), take="p99"), Figures(values={"a": [1.0, 5.0, 3.0]})).value == 5.0
 
 
 def test_what_is_missing_says_why() -> None:
-    verdict = judge(row(), Figures(values={"a": [1.0]}, reasons={"b": "not installed"}))
+    verdict = check_target(row(), Figures(values={"a": [1.0]}, reasons={"b": "not installed"}))
     assert (verdict.word, verdict.value, verdict.measured) == ("-", None, "b: not installed")
 
 

@@ -9,7 +9,7 @@ from smtpraft.cluster.base.machine import Command
 from smtpraft.simulator.cluster import Cluster
 from smtpraft.simulator.mail.client import MailClient
 from smtpraft.simulator.mail.destination import RemoteServer
-from smtpraft.simulator.mail.judge import MailJudge
+from smtpraft.simulator.mail.judge import MailChecker
 from smtpraft.simulator.mail.node import DESTINATIONS, smtp_address
 from smtpraft.simulator.timeline import S
 from smtpraft.simulator.violation import Violation
@@ -20,18 +20,18 @@ from smtpraft.types import NodeId
 DELIVERED: Final = commands.STATE_NUMBERS[RecipientState.DELIVERED]
 
 
-class Post:
+class MailTraffic:
     """Generates the mail traffic of one simulated cluster."""
 
-    def __init__(self, world: Cluster, judge: MailJudge) -> None:
+    def __init__(self, world: Cluster, checker: MailChecker) -> None:
         self._world = world
         self._random = Random(f"mail {world.plan.seed}")
-        self.judge = judge
+        self.checker = checker
         self._clients: dict[MailClient, None] = {}
         self._going = False
         for number, address in enumerate(DESTINATIONS.values()):
             destination = RemoteServer(
-                self._random, self.judge, lambda: world.calm, self._hold_up, pipelining=number > 0
+                self._random, self.checker, lambda: world.calm, self._hold_up, pipelining=number > 0
             )
             world.internet.answer(address, destination.called)
 
@@ -46,43 +46,43 @@ class Post:
             return 0
         if world.plan.has("pause") and self._random.random() < 0.02:
             world.hosts[node].paused_until = world.timeline.now + 3 * S
-            world.fault(node, "pause", "before a message")
+            world.fault(node, "pause", "before a letter")
         if world.plan.has("exile") and not world.network.cut and self._random.random() < 0.15:
             world.network.separate([node], list(world.hosts), both_ways=self._random.random() < 0.5)
             world.timeline.after(self._random.choice((3, 3, 8)) * S, self._recall, node)
-            world.fault(node, "exile", "before a message")
+            world.fault(node, "exile", "before a letter")
             return self._random.randrange(2 * S, 6 * S)
         return 0
 
     def _recall(self, node: NodeId) -> None:
         if not self._world.calm:
-            self._world.network.mend(node)
+            self._world.network.heal_node(node)
 
     def start(self) -> None:
         """Start connecting clients at random intervals."""
         self._going = True
-        self._come_again()
+        self._connect_client()
 
     def stop(self) -> None:
         """Stop connecting new clients."""
         self._going = False
 
-    def _come_again(self) -> None:
+    def _connect_client(self) -> None:
         if not self._going:
             return
         world, random = self._world, self._random
-        world.timeline.after(random.randrange(2 * world.plan.mail_every_us), self._come_again)
+        world.timeline.after(random.randrange(2 * world.plan.mail_every_us), self._connect_client)
         host = random.choice(list(world.hosts.values()))
-        client = MailClient(world.timeline, random, self.judge, host.id, self._clients.pop)
+        client = MailClient(world.timeline, random, self.checker, host.id, self._clients.pop)
         self._clients[client] = None
         world.internet.call(client, ("127.0.0.1", 40_000), smtp_address(host.number))
 
     @property
     def settled(self) -> bool:
         """True if all clients have disconnected, and every acknowledged message has been delivered or has bounced."""
-        return not self._clients and self.judge.settled
+        return not self._clients and self.checker.settled
 
-    def judge_all(self, written: list[tuple[int, Command]]) -> None:
+    def check_all(self, written: list[tuple[int, Command]]) -> None:
         """Check the run's mail against the log. `written` lists every effective command with its session.
 
         Raises:
@@ -101,9 +101,9 @@ class Post:
                         for result in outcome.results:
                             if result.state == DELIVERED and outcome.number in recipients:
                                 recorded.setdefault(recipients[outcome.number][result.ordinal], set()).add(session)
-        for letter in self.judge.letters:
-            if letter.outcome == "taken" and tuple(recipients.get(number_of(letter.id), ())) != letter.recipients:
+        for message in self.checker.messages:
+            if message.outcome == "taken" and tuple(recipients.get(number_of(message.id), ())) != message.recipients:
                 raise Violation(
-                    "M8", f"message {letter.number} was answered {letter.answer!r}, the id of another message"
+                    "M8", f"message {message.number} was answered {message.answer!r}, the id of another message"
                 )
-        self.judge.judge(recorded)
+        self.checker.check(recorded)
