@@ -21,7 +21,7 @@ from aiosmtpd.smtp import SMTP
 from pytest_benchmark.fixture import BenchmarkFixture
 
 from smtpraft.config import ENGINES, SmtpSettings
-from smtpraft.smtp import SmtpServer
+from smtpraft.smtp import Services, SmtpServer
 from smtpraft.spool.client import Submission
 from smtpraft.spool.types import MessageId
 
@@ -132,7 +132,7 @@ def session_of(kind: str, loop: asyncio.AbstractEventLoop) -> Any:
     def submit(mail: Submission) -> None:
         loop.call_soon(mail.done, MessageId("5f-1"), None)
 
-    server = SmtpServer(SmtpSettings(hostname="mx.example", engine=kind), submit=submit, ready=lambda: True)
+    server = SmtpServer(SmtpSettings(hostname="mx.example", engine=kind), Services(submit=submit, ready=lambda: True))
     return server.session(loop)
 
 

@@ -18,7 +18,7 @@ from smtpraft.delivery.schedule import Job
 from smtpraft.simulator.mail.client import DOMAINS
 from smtpraft.simulator.mail.poison import PoisonBug, VirtualSandbox
 from smtpraft.simulator.violation import Violation
-from smtpraft.smtp import SmtpServer
+from smtpraft.smtp import Services, SmtpServer
 from smtpraft.spool import SpoolClient
 from smtpraft.spool.client import Submission
 from smtpraft.spool.machine import SpoolMachine
@@ -97,11 +97,13 @@ class MailSide:
                 command_timeout_s=10.0,
                 data_timeout_s=5.0,
             ),
-            submit=self._submit,
-            ready=lambda: True,  # Even without a majority: the commit decides whether a message is accepted.
-            full=lambda: node.short_of_room,
-            clock=wall,
-            instance=node.id,
+            Services(
+                submit=self._submit,
+                ready=lambda: True,  # Even without a majority: the commit decides whether a message is accepted.
+                full=lambda: node.short_of_room,
+                clock=wall,
+                instance=node.id,
+            ),
         )
         self._smtp.use_lane(node.lane, self._client)
         self.statistics = self._smtp.statistics
