@@ -181,7 +181,7 @@ async def test_dovecot_says_who_a_client_is(
     assert steps == [WRONG] * 5
     assert await scram(logins, "anna@example.org", "wrong", client="2001:db8::1") == WRONG
     assert await plain(logins, "nobody@example.org", "correct horse") == WRONG
-    counted = logins._guesses
+    counted = logins._failed_logins
     assert isinstance(counted, Counted)
     assert sorted(counted.failures) == ["192.0.2.1"] * 6 + ["2001:db8::1"]
     counted.banned.add("192.0.2.1")
@@ -216,8 +216,8 @@ async def test_clients_are_told_to_come_again_while_dovecot_is_away(
     judge.start("plain")
     await until(logins._linked.is_set)
     assert await plain(logins, "anna@example.org", "correct horse") == ANNA
-    assert isinstance(logins._guesses, Counted)
-    assert not logins._guesses.failures
+    assert isinstance(logins._failed_logins, Counted)
+    assert not logins._failed_logins.failures
 
 
 async def test_a_dovecot_that_was_started_anew_is_asked(
