@@ -96,7 +96,7 @@ def node_metrics(node: Node) -> Iterable[Metric]:
     linked = {str(peer): float(stats.connected) for peer, stats in traffic.items()}
     again = {str(peer): float(stats.reconnects) for peer, stats in traffic.items()}
     yield labelled("network_peer_connected", "1 if this node is connected to the peer.", "peer", linked)
-    yield labelled("network_peer_reconnects", "Connections to a peer made anew.", "peer", again, counts=True)
+    yield labelled("network_peer_reconnects", "Reconnections to a peer.", "peer", again, counts=True)
     sent = {str(peer): float(stats.sent_bytes) for peer, stats in traffic.items()}
     received = {str(peer): float(stats.received_bytes) for peer, stats in traffic.items()}
     unsent = {str(peer): float(stats.unsent_frames) for peer, stats in traffic.items()}

@@ -1,6 +1,6 @@
 """The check that an authenticated user may send as the addresses in the `From:` field.
 
-A DKIM signature tells the world that the domain vouches for the author, so a user gets one only for addresses that the
+A DKIM signature states that the domain vouches for the author, so a user gets one only for addresses that the
 user could also give in MAIL (`Recipients.may_send_as`). Clients in the relay networks are not checked.
 """
 

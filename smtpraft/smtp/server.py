@@ -19,7 +19,7 @@ import secrets
 import socket
 from collections.abc import Sequence
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from smtpraft.cluster.commands.lane import COMPILED as LANE_COMPILED
 from smtpraft.cluster.commands.lane import Lane
@@ -31,7 +31,7 @@ from smtpraft.smtp.fastpath import Front, FrontProtocol
 from smtpraft.smtp.host import SessionHost
 from smtpraft.smtp.policy import client_address
 from smtpraft.smtp.proxy import Peer, ProxyGate
-from smtpraft.smtp.services import People, Services
+from smtpraft.smtp.services import Services
 from smtpraft.smtp.session import SessionProtocol
 from smtpraft.spool.client import SpoolClient
 from smtpraft.tls.certificates import Certificates
@@ -49,25 +49,19 @@ class SmtpServer:
     def __init__(
         self,
         settings: SmtpSettings,
-        services: Services | None = None,
+        services: Services,
         *,
         keys: Sequence[DkimKey] = (),
         certificates: Certificates | None = None,
         sockets: Sequence[socket.socket] = (),
         names: Sequence[str] = (),
         counts: Counts | None = None,
-        **parts: Any,
     ) -> None:
         """Prepare a server. `keys` sign the mail of clients that may relay, and `certificates` enable TLS.
 
         `sockets` are bound sockets to use instead of `settings.listen`. `names` are their names in metrics, by default
         their addresses. `counts` lets several processes share the connection limits.
         """
-        if services is None:
-            people = People(
-                **{name: parts.pop(name) for name in ("logins", "recipients", "is_banned") if name in parts}
-            )
-            services = Services(people=people, **parts)
         names = list(names) or [listener_name(listening) for listening in sockets]
         self._sockets = list(zip(names, sockets, strict=True))
         services = dataclasses.replace(services, instance=services.instance or secrets.token_hex(4))

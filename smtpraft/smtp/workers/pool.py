@@ -25,7 +25,7 @@ import subprocess
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass, field
 from time import monotonic
-from typing import Any, Final, Protocol
+from typing import Final, Protocol
 
 from smtpraft.config import SmtpSettings
 from smtpraft.dkim.keys import DkimKey
@@ -245,18 +245,14 @@ class SmtpWorkers:
     def __init__(
         self,
         settings: SmtpSettings,
-        services: Services | None = None,
-        parts: NodeParts | None = None,
+        services: Services,
+        parts: NodeParts,
         *,
         keys: Sequence[DkimKey] = (),
         certificates: Certificates | None = None,
         sockets: Sequence[socket.socket] = (),
-        **rest: Any,
     ) -> None:
         """`sockets` are bound sockets to use instead of `settings.listen`. All workers accept from each of them."""
-        if services is None or parts is None:
-            given = {name: rest.pop(name) for name in ("submit", "people", "signer_of") if name in rest}
-            services, parts = Services(ready=lambda: True, **given), NodeParts(**rest)
         self.settings = settings
         self.services = services
         self.parts = parts
