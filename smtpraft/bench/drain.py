@@ -25,8 +25,8 @@ def measure(plan: BenchPlan) -> None:
         try:
             cluster.begin()
             target = NodesTarget(cluster, "all nodes", RELAY_DOMAIN)
-            load.send_mail(target.ports(), target.recipient, 30, SIZES["4k"], messages=messages)
-            queued = cluster.queued()
+            # Count the 250s: the status of a node lags, because it applies the newest entries in a later batch.
+            queued = load.send_mail(target.ports(), target.recipient, 30, SIZES["4k"], messages=messages).count
             with sink(sink_port):
                 began = time.monotonic()
                 answer = ApiClient([f"127.0.0.1:{cluster.nodes[0].admin_port}"], 30.0).request(
