@@ -2,7 +2,7 @@
 #
 # PYTHON=python3.12 make test    another interpreter (make clean first)
 # make test TESTS=tests/unit     a part of the tests; ARGS='-m slow -x' goes to pytest
-# SMTPRAFT_REQUIRE_EXTENSIONS=1  no compiler is an error; without it the plain half serves alone
+# SMTPRAFT_REQUIRE_EXTENSIONS=1  a missing compiler is an error, not a fallback to pure Python
 
 PYTHON ?= $(shell command -v python3.11 || command -v python3)
 TESTS ?=
@@ -113,7 +113,7 @@ site: .venv/.site
 	@$(BIN)/sphinx-build -q -W --keep-going -b html docs site
 	@echo "site: site/index.html"
 
-# A million inputs to what reads strangers' bytes, compiled against plain, from a fresh seed: some minutes.
+# A million inputs to the parsers of untrusted bytes, compiled against pure Python, from a fresh seed: some minutes.
 fuzz: .venv/.test
 	@$(BIN)/python -m tests.fuzz $(ARGS)
 

@@ -1,8 +1,8 @@
-"""The extensions, and the files made from the command line's grammar; everything that is static is in pyproject.toml.
+"""Builds the extensions, the manual page and the shell completions. All static metadata is in pyproject.toml.
 
-SMTPRAFT_NO_EXTENSIONS=1       builds the plain-Python half only.
-SMTPRAFT_REQUIRE_EXTENSIONS=1  makes a failing compiler an error; without it the plain half is installed alone.
-SMTPRAFT_ABI3=1                one wheel for CPython 3.12 and later, at some cost where Python objects are made.
+SMTPRAFT_NO_EXTENSIONS=1       builds pure Python only.
+SMTPRAFT_REQUIRE_EXTENSIONS=1  makes a compiler failure an error; without it, the build falls back to pure Python.
+SMTPRAFT_ABI3=1                builds one wheel for CPython 3.12 and later, which creates Python objects more slowly.
 """
 
 from __future__ import annotations
@@ -26,20 +26,20 @@ try:
 finally:
     del sys.path[0]
 
-# For modules of plain Python. No `annotation_typing`: an annotation is for people and mypy, and `int` there is any
-# integer. `overflowcheck`: what does not fit into 64 bits is an error, never a smaller number.
+# For compiled .py modules. `annotation_typing` is off: annotations are for mypy, where `int` is an unbounded
+# integer. `overflowcheck` makes a value that exceeds 64 bits an error instead of wrapping.
 CORE_DIRECTIVES = {"annotation_typing": False, "overflowcheck": True, "initializedcheck": False}
-# Of messages.py, whose classes are made many times in every turn: keep some that are free, and tell the garbage
-# collector of none, for none of them is in a cycle. Cython wants both said of a class, and passes them over in a .pxd.
+# For messages.py, whose objects are created many times per turn and never form cycles: use a free list, and skip
+# garbage collection. These are class directives, which Cython ignores in a .pxd.
 MESSAGES_DIRECTIVES = CORE_DIRECTIVES | {"freelist": 64, "no_gc": True}
-ABI3 = 0x030C0000  # the first with the whole of the buffer interface and of vectorcall in the limited API
+ABI3 = 0x030C0000  # the first version with the full buffer protocol and vectorcall in the limited API
 
 
 def asked_for(name: str) -> bool:
     return os.environ.get(name, "0") not in ("", "0")
 
 
-# What the modules of a source tree were compiled from, by its SHA-256: tests/conftest.py declines to test others.
+# The SHA-256 of each source of an in-place build. tests/conftest.py refuses to test stale modules.
 MADE_OF = Path("build", "compiled-from.json")
 SOURCE_SUFFIXES = (".pyx", ".pxi", ".pxd", ".h")
 
@@ -49,15 +49,15 @@ REQUIRED = asked_for("SMTPRAFT_REQUIRE_EXTENSIONS")
 
 
 class BuildExtensions(build_ext):
-    """Says what is missing, if it must not be; compiles two at a time."""
+    """Compiles two extensions at a time, and explains a failure if the extensions are required."""
 
     def finalize_options(self) -> None:
-        """Take two processors, if nothing else was asked for and they are there."""
+        """Default to two parallel jobs, if there are two processors."""
         super().finalize_options()
         self.parallel = self.parallel or min(2, os.cpu_count() or 1)
 
     def run(self) -> None:
-        """Compile all; where the modules lie beside their sources, note what they were made of."""
+        """Compile all extensions. For an in-place build, also record the hashes of their sources."""
         super().run()
         if self.inplace or self.editable_mode:
             files = sorted(path for suffix in SOURCE_SUFFIXES for path in Path("smtpraft").rglob(f"*{suffix}"))
@@ -67,7 +67,7 @@ class BuildExtensions(build_ext):
             MADE_OF.write_text(json.dumps(made_of, indent=1))
 
     def build_extension(self, ext: Extension) -> None:
-        """Compile one."""
+        """Compile one extension."""
         try:
             super().build_extension(ext)
         except (CCompilerError, ExecError, PlatformError) as error:
@@ -122,23 +122,23 @@ def extensions() -> list[Extension]:
     ]
     if METADATA & set(sys.argv):
         return wanted + core  # pip asks for these before it builds: Cython would do all its work three times
-    # Two at a time only where a worker is a fork: any other would run this file again.
+    # Use worker processes only with fork: any other start method would run this file again.
     workers = min(2, os.cpu_count() or 1) if multiprocessing.get_start_method() == "fork" else 0
     # force: a .c file from another version of Cython or of the source must never be compiled.
     translate = partial(cythonize, force=True, language_level=3, nthreads=workers)
     built: list[Extension] = translate(wanted)
-    get_directive_defaults().update(freelist=0, no_gc=False)  # what is here may be given for a module
+    get_directive_defaults().update(freelist=0, no_gc=False)  # registers them as module-level directives
     for is_messages, given in ((True, MESSAGES_DIRECTIVES), (False, CORE_DIRECTIVES)):
         some = [extension for extension in core if extension.name.endswith(".messages") == is_messages]
         built += translate(some, build_dir="build/core", compiler_directives=given)
     for extension in built:
-        extension.optional = not REQUIRED  # Said to the template, cythonize() would drop it.
+        extension.optional = not REQUIRED  # cythonize() would drop this if it were set earlier
         extension.py_limited_api = bool(limited)
     return built
 
 
 def grammar_files() -> list[tuple[str, list[str]]]:
-    """Write the manual page and the completions of shells; return them as setuptools wants them."""
+    """Write the manual page and the shell completions, and return them as `data_files`."""
     sys.path.insert(0, str(Path(__file__).resolve().parent))
     try:
         from smtpraft.cli import completion, manual  # stdlib only: the build has nothing else

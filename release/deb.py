@@ -236,7 +236,7 @@ def _gzip(path: Path) -> None:
 
 
 def furnish(tree: Path, version: str, epoch: str) -> None:
-    """The program, the units, the papers."""
+    """Add the executable, the systemd units and the documentation to `tree`."""
     program = tree / "usr/bin/smtpraft"
     program.parent.mkdir(parents=True)
     program.write_text(PROGRAM)
@@ -255,7 +255,7 @@ def furnish(tree: Path, version: str, epoch: str) -> None:
 
 
 def furnish_sendmail(tree: Path, version: str, epoch: str) -> None:
-    """The links, the units and the papers of smtpraft-sendmail."""
+    """Add the links, systemd units and documentation of smtpraft-sendmail to `tree`."""
     units = tree / "lib/systemd/system"
     units.mkdir(parents=True)
     for name in (KEPT, "smtpraft-kept.service"):
@@ -319,7 +319,7 @@ def find_wheel(python: str) -> Path | None:
 
 
 def main() -> int:
-    """Make it, and say what it is."""
+    """Build the packages and print a summary."""
     parser = argparse.ArgumentParser(prog="make deb ARGS=…", description="A package for Debian, in dist/.")
     parser.add_argument(
         "--wheel", type=Path, help="the wheel to pack; default: dist/'s for this Python, else the source"

@@ -1,6 +1,6 @@
-"""The compiled parts of the package: what `setup.py` builds, and what `release.wheels` demands of a wheel.
+"""The list of compiled modules: `setup.py` builds them, and `release.wheels` checks that a wheel contains them.
 
-Standard library only: a build has nothing else.
+Uses only the standard library, because nothing else is available during a build.
 """
 
 from __future__ import annotations
@@ -11,26 +11,29 @@ from typing import Final
 
 @dataclass(frozen=True, slots=True)
 class Extension:
-    """A module in Cython. A line in `EXTENSIONS` is all that one needs, and one in MANIFEST.in if its folder is new."""
+    """A Cython extension module. Adding one takes only an entry in `EXTENSIONS`."""
 
     name: str
     includes: tuple[str, ...]
-    """What its .pyx is made of besides."""
+    """The files that its .pyx includes."""
     optimisation: str
     in_limited_api: bool
-    """Is the limited API enough for it? If not, the abi3 wheel has its plain twin."""
+    """True if it builds with the limited API. Otherwise the abi3 wheel uses the pure-Python implementation."""
 
+
+FORMATS: Final = "smtpraft/_formats.pxd"
+"""The constants that the extensions share. It is not a module of its own."""
 
 EXTENSIONS: Final = (
     Extension("smtpraft._fastlog", ("smtpraft/_fastcodec.pxi", "smtpraft/_fastlog.h"), "-O3", True),
-    # It makes bytes longer in place.
+    # It resizes `bytes` in place, which the limited API cannot.
     Extension("smtpraft.smtp.scan._fastscan", ("smtpraft/smtp/scan/_fastscan.h",), "-O3", False),
     Extension("smtpraft.storage._fastwal", ("smtpraft/storage/_fastwal.h", "smtpraft/_fastlog.h"), "-O2", True),
     Extension("smtpraft.cluster.replication._fastready", ("smtpraft/_fastlog.h",), "-O2", False),
     Extension("smtpraft.node._lines", (), "-O2", False),
     Extension("smtpraft.delivery._laststep", ("smtpraft/cluster/base/_clock.h",), "-O2", True),
     Extension("smtpraft.bench._fastload", (), "-O2", True),
-    # It makes texts in place.
+    # It fills `str` objects in place, which the limited API cannot.
     Extension("smtpraft.spool._fastapply", ("smtpraft/spool/_fastapply.h", "smtpraft/_fastlog.h"), "-O2", False),
     Extension(
         "smtpraft.smtp.fastpath._front",
@@ -55,18 +58,19 @@ PLAIN: Final = {
     "smtpraft.cluster.network": ("acknowledging", "connection", "heartbeats", "outbound", "sockets", "wire"),
     "smtpraft.smtp": ("connection", "memory", "session"),
 }
-"""The consensus core, its driver and the SMTP session: plain Python, compiled with the types of the .pxd beside each.
+"""The Python modules that are compiled as they are, with the types from the .pxd beside each.
 
-All or none: the modules call each other in C. Not in the abi3 wheel: through the limited API they are no
-faster than the plain half."""
+They call each other in C, so either all are compiled or none. The abi3 wheel omits them: through the limited API they
+are no faster than pure Python.
+"""
 
 
 def plain_modules() -> tuple[str, ...]:
-    """Return the modules of `PLAIN` by their whole names."""
+    """Return the full names of the modules in `PLAIN`."""
     return tuple(f"{package}.{name}" for package, names in PLAIN.items() for name in names)
 
 
 def compiled_modules(*, abi3: bool = False) -> tuple[str, ...]:
-    """Return the names of all modules that a wheel has as libraries."""
+    """Return the names of all compiled modules in a wheel."""
     extensions = tuple(each.name for each in EXTENSIONS if each.in_limited_api or not abi3)
     return extensions if abi3 else extensions + plain_modules()

@@ -1,14 +1,14 @@
-"""`make wheels`: all that a release consists of, in `dist/`, each piece tried as its users will.
+"""`make wheels`: builds all release files into `dist/`, and tests each as it would be installed.
 
     smtpraft-V-cp3xx-…-manylinux….whl   one for each CPython that is here (or SMTPRAFT_PYTHONS="python3.11 …")
     smtpraft-V-cp312-abi3-….whl         for every CPython from 3.12 on, made by the oldest of these that is here
-    smtpraft-V-py3-none-any.whl         without the compiled half, for all others
+    smtpraft-V-py3-none-any.whl         pure Python, for all other platforms
     smtpraft-V.tar.gz                   the source; every wheel is built from it, in a tree of its own
-    smtpraft-V.cdx.json                 what an installation consists of (CycloneDX)
+    smtpraft-V.cdx.json                 the software bill of materials (CycloneDX)
 
 Reproducible: SOURCE_DATE_EPOCH (the last commit's time, unless set) is the only date in a file; --twice proves it.
 --quick leaves the unit tests out; --lists compiles nothing, and takes seconds: see `check_lists`. The tests also run
-with every dependency at its declared minimum; --minimums does only that. Any fault ends the run with a sentence.
+with every dependency at its declared minimum; --minimums does only that. Any failure ends the run with a message.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from release.parts import EXTENSIONS, compiled_modules
+from release.parts import EXTENSIONS, FORMATS, compiled_modules
 
 ROOT: Final = Path(__file__).resolve().parents[1]
 DIST: Final = ROOT / "dist"
@@ -60,7 +60,7 @@ TOOLS: Final = Path(sysconfig.get_path("scripts"))
 
 
 class Wrong(SystemExit):
-    """Something is not as it should be."""
+    """A check failed. Exits with the message."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,9 +79,9 @@ def run(*command: str | Path, cwd: Path = ROOT, environ: Mapping[str, str] | Non
     """Run a tool; return what it printed.
 
     Raises:
-        Wrong: it failed; with its words.
+        Wrong: the tool failed; the message has its output.
     """
-    # The caller's own settings of a build must not get into this one.
+    # The caller's build settings must not affect this build.
     clean = {name: value for name, value in os.environ.items() if not name.startswith(("SMTPRAFT_", "PYTHON"))}
     done = subprocess.run(
         [str(part) for part in command],
@@ -126,7 +126,7 @@ def pythons() -> list[Python]:
 
 
 def export(target: Path) -> None:
-    """Copy what belongs to the project, and nothing that lies about."""
+    """Copy the project's files to `target`, without those that git ignores."""
     files = run("git", "ls-files", "-co", "--exclude-standard").splitlines()
     for name in files:
         source = ROOT / name
@@ -197,7 +197,7 @@ def make_all(work: Path, found: Sequence[Python], epoch: str) -> dict[Path, list
         made[wheel] = later
     else:
         say("no abi3 wheel: it takes CPython 3.12 or later")
-    say("wheel without the compiled half")
+    say("pure-Python wheel")
     made[make_wheel(work, sdist, found[-1], epoch, SMTPRAFT_NO_EXTENSIONS="1")] = [found[-1]]
     return made
 
@@ -217,7 +217,7 @@ def check_parts() -> None:
         Wrong: a source is in no part, or a part has no source, or was not compiled here.
     """
     tracked = run("git", "ls-files", "-co", "--exclude-standard", "smtpraft/*.pyx", "smtpraft/*.pxd").splitlines()
-    sources = sorted({name.rpartition(".")[0] for name in tracked if (ROOT / name).exists()})
+    sources = sorted({name.rpartition(".")[0] for name in tracked if (ROOT / name).exists() and name != FORMATS})
     if sources != library_names():
         raise Wrong(f"wheels: release/parts.py names {library_names()}, the sources to compile are {sources}")
     here = sorted(str(path.relative_to(ROOT)).partition(".")[0] for path in (ROOT / "smtpraft").rglob("*.so"))
@@ -241,7 +241,7 @@ def check_limited_api() -> None:
 
 
 def check_contents(wheel: Path) -> None:
-    """One library for each compiled module, or none of any; types for all; no leftovers of the build.
+    """Check that a wheel has its compiled modules, type information and shared files, and no build leftovers.
 
     Raises:
         Wrong: with the file's name.
@@ -271,7 +271,7 @@ def check_contents(wheel: Path) -> None:
 
 
 def check_all(files: Sequence[Path]) -> None:
-    """What others check too."""
+    """Run the standard packaging checkers on the release files."""
     run(TOOLS / "validate-pyproject", "pyproject.toml")
     run(TOOLS / "twine", "check", "--strict", *files)
     for wheel in files:
@@ -334,7 +334,7 @@ def try_wheel(work: Path, wheel: Path, python: Python, *, quick: bool) -> tuple[
         round_trip(binaries, here)
         tested = "not run"
         if not quick:
-            # The map of the source tree is no matter of an installation.
+            # test_map.py checks the source tree, not an installation.
             tested = run_tests(binaries, here, "--ignore=tests/unit/test_map.py", "tests/unit", "tests/fuzz")
         return said, min(took) * 1000, tested
 
@@ -376,7 +376,7 @@ def try_minimums(work: Path, wheel: Path, python: Python) -> None:
 
 
 def round_trip(binaries: Path, here: Path) -> None:
-    """One node, one message in, the same message in a Maildir.
+    """Start a node, send it one message, and check that the message arrives in its Maildir.
 
     Raises:
         Wrong: it does not arrive.
@@ -410,11 +410,11 @@ def round_trip(binaries: Path, here: Path) -> None:
 
 
 def check_lists(epoch: str) -> None:
-    """What can be known of a release in seconds, for every change.
+    """Run the release checks that take only seconds, as `make lint` does.
 
-    The parts are those of the sources and of this compiled tree, and use what the limited API has; the source archive
-    has all that they are made of; the wheel without a compiled half comes out of it, whole. Left out: compiling from
-    the archive, other Pythons, most tools that check a wheel, installing and trying: `make wheels` does these.
+    Checks that `release/parts.py` matches the sources and this tree's compiled modules, that the abi3 parts use only
+    the limited API, and that the source archive is complete and builds the pure-Python wheel. Compiling, other Python
+    versions and installation tests are left to `make wheels`.
 
     Raises:
         Wrong: with what is missing.
@@ -456,7 +456,7 @@ def say(text: str) -> None:
 
 
 def main() -> int:
-    """Make, check, try, and say what there is."""
+    """Build, check and test the release files, and list them."""
     parser = argparse.ArgumentParser(
         prog="make wheels ARGS=…", description=__doc__.partition("\n")[0] if __doc__ else ""
     )
@@ -495,7 +495,7 @@ def main() -> int:
         if arguments.twice:
             again = work / "again"
             again.mkdir()
-            os.environ["CCACHE_DISABLE"] = "1"  # or the same file is found, instead of made
+            os.environ["CCACHE_DISABLE"] = "1"  # otherwise the second build would reuse the first
             make_all(again, found, epoch)
             for file in files:
                 if digest(file) != digest(again / "out" / file.name):

@@ -1,5 +1,5 @@
 # cython: language_level=3, autotestdict=False, auto_pickle=False
-"""The plain twins of `laststep`, compiled: nothing stands between the clock and the system call but a comparison."""
+"""The compiled calls of `laststep`: only a comparison separates reading the clock from the system call."""
 
 import os
 
@@ -12,7 +12,7 @@ cdef extern from "../cluster/base/_clock.h" nogil:
 
 
 def write_before(int fd, bytes data not None, double deadline):
-    """Return how many bytes one write took; 0 if it failed or the deadline has passed."""
+    """Write once and return the number of bytes written; 0 if the write failed or the deadline has passed."""
     cdef const char *start = data
     cdef size_t size = len(data)
     cdef ssize_t count = 0

@@ -1,7 +1,7 @@
-"""Log lines on stderr, for people or for machines: one event a line, either way.
+"""Writes the log to stderr as text or JSON, one event per line.
 
-A thread of their own writes them, so that a reader of our stderr who stalls never holds up a heartbeat. What he leaves
-lying beyond `WAITING_BYTES_MAX` is dropped, and the loss is told as soon as he reads again.
+A background thread does the writing, so that a stalled reader of stderr never delays a heartbeat. Lines beyond a
+backlog of `WAITING_BYTES_MAX` are dropped, and their number is logged once the reader resumes.
 """
 
 from __future__ import annotations
@@ -32,10 +32,10 @@ log = logging.getLogger("smtpraft.cli.logs")
 _LEVELS: Final = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
 STDERR: Final = 2
 WAITING_BYTES_MAX: Final = 8 * 1024 * 1024
-GATHER_S: Final = 0.05  # lines of so long are written together; an error does not wait, nor the first of many warnings
+GATHER_S: Final = 0.05  # lines are batched this long, except errors and the first warning of a burst
 DRAIN_S: Final = 2.0
-EVENT_BYTES: Final = 600  # a line of the log of messages takes about so much, until it is made
-_QUIET: Final = ("asyncio", "aiohttp", "mail.log")  # libraries: only what deserves a look
+EVENT_BYTES: Final = 600  # the estimated size of a message event that is not formatted yet
+_QUIET: Final = ("asyncio", "aiohttp", "mail.log")  # libraries, which log only warnings and errors
 
 
 def configure(level: str, style: str, node_and_term: Callable[[], NodeAndTerm] | None = None) -> None:
@@ -51,27 +51,27 @@ def configure(level: str, style: str, node_and_term: Callable[[], NodeAndTerm] |
     messagelog.go_straight_to(handler.sink)
     set_level(level)
     logging.captureWarnings(True)
-    # No line of ours says where in the code it was written, or by which process: do not find that out for each.
+    # Our lines show neither source location nor process, so skip collecting them for each record.
     logging._srcfile = None
     logging.logProcesses = logging.logMultiprocessing = False
 
 
 def share_stderr() -> None:
-    """Other processes log to our stderr, too: from now on write whole lines in pieces that are not torn."""
+    """Declare that other processes log to the same stderr. Writes are then split so that lines do not interleave."""
     for handler in logging.getLogger().handlers:
         if isinstance(handler, BackgroundHandler):
             handler.shared = True
 
 
 def set_level(level: str) -> None:
-    """Say no less than `level` from now on, and of libraries no less than warnings."""
+    """Set the log level. Libraries never log below WARNING."""
     logging.getLogger().setLevel(_LEVELS[level])
     for name in _QUIET:
         logging.getLogger(name).setLevel(max(_LEVELS[level], logging.WARNING))
 
 
 def level_now() -> str:
-    """Return the level that is in force."""
+    """Return the name of the current log level."""
     now = logging.getLogger().level
     return next(name for name, number in _LEVELS.items() if number == now)
 
@@ -85,9 +85,10 @@ _THREAD: Final = _ThreadName()
 
 
 class BackgroundHandler(logging.Handler):
-    """Formats at once, but for events of messages, and writes to `fd` from a thread.
+    """A log handler that writes to `fd` from a background thread.
 
-    `close` waits until all is written, but not for ever.
+    Records are formatted immediately; queued message events are formatted by the thread. `close` waits up to `DRAIN_S`
+    for the backlog to be written.
     """
 
     formatter: _Formatter | None
@@ -104,21 +105,21 @@ class BackgroundHandler(logging.Handler):
         self._urgent_at = 0.0
         self._closing = False
         self.shared = False
-        """True if other processes write to `fd` too. Then no line may be torn by theirs."""
+        """True if other processes also write to `fd`, so that each write must be atomic and end with a line."""
         self._fast_lines = EventLines(NodeAndTerm, _THREAD, self._some.set, self.take_event) if COMPILED else None
         self.sink: messagelog.Sink = self.take_event if self._fast_lines is None else self._fast_lines
-        """Takes events of level INFO: the compiled lane writes the usual ones, and leaves others to `take_event`."""
+        """The sink for INFO message events. The compiled fast path passes the events it declines to `take_event`."""
         self._thread = threading.Thread(target=self._run, name="log", daemon=True)
         self._thread.start()
 
     def setFormatter(self, fmt: logging.Formatter | None) -> None:  # noqa: N802 -- the standard library's name
-        """Write lines in this form from now on."""
+        """Set the formatter, and switch the compiled fast path to the same style."""
         super().setFormatter(fmt)
         if self._fast_lines is not None and isinstance(fmt, _Formatter):
             self._fast_lines.as_json, self._fast_lines.node_and_term = isinstance(fmt, JsonFormatter), fmt.node_and_term
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Put the line in the queue."""
+        """Format the record and queue its line."""
         try:
             line = self.format(record)
         except Exception:
@@ -132,7 +133,7 @@ class BackgroundHandler(logging.Handler):
             self._urgent.set()
 
     def take_event(self, area: str, event: MessageEvent) -> None:
-        """Put an event of level INFO in the queue; its line is made by the thread."""
+        """Queue an INFO message event. The background thread formats it."""
         form = self.formatter
         node_and_term = form.node_and_term() if form is not None else NodeAndTerm()
         self._put((time.time(), area, event, node_and_term, _THREAD.name), EVENT_BYTES)
@@ -150,7 +151,7 @@ class BackgroundHandler(logging.Handler):
         self._some.set()
 
     def _collect(self) -> None:
-        """Move the lines of the compiled lane into the queue, so that all lines keep their order. Under the guard."""
+        """Move the fast path's lines into the queue, so that all lines stay in order. The caller holds `_guard`."""
         if self._fast_lines is None or not (lines := self._fast_lines.take()):
             return
         if self._waiting_bytes > WAITING_BYTES_MAX:
@@ -160,7 +161,7 @@ class BackgroundHandler(logging.Handler):
             self._waiting_bytes += len(lines)
 
     def close(self) -> None:
-        """Write what is left. Lines that come later are lost."""
+        """Write the backlog and stop the thread. Later lines are lost."""
         with self._guard:
             self._closing = True
         self._some.set()
@@ -176,7 +177,7 @@ class BackgroundHandler(logging.Handler):
             with self._guard:
                 ends = self._closing
                 if not ends:
-                    self._some.clear()  # first: the lane sets it without the guard
+                    self._some.clear()  # before `_collect`, because the fast path sets it without the lock
                 self._collect()
                 waiting, self._waiting, self._waiting_bytes = self._waiting, [], 0
                 dropped, self._dropped = self._dropped, 0
@@ -202,11 +203,11 @@ class BackgroundHandler(logging.Handler):
             while at < len(data):
                 at += os.write(self._fd, view[at : _lines_end(data, at)] if self.shared else view[at:])
         except OSError:
-            pass  # nobody is left to be told
+            pass  # there is nowhere left to report this
 
 
 def _lines_end(data: bytes, at: int) -> int:
-    """Return where a write that begins at `at` ends: with a line, and in one piece if that is shorter than PIPE_BUF."""
+    """Return the end of the write that starts at `at`: whole lines up to PIPE_BUF, or a single longer line."""
     if len(data) - at <= select.PIPE_BUF:
         return len(data)
     return data.rfind(b"\n", at, at + select.PIPE_BUF) + 1 or data.find(b"\n", at) + 1
@@ -237,14 +238,14 @@ def _area(name: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class NodeAndTerm:
-    """Who writes, and in which term: for the log of messages."""
+    """This node's id and Raft term, which each message event includes."""
 
     node: str = "-"
     term: int = 0
 
 
 _Event = tuple[float, str, MessageEvent, NodeAndTerm, str]
-"""When (seconds since the epoch), by which logger, what, who stood how, in which thread."""
+"""(time in seconds since the epoch, logger name, event, node and term, thread name)."""
 
 
 class _Formatter(logging.Formatter):
@@ -253,7 +254,7 @@ class _Formatter(logging.Formatter):
     def event_line(
         self, created: float, name: str, event: MessageEvent, node_and_term: NodeAndTerm, thread: str
     ) -> str:
-        """Return the line of an event of level INFO."""
+        """Return the log line for an INFO message event."""
         raise NotImplementedError
 
 
@@ -271,7 +272,7 @@ class TextFormatter(_Formatter):
     def event_line(
         self, created: float, name: str, event: MessageEvent, node_and_term: NodeAndTerm, thread: str
     ) -> str:
-        """Return the line, the same as `format` makes of its record."""
+        """Return the line that `format` would produce for a record of this event."""
         facts = event.shape.template % event.values
         text = f"{_stamp(created)} INFO {_area(name)} {facts}{_node_text(event, node_and_term)}"
         return text.replace("\n", "\n    ")
@@ -282,7 +283,7 @@ def _node_text(event: MessageEvent, node_and_term: NodeAndTerm) -> str:
 
 
 class JsonFormatter(_Formatter):
-    """One object a line: time, level, area, message, thread, and the traceback if there is one."""
+    """Formats one JSON object per line: time, level, area, message, thread, and any traceback."""
 
     _encode = staticmethod(msgspec.json.Encoder().encode)
 
@@ -303,7 +304,7 @@ class JsonFormatter(_Formatter):
     def event_line(
         self, created: float, name: str, event: MessageEvent, node_and_term: NodeAndTerm, thread: str
     ) -> str:
-        """Return the line, the same as `format` makes of its record."""
+        """Return the line that `format` would produce for a record of this event."""
         facts: dict[str, object] = {
             "time": _stamp(created),
             "level": "INFO",

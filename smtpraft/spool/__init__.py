@@ -1,7 +1,7 @@
 """The replicated mail queue: commands, the SQLite state machine, message bodies, and a typed client.
 
-`SpoolMachine` is what a `cluster.Node` runs, `SpoolClient` what everybody else talks to; the words they use are in
-`smtpraft.spool.types`.
+`SpoolMachine` is the state machine that a `cluster.Node` runs. All other code uses the queue through `SpoolClient`,
+with the types in `smtpraft.spool.types`.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
-"""What an operator wants done to many messages at once, in pieces: none keeps the cluster's other work waiting.
+"""Operator commands on many messages, split into small commands so that they do not delay the cluster's other work.
 
-The commands are those for single messages and ranges of ids (`commands`). How much one of them touches is decided here,
-by who proposes it: bounded in messages and in recipients, since a message with a thousand of them costs as much as a
-thousand messages.
+Each command names a list or a range of messages (see `commands`). The proposer limits it both in messages and in
+recipients, because a message with a thousand recipients costs as much as a thousand messages.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ from smtpraft.spool.database.reader import Reader
 from smtpraft.spool.types import MessageId, id_of_number, number_of
 
 PIECE_MESSAGES: Final = 500
-"""Some 15 ms of applying, and fewer than `Changes` tells one by one: the owners need not read their queues again."""
+"""About 15 ms to apply. Below `CHANGES_MAX`, so that the owners need not reload their queues."""
 PIECE_RECIPIENTS: Final = 5000
 DEADLINE_S: Final = 10.0
 
@@ -27,17 +26,17 @@ Read = Callable[..., Awaitable[list[tuple[int, int]]]]
 
 
 class BulkProgress(NamedTuple):
-    """How far a change of all messages is."""
+    """The progress of an operator command on all messages."""
 
     changed: int
     after: MessageId | None
-    """Go on after this one; None: that was all."""
+    """The id to resume after; None if finished."""
     through: MessageId
-    """Messages with later ids came later, and are not meant."""
+    """The last id to include. Later messages arrived after the command began."""
 
 
 class BulkChanges:
-    """Holds, releases, deletes and flushes. `read` runs a query of the queue's reader."""
+    """Holds, releases, deletes and flushes messages in bulk. `read` runs a query on the reader's thread."""
 
     def __init__(self, replicate: Replicate, reader: Reader, read: Read) -> None:
         self._replicate = replicate
@@ -51,16 +50,17 @@ class BulkChanges:
         for at in range(0, len(numbers), PIECE_MESSAGES):
             found = await self._read(self._reader.recipient_counts, numbers[at : at + PIECE_MESSAGES])
             known = {number for number, _ in found}
-            # What this node does not know yet may be there all the same.
+            # This node may lag, so messages that it does not know are included too.
             unknown = [(number, 1) for number in numbers[at : at + PIECE_MESSAGES] if number not in known]
             for piece in _pieces([*found, *unknown]):
                 changed += await self._propose(commands.encode_operator(op, piece))
         return changed
 
     async def all(self, op: int, after: int, through: int, seconds: float | None = None) -> BulkProgress:
-        """Propose `op` for the messages with numbers in (after, through], which this node has applied.
+        """Propose `op` for the messages with numbers in (after, through]. This node must have applied that range.
 
-        Stop after about so many `seconds` and one piece at least, or at a failure after that: the result says where.
+        With `seconds`, stop early after about that time or at a replication failure, but not before the first command
+        has succeeded. The result says where to resume.
         """
         loop = asyncio.get_running_loop()
         end = None if seconds is None else loop.time() + seconds
@@ -88,7 +88,7 @@ class BulkChanges:
 
 
 def _pieces(found: Sequence[tuple[int, int]]) -> Iterator[list[int]]:
-    """Yield the numbers of (number, recipients) in pieces of a bounded number of recipients, or of one message."""
+    """Split (number, recipient count) pairs into lists of numbers: one message, or up to `PIECE_RECIPIENTS` in all."""
     piece: list[int] = []
     recipients = 0
     for number, count in found:

@@ -1,4 +1,4 @@
-"""Which messages a batch touched, as far as the delivery on this node must know."""
+"""Collects the changes of one applied batch that this node's delivery must know about."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from smtpraft.spool.types import Changes, MessageId, MessageInfo, Record, id_of_
 from smtpraft.types import NodeId
 
 CHANGES_MAX: Final = 1000
-"""A batch that moves, or lets an operator touch, more of our messages than that says "read them again" instead."""
+"""If a batch moves more of this node's messages, or an operator changes more, `Changes` asks for a resync instead."""
 
 
-class Touched:
-    """Message numbers by what happened to them, each in order and once."""
+class ChangeSet:
+    """The numbers of the changed messages, by kind of change. Each dict is used as an ordered set."""
 
     __slots__ = (
         "accepted",
@@ -43,16 +43,16 @@ class Touched:
         self.records: list[Record] = []
         self.resync = False
 
-    def tell(self, told: dict[int, None], numbers: Sequence[int]) -> bool:
-        """Put `numbers` into `told`; return False if they are too many to be told one by one."""
+    def add(self, kind: dict[int, None], numbers: Sequence[int]) -> bool:
+        """Add `numbers` to `kind`, or request a resync if they are too many. Return False if a resync is pending."""
         if len(numbers) > CHANGES_MAX:
             self.resync = True
         else:
-            told.update(dict.fromkeys(numbers))
+            kind.update(dict.fromkeys(numbers))
         return not self.resync
 
-    def changes(self, applied_index: int, node: NodeId, messages: Mapping[int, QueuedMessage]) -> Changes | None:
-        """Return all of it, with the messages as they are now; None if there is nothing to tell."""
+    def build(self, applied_index: int, node: NodeId, messages: Mapping[int, QueuedMessage]) -> Changes | None:
+        """Return the `Changes`, with each message in its current state; None if nothing changed."""
         if not any(getattr(self, name) for name in self.__slots__):
             return None
         operator = len(self.held) + len(self.released) + len(self.flushed) + len(self.deleted)
@@ -60,14 +60,14 @@ class Touched:
             return Changes(applied_index, resync=True, records=tuple(self.records))
 
         def infos(numbers: Iterable[int]) -> tuple[MessageInfo, ...]:
-            """Return those that are still here and still ours."""
+            """Return the messages that are still queued and still owned by this node."""
             return tuple([messages[n].info() for n in numbers if n in messages and messages[n].owner == node])
 
         return Changes(
             applied_index,
-            accepted=infos(sorted(self.accepted)),  # in the order of the log, whoever told of them when
+            accepted=infos(sorted(self.accepted)),  # in log order, which the ledger's hand-overs do not keep
             moved_here=infos(self.moved_here),
-            # What came back is ours, under a new epoch; it was brought into memory for `moved_here`.
+            # A message that moved away and back is ours under a new epoch, and was loaded for `moved_here`.
             moved_away=_ids(n for n in self.moved_away if n not in messages or messages[n].owner != node),
             deferred=infos(self.deferred),
             held=_ids(self.held),

@@ -1,9 +1,9 @@
-"""The commands of the mail queue, as they stand in the log.
+"""The encoding of the mail queue's commands in the log.
 
 Bytes, big endian: `op u8 | version u8 | header length u32 | header | body`.
 
-The header is MessagePack (an array: fields in the order below). The body is raw message bytes, so that where a body is
-in the log can be said as an offset into a command, and nothing of it is parsed when a command is applied.
+The header is MessagePack (an array: fields in the order below). The body is raw message bytes, so it can be located by
+an offset into the command, and applying a command does not parse it.
 
     op              header                                         body
     ACCEPT          envelope, upload id and its chunks; in         the message, or what follows its chunks
@@ -20,12 +20,16 @@ in the log can be said as an offset into a command, and nothing of it is parsed 
                     revision it must be at (nil: any)
     HOLD_POISON     id, the epoch of its owner, the reason         -
 
-What is proposed is bounded here, by the sender. What is applied is checked for what would break the machine and no
-more: a command that no release writes is refused, alike on every node; one of a newer release (an op that is not known
-here, or one of a higher version) stops the node, which needs upgrading. KEY_PUT and KEY_DELETE have version 2, RECORD
-has 3, HOLD_POISON 4, all others 1; ACCEPT has 3 too, for a message whose sender asked for notifications, or that an
-alias forwards. A new command gets the version of the next release, at which older releases stop. It is proposed only
-from that release's level of the cluster on (`cluster/base/level.py`): version 3 from level 2, version 4 from level 3.
+The proposer enforces the limits. Applying checks only for what would break the state machine: a malformed command is
+refused, identically on every node. A command from a newer release (an unknown op, or a higher version) stops the node
+until it is upgraded.
+
+KEY_PUT and KEY_DELETE have version 2, RECORD has 3, HOLD_POISON has 4, and all others 1. ACCEPT also exists in version
+3, for a message whose sender asked for notifications or that an alias forwards. A new command gets the version of the
+next release, and is proposed only once the cluster has reached that release's level (`cluster/base/level.py`): version
+3 from level 2, version 4 from level 3.
+
+The compiled fast path also writes and reads version 1 of ACCEPT, and reads OUTCOMES: see `_formats.pxd`.
 """
 
 from __future__ import annotations
@@ -49,7 +53,7 @@ from smtpraft.spool.types import (
 )
 
 ONE_ENTRY_BYTES_MAX: Final = CHUNK_BYTES
-"""Of envelope and content: a longer message travels in chunks."""
+"""The limit for envelope plus content in one entry. A larger message is replicated in chunks."""
 
 ACCEPT: Final = 1
 CHUNK: Final = 2
@@ -67,7 +71,7 @@ OPERATOR_OPS: Final = (HOLD, RELEASE, DELETE, FLUSH)
 OF_NAMED_MESSAGES: Final = frozenset(
     bytes((op,)) for op in (ACCEPT, CHUNK, FORGET_UPLOAD, OUTCOMES, KEY_PUT, KEY_DELETE, RECORD)
 )
-"""How commands begin that concern messages only by their numbers, or none."""
+"""The first bytes of the commands that refer to messages only by number, or to no message."""
 
 FLAG_SMTPUTF8: Final = 1
 FLAG_8BITMIME: Final = 2
@@ -78,24 +82,24 @@ FLAG_WARNED: Final = 32
 FLAGS_FROM_CLIENT: Final = FLAG_SMTPUTF8 | FLAG_8BITMIME
 
 STATES: Final = tuple(RecipientState)
-"""Recipient states in the order of their numbers, in commands and in the database. Only ever append."""
+"""Recipient states, indexed by the numbers that commands and the database use. Append only."""
 STATE_NUMBERS: Final = {state: number for number, state in enumerate(STATES)}
 
-REPLY_CHARS_MAX: Final = 1000  # RFC 5321 §4.5.3.1.5 has reply lines of 512; some have several
+REPLY_CHARS_MAX: Final = 1000  # a reply can have several lines of 512 (RFC 5321 §4.5.3.1.5)
 REASON_CHARS_MAX: Final = 200  # it is stored with each open recipient
-OUTCOMES_MAX: Final = 1000  # in one command; below the 4095 ordinals that its bounces could have
-OPERATOR_BATCH_MAX: Final = 2000  # messages that one operator command touches: some 20 ms of applying
+OUTCOMES_MAX: Final = 1000  # per command; each may need one of the 4095 ordinals for its bounce
+OPERATOR_BATCH_MAX: Final = 2000  # messages per operator command: about 20 ms to apply
 
 _PREFIX: Final = struct.Struct(">BBI")
 PREFIX_BYTES: Final = _PREFIX.size
 
-_I63 = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]  # what an SQLite integer holds
+_I63 = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]  # the range of an SQLite integer
 _I32 = Annotated[int, msgspec.Meta(ge=0, le=2**31 - 1)]
 _Delay = Annotated[int, msgspec.Meta(ge=0, le=2**40)]  # 34 years in milliseconds: sums stay in 63 bits
 
 
 class Refusal(enum.IntEnum):
-    """Why a command changed nothing: its result, the same on every node. Part of the digest: only ever append."""
+    """The result of a command that changed nothing; the same on every node. Part of the digest, so append only."""
 
     MALFORMED = 1
     NO_RECIPIENTS = 2
@@ -213,10 +217,10 @@ _decode_more: Final = msgspec.msgpack.Decoder(AcceptMoreHeader).decode
 
 
 def decode(data: bytes) -> tuple[int, Header, int] | Refusal:
-    """Return (op, header, offset of the body) of a command, or why it is refused.
+    """Return (op, header, offset of the body) for a command, or a `Refusal` if it is malformed.
 
     Raises:
-        NewerCommand: a newer release wrote it.
+        NewerCommand: a newer release wrote the command.
     """
     if len(data) < PREFIX_BYTES:
         return Refusal.MALFORMED
@@ -243,7 +247,7 @@ def _encode(op: int, header: Header, body: Sequence[bytes | memoryview] = ()) ->
 
 
 def accept_header(envelope: Envelope, *, upload: int = 0, chunk_count: int = 0, chunk_bytes: int = 0) -> AcceptHeader:
-    """Return an envelope as it goes into a command.
+    """Return the header of an ACCEPT command for `envelope`.
 
     Raises:
         ValueError: there is no recipient.
@@ -268,21 +272,21 @@ def accept_header(envelope: Envelope, *, upload: int = 0, chunk_count: int = 0, 
 
 
 def encode_acceptance(header: AcceptHeader, body: Sequence[bytes | memoryview]) -> bytes:
-    """Return the command that queues a message: the chunks of its upload, then `body`.
+    """Return an ACCEPT command. The message consists of the chunks that `header` names, followed by `body`.
 
     Raises:
-        ValueError: an address or name cannot be written in UTF-8.
+        ValueError: an address or name cannot be encoded as UTF-8.
     """
     return _encode(ACCEPT, header, body)
 
 
 def fits_one_entry(envelope: Envelope, content: Sequence[bytes]) -> bool:
-    """True if a message can be one command; a longer one is brought in chunks."""
+    """True if a message fits into one command. A larger one is replicated in chunks."""
     return envelope_bytes(envelope) + sum(map(len, content)) <= ONE_ENTRY_BYTES_MAX
 
 
 def envelope_bytes(envelope: Envelope) -> int:
-    """Return about how long an envelope is in a command; a thousand recipients may take a quarter of a megabyte."""
+    """Estimate the encoded size of an envelope. A thousand recipients can take 250 kB."""
     size_bytes = sum(map(len, envelope.recipients)) * (4 if envelope.smtputf8 else 1)
     if envelope.dsn is not None:
         size_bytes += sum(len(notify) + len(original) for notify, original in envelope.dsn.recipients)
@@ -299,7 +303,7 @@ def encode_accept(
     chunk_count: int = 0,
     chunk_bytes: int = 0,
 ) -> bytes:
-    """Both in one. Raises ValueError as they do."""
+    """Return an ACCEPT command for `envelope`. Raises ValueError like `accept_header` and `encode_acceptance`."""
     header = accept_header(envelope, upload=upload, chunk_count=chunk_count, chunk_bytes=chunk_bytes)
     return encode_acceptance(header, body)
 
@@ -313,10 +317,10 @@ def encode_forget_upload(upload: int) -> bytes:
 
 
 def outcome_header(outcome: Outcome) -> OutcomeHeader:
-    """Return an outcome as it goes into a command.
+    """Return the form of `outcome` that an OUTCOMES command contains.
 
     Raises:
-        ValueError: its id is none, its bounce is too long, a result is out of bounds or leads to no state.
+        ValueError: the message id is invalid, the bounce is too long, or a result is missing or invalid.
     """
     if len(outcome.bounce) > CHUNK_BYTES:
         raise ValueError(f"a bounce of {len(outcome.bounce)} bytes: at most {CHUNK_BYTES}")
@@ -347,7 +351,7 @@ def outcome_header(outcome: Outcome) -> OutcomeHeader:
 
 
 def outcome_headers(outcomes: Sequence[Outcome]) -> list[OutcomeHeader]:
-    """As `outcome_header` of each. Results that outcomes in a row share are checked once."""
+    """Return `outcome_header` of each outcome. Results that consecutive outcomes share are checked only once."""
     headers: list[OutcomeHeader] = []
     shared = None
     for outcome in outcomes:
@@ -361,12 +365,12 @@ def outcome_headers(outcomes: Sequence[Outcome]) -> list[OutcomeHeader]:
 
 
 def outcome_bytes(header: OutcomeHeader) -> int:
-    """Return how long an outcome is in a command, its bounce included."""
+    """Return the encoded size of an outcome in bytes, including its bounce."""
     return len(_encode_header(header)) + header.bounce_bytes
 
 
 def encode_outcomes(headers: Sequence[OutcomeHeader], bounces: Sequence[bytes]) -> bytes:
-    """Return the command that records outcomes; `bounces` are the ones that are not empty, in the outcomes' order."""
+    """Return an OUTCOMES command. `bounces` has the non-empty bounces, in the order of the outcomes."""
     return _encode(OUTCOMES, OutcomesHeader(list(headers)), bounces)
 
 
@@ -382,7 +386,7 @@ def encode_hold_poison(number: int, epoch: int, reason: str) -> bytes:
 
 
 def encode_key(op: int, key: str, expected: int | None, value: bytes) -> bytes:
-    """Return the command that puts or deletes a key, at the `expected` revision only unless that is None."""
+    """Return a KEY_PUT or KEY_DELETE command. Unless `expected` is None, it applies only at that revision."""
     assert op in (KEY_PUT, KEY_DELETE), f"op {op}"
     return _encode(op, KeyHeader(key, expected), (value,))
 
@@ -393,7 +397,7 @@ def encode_record(space: int, key: str, value: bytes | None, expected: int | Non
 
 
 def message_flags(flags: int) -> int:
-    """Return what of a command's flags the proposer may set; the others are the machine's to say."""
+    """Return `flags` without the bits that only the state machine may set."""
     return flags & FLAGS_FROM_CLIENT
 
 

@@ -1,4 +1,4 @@
-"""What the queue holds and has seen, kept as numbers, so that nothing is ever counted by a scan."""
+"""Queue statistics, updated incrementally so that reading them never needs a table scan."""
 
 from __future__ import annotations
 
@@ -10,7 +10,10 @@ from smtpraft.spool.message import HELD_AS_POISON, QueuedMessage
 
 
 class Counters(msgspec.Struct, omit_defaults=True):
-    """Stored with each batch. The first five, `owners`, `key…` and `poison` go up and down; the others only grow."""
+    """The queue's statistics, stored with each batch.
+
+    The first five fields, `owners`, `keys`, `key_bytes` and `poison` are gauges. The others only grow.
+    """
 
     queued: int = 0
     deferred: int = 0
@@ -30,10 +33,10 @@ class Counters(msgspec.Struct, omit_defaults=True):
     keys: int = 0
     key_bytes: int = 0
     poison: int = 0
-    """The part of `held` that is held as poison."""
+    """How many of the held messages are held as poison."""
 
     def add(self, message: QueuedMessage, sign: int = 1) -> None:
-        """Count a queued message; with `sign` -1, count it no more (as it was before a change, or at its end)."""
+        """Add a message to the gauges. With `sign=-1`, subtract it: do that before changing or removing it."""
         if message.held:
             self.held += sign
             self.poison += sign * (message.held == HELD_AS_POISON)
@@ -46,7 +49,7 @@ class Counters(msgspec.Struct, omit_defaults=True):
         self.own(message.owner, sign)
 
     def own(self, node: str, count: int) -> None:
-        """`node` owns `count` messages more."""
+        """Add `count`, which may be negative, to the number of messages that `node` owns."""
         owned = self.owners.get(node, 0) + count
         if owned:
             self.owners[node] = owned
@@ -61,5 +64,5 @@ def decode_counters(data: bytes | str) -> Counters:
     return _decode(data)
 
 
-_encode: Final = msgspec.json.Encoder(order="deterministic").encode  # the owners, however they came and went
+_encode: Final = msgspec.json.Encoder(order="deterministic").encode  # sorts `owners`, so all nodes store the same bytes
 _decode: Final = msgspec.json.Decoder(Counters).decode

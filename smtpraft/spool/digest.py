@@ -1,8 +1,9 @@
-"""The rolling digest: what tells two nodes that applied the same log but got different states.
+"""The rolling digest, which detects nodes that applied the same log but reached different states.
 
     digest_i = SHA-256(digest_{i-1} | index u64 | term u64 | crc u32 | kind u8 | effect), from 32 zero bytes
 
-`crc` stands for the entry's bytes; `effect` for what applying it did: refusals, which outcomes counted, how many moved.
+`crc` represents the entry's bytes. `effect` summarises what applying it did: a refusal, which outcomes were recorded,
+or how many messages moved. A *point* is the digest at an index that is a multiple of 64; nodes compare points.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from typing import Final
 
 from smtpraft.cluster.base.machine import Item
 
-POINT_INTERVAL: Final = 64  # every node passes these indexes, whatever its batches
+POINT_INTERVAL: Final = 64  # the same indexes on every node, regardless of batch boundaries
 POINTS_MAX: Final = 1024
 
 KIND_SKIPPED: Final = 0
@@ -38,7 +39,7 @@ class RollingDigest:
     def extended(
         self, items: Sequence[Item], kinds: Sequence[int], effects: Sequence[bytes]
     ) -> tuple[bytes, list[tuple[int, bytes]]]:
-        """Return the digest after `items` and the points on the way. Changes nothing: the batch may yet be undone."""
+        """Return the digest after `items`, and the points passed. Changes nothing, as the batch may be rolled back."""
         digest = self.current[0]
         sha256, pack = hashlib.sha256, _PART.pack
         points = []
@@ -50,7 +51,7 @@ class RollingDigest:
         return digest, points
 
     def advance(self, index: int, digest: bytes, points: Sequence[tuple[int, bytes]]) -> None:
-        """Take over what `extended` returned, once the batch is committed."""
+        """Store the result of `extended`, after the batch's transaction has committed."""
         self.current = digest, index
         for point in points:
             self._points[point[0]] = point[1]
@@ -59,9 +60,9 @@ class RollingDigest:
             del self._points[next(iter(self._points))]
 
     def newest_point(self) -> tuple[int, bytes]:
-        """Return (index, digest) of the newest point, (0, …) before there is one."""
+        """Return (index, digest) of the newest point; the index is 0 if there is none yet."""
         return self._newest
 
     def at(self, index: int) -> bytes | None:
-        """Return the digest at `index`, if it is one of the points still known."""
+        """Return the digest at `index` if that is one of the retained points, else None."""
         return self._points.get(index)

@@ -1,4 +1,4 @@
-"""What can be wrong with the spool as a whole. All but `SpoolFull` stop the node: it loses nothing by stopping."""
+"""Errors of the queue database as a whole. All except `SpoolFull` stop the node, which loses no mail by stopping."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ ASIDE_SUFFIX: Final = ".damaged"
 
 
 class SpoolUnusable(Fatal):
-    """The file at `path` is not a spool that this version can work with, for the given `reason`."""
+    """This release cannot use the queue database at `path`; `reason` says why."""
 
     def __init__(self, path: str, reason: str) -> None:
         super().__init__(f"{path}: {reason}")
@@ -23,10 +23,10 @@ class SpoolUnusable(Fatal):
 
 
 class SpoolDamaged(SpoolUnusable, StateDamaged):
-    """The file, or what SQLite keeps beside it, is not what was written: the disk has changed or lost something."""
+    """The queue database or one of SQLite's side files is corrupt."""
 
     def note(self) -> None:
-        """See `StateDamaged`."""
+        """Write a marker file, so that the damage is remembered after a restart; see `StateDamaged`."""
         with contextlib.suppress(OSError), open(self.path + MARK_SUFFIX, "x", encoding="utf-8") as file:
             file.write(self.reason[:1000])
             file.flush()
@@ -35,7 +35,7 @@ class SpoolDamaged(SpoolUnusable, StateDamaged):
             sync_directory(os.path.dirname(os.path.abspath(self.path)))
 
     def put_aside(self) -> None:
-        """See `StateDamaged`. One such set of files is kept, the newest. A crash in between is made good by a repeat.
+        """Move the damaged files aside, replacing any earlier set; see `StateDamaged`. Safe to repeat after a crash.
 
         Raises:
             OSError: the disk failed.
@@ -54,15 +54,15 @@ class SpoolDamaged(SpoolUnusable, StateDamaged):
 
 
 class SpoolNewer(SpoolUnusable, NewerFormat):
-    """A newer smtpraft wrote the file, or proposed a command: going on would make this node differ from the others."""
+    """A newer release wrote the database or proposed a command. Continuing would make this node diverge."""
 
 
 class SpoolFull(NoRoom):
-    """There is no room to apply a batch. Nothing of it was applied: give the same items again when there is room."""
+    """The disk is too full to apply a batch. Nothing was applied: pass the same items again when there is space."""
 
 
 def forget_damaged(path: str) -> None:
-    """Remove what `SpoolDamaged.put_aside` has kept of the database at `path`."""
+    """Delete the files that `SpoolDamaged.put_aside` kept for the database at `path`."""
     for suffix in ("", "-wal"):
         with contextlib.suppress(OSError):
             os.unlink(path + ASIDE_SUFFIX + suffix)

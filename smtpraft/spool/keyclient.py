@@ -1,6 +1,6 @@
-"""The key-value map, for code on the event loop. Works on any node; reads are linearizable unless said otherwise.
+"""The key-value map's API for code on the event loop. It works on any node, and reads are linearizable by default.
 
-A write is on the disks of a majority when it returns. Cancelling the caller, or a time-out, does not undo it.
+A write returns once a majority has it on disk. Cancellation or a timeout does not undo it.
 """
 
 from __future__ import annotations
@@ -30,32 +30,31 @@ _T = TypeVar("_T")
 
 
 class KeyReplicator(Protocol):
-    """What the map needs of `cluster.Node`."""
+    """The part of `cluster.Node` that `KeyValues` uses."""
 
     async def replicate(self, command: bytes, *, deadline_s: float = 10.0) -> object:
-        """Return the machine's result. Raises NotReplicated, OutcomeUnknown or Stopped."""
+        """Replicate `command` and return its result. Raises NotReplicated, OutcomeUnknown or Stopped."""
 
     async def read_index(self, *, deadline_s: float = 10.0) -> int:
         """Return once this node has applied everything that was committed when it was called."""
 
 
 class KeyValues:
-    """The map. One per node."""
+    """Reads and writes the replicated key-value map. There is one per node."""
 
     def __init__(self, node: KeyReplicator, machine: SpoolMachine) -> None:
         self._node = node
         self._machine = machine
 
     async def get(self, key: str, *, linearizable: bool = True, deadline_s: float = KEY_DEADLINE_S) -> KeyValue | None:
-        """Return the key's value, or None if it is not there.
+        """Return the key's value and revision, or None if the key does not exist.
 
-        Linearizable: as of a moment after the call (a round to a majority); otherwise what this node knows, which may
-        be old.
+        A linearizable read costs a round trip to a majority. Any other read may be stale.
 
         Raises:
             NotReplicated: no majority confirmed the read in time.
-            Stopped: the node stops.
-            ValueError: `key` is none.
+            Stopped: the node is stopping.
+            ValueError: `key` is invalid.
         """
         check_key(key)
         if linearizable:
@@ -73,7 +72,7 @@ class KeyValues:
     ) -> list[KeyInfo]:
         """Return up to `limit` keys that begin with `prefix`, after the key `after`, in the order of their UTF-8 bytes.
 
-        Raises as `get`; a page is of one moment, several pages are not.
+        Raises the same errors as `get`. Each page is a consistent snapshot, but the map can change between pages.
         """
         if linearizable:
             await self._node.read_index(deadline_s=deadline_s)
@@ -82,24 +81,21 @@ class KeyValues:
     async def put(
         self, key: str, value: bytes, *, expected: int | None = None, deadline_s: float = KEY_DEADLINE_S
     ) -> int:
-        """Write a value, with `expected` only if the key is at that revision; return the new revision.
+        """Write a value and return its revision. With `expected`, write only if the key is at that revision.
 
         Raises:
-            KeyConflict: it is at another one; nothing was changed.
-            MapFull: there is no room for it; nothing was changed.
-            NotReplicated: nothing was changed, and will not be.
-            OutcomeUnknown: it may be written or not.
-            Stopped: nothing was handed to the cluster.
-            ValueError: key, value or revision is none.
+            KeyConflict: the key is at another revision; nothing was changed.
+            MapFull: the map is full; nothing was changed.
+            NotReplicated: the write did not happen and never will.
+            OutcomeUnknown: the write may or may not have happened.
+            Stopped: the node is stopping, and nothing was proposed.
+            ValueError: the key, value or revision is invalid.
         """
         check_value(value)
         return await self._change(commands.KEY_PUT, key, value, expected, deadline_s)
 
     async def delete(self, key: str, *, expected: int | None = None, deadline_s: float = KEY_DEADLINE_S) -> int:
-        """Delete a key, with `expected` only at that revision; return the revision deleted, `ABSENT` if none was there.
-
-        Raises as `put`.
-        """
+        """Delete a key, and return the deleted revision or `ABSENT`. `expected` and the errors are as for `put`."""
         return await self._change(commands.KEY_DELETE, key, b"", expected, deadline_s)
 
     async def _change(self, op: int, key: str, value: bytes, expected: int | None, deadline_s: float) -> int:

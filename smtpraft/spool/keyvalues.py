@@ -1,10 +1,10 @@
-"""The replicated key-value map: what a key and a value may be, and what the operations on them answer.
+"""The types, limits and errors of the replicated key-value map.
 
-A value carries its *revision*: the index of the log entry that wrote it. It grows with every write of any key, so a
-key that is back at an old value is not back at an old revision. A write or deletion may name the revision that it
-expects (`ABSENT`: that there is none); it is then done at that revision only, on every node alike (compare-and-set).
+Each value has a *revision*: the index of the log entry that wrote it. Revisions only grow, so a key that returns to an
+old value does not return to an old revision. A write or deletion may name the revision that it expects, or `ABSENT`
+for a key that must not exist. It then takes effect only at that revision (compare-and-set).
 
-The limits are part of the format: every node must refuse the same commands, so they are no settings.
+The limits are part of the format and not configurable, because every node must refuse the same commands.
 """
 
 from __future__ import annotations
@@ -17,15 +17,15 @@ from smtpraft.errors import SmtpRaftError
 KEY_BYTES_MAX: Final = 512  # in UTF-8
 VALUE_BYTES_MAX: Final = 64 * 1024  # an entry holds 1 MiB; a map of large values would make snapshots long
 KEYS_MAX: Final = 100_000
-MAP_BYTES_MAX: Final = 64 * 1024 * 1024  # of keys and values: configuration, users and limits, not a data store
+MAP_BYTES_MAX: Final = 64 * 1024 * 1024  # keys plus values; the map is meant for configuration, not bulk data
 
 ABSENT: Final = 0
-"""The revision of a key that is not there."""
+"""The revision of a key that does not exist."""
 
 
 @dataclass(frozen=True, slots=True)
 class KeyValue:
-    """A key as it was at one moment."""
+    """A key with its value and revision."""
 
     key: str
     value: bytes
@@ -43,10 +43,10 @@ class KeyInfo:
 
 @dataclass(frozen=True, slots=True)
 class KeyResult:
-    """What a command did to a key.
+    """The result of a command that writes or deletes a key.
 
-    If `done`: `revision` is that of the new value, or of the one that was deleted (`ABSENT`: none was there). If not:
-    the one that the key is at in place of the expected one.
+    If `done`, `revision` is that of the new or the deleted value (`ABSENT` if there was nothing to delete). Otherwise
+    the comparison failed, and `revision` is the key's actual revision.
     """
 
     done: bool
@@ -54,7 +54,7 @@ class KeyResult:
 
 
 class KeyConflict(SmtpRaftError):
-    """Nothing was changed: `key` is at `revision` (`ABSENT`: not there), not at the one that was expected."""
+    """A compare-and-set failed and changed nothing: `key` is at `revision` (`ABSENT` if missing), not `expected`."""
 
     def __init__(self, key: str, expected: int, revision: int) -> None:
         now = f"is at revision {revision}" if revision else "is not there"
@@ -66,7 +66,7 @@ class KeyConflict(SmtpRaftError):
 
 
 class MapFull(SmtpRaftError):
-    """Nothing was changed: the map holds as much as it may; delete something first."""
+    """The key-value map has reached its limit of keys or bytes. Nothing was changed."""
 
     def __init__(self) -> None:
         super().__init__(
@@ -75,7 +75,7 @@ class MapFull(SmtpRaftError):
 
 
 def key_problem(key: str) -> str | None:
-    """Return what is wrong with `key`, None if nothing is. No table of characters is asked: nodes must agree."""
+    """Return why `key` is invalid, or None. Uses no Unicode tables, which can differ between nodes."""
     try:
         size_bytes = len(key.encode())
     except UnicodeEncodeError:
@@ -91,7 +91,7 @@ def check_key(key: str) -> None:
     """Check a key before it is proposed.
 
     Raises:
-        ValueError: it is none; the text says why.
+        ValueError: the key is invalid.
     """
     problem = key_problem(key)
     if problem:
@@ -102,7 +102,7 @@ def check_value(value: bytes) -> None:
     """Check a value before it is proposed.
 
     Raises:
-        ValueError: it is too long.
+        ValueError: the value is too long.
     """
     if len(value) > VALUE_BYTES_MAX:
         raise ValueError(f"a value of {len(value)} bytes: at most {VALUE_BYTES_MAX}")
@@ -112,7 +112,7 @@ def check_revision(expected: int | None) -> None:
     """Check an expected revision before it is proposed.
 
     Raises:
-        ValueError: it cannot be one.
+        ValueError: the revision is out of range.
     """
     if expected is not None and not 0 <= expected < 2**63:
         raise ValueError(f"{expected} is no revision: 0 (absent) or the index of a log entry")

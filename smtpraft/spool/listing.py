@@ -1,9 +1,8 @@
 # ruff: noqa: S608 -- statements are put together from names in this file, never from values
-"""Queued messages as JSON objects, for people and programs that look at the queue.
+"""Lists queued messages as JSON objects, for the admin API and the command line.
 
-SQLite writes the recipients' part, on the reader's thread and without the interpreter: a page of messages with a
-thousand recipients each takes nothing from the event loop. Times are seconds since 1970 by the cluster's clock; null:
-now, or never yet.
+SQLite builds the recipients' JSON on the reader's thread without the GIL, so messages with a thousand recipients do not
+stall the event loop. Times are cluster time in seconds since the epoch; null means "due now" or "never tried".
 """
 
 from __future__ import annotations
@@ -29,14 +28,14 @@ _RECIPIENT: Final = (
     " 'last_attempt', nullif(last_attempt_ms, 0) / 1000.0,"
     " 'last_status', nullif(last_status, ''), 'last_reply', nullif(last_reply, ''))"
 )
-_OF_IT: Final = "FROM recipients WHERE message = id"
+_ITS_RECIPIENTS: Final = "FROM recipients WHERE message = id"
 _MESSAGES: Final = (
     "SELECT id, held, due_ms, owner, epoch, sender, size_bytes, accepted_ms, accepted_by, client_host, helo, flags,"
-    f" (SELECT max(attempts) {_OF_IT}),"
-    f" (SELECT last_reply {_OF_IT} AND last_attempt_ms > 0 ORDER BY last_attempt_ms DESC, ordinal LIMIT 1),"
-    f" (SELECT count(*) {_OF_IT}),"
-    # In the order of `ordinal`, which is that of the table's key: to ask for it would cost more than all the rest.
-    f" (SELECT json_group_array({_RECIPIENT}) {_OF_IT} AND ordinal < ?)"
+    f" (SELECT max(attempts) {_ITS_RECIPIENTS}),"
+    f" (SELECT last_reply {_ITS_RECIPIENTS} AND last_attempt_ms > 0 ORDER BY last_attempt_ms DESC, ordinal LIMIT 1),"
+    f" (SELECT count(*) {_ITS_RECIPIENTS}),"
+    # The primary key already yields the order of `ordinal`. An ORDER BY would cost more than the rest of the query.
+    f" (SELECT json_group_array({_RECIPIENT}) {_ITS_RECIPIENTS} AND ordinal < ?)"
     " FROM messages WHERE id > ? AND id <= ? ORDER BY id LIMIT ?"
 )
 
@@ -44,19 +43,19 @@ _NOT_ASCII: Final = re.compile("[^\0-\x7f]+")
 
 
 class Listing(NamedTuple):
-    """Messages in the order of their ids, each as the bytes of a JSON object, in ASCII."""
+    """One page of queued messages in id order, each an ASCII-encoded JSON object."""
 
     messages: list[bytes]
     following: MessageId | None
-    """More may come after this id; None: that is all."""
+    """The id to resume after; None if this is the last page."""
 
 
 def read_listing(
     connection: apsw.Connection, after: int, to: int, limit: int, recipients_max: int, bytes_max: int
 ) -> tuple[list[bytes], int | None]:
-    """Return up to `limit` messages with numbers in (after, to], and the last one's if more may follow.
+    """Return up to `limit` messages with numbers in (after, to], and the number to resume after if more may follow.
 
-    Of each, no more than the first `recipients_max` recipients. `bytes_max` ends a page early, after its first message.
+    Each lists at most `recipients_max` recipients. The page ends early once it has `bytes_max` bytes.
     """
     found: list[bytes] = []
     size_bytes = last = 0

@@ -1,9 +1,9 @@
-"""The replicated mail queue as a state machine of the cluster.
+"""The mail queue as the cluster's replicated state machine.
 
-`apply` is one SQLite transaction: what the items do, how far we are, the machine's time, the rolling digest and the
-cluster's notes change together or not at all. So the state after a restart is always that of a prefix of the log.
+Each `apply` is one SQLite transaction. It updates the queue, the applied index, cluster time, the rolling digest and
+the cluster's notes atomically, so the state after a restart always corresponds to a prefix of the log.
 
-Everything but `counts`, `now_ms`, `digest_now` and `digest_at` is for the cluster's apply thread.
+`counts`, `now_ms`, `digest_now` and `digest_at` are thread-safe. The other methods belong to the apply thread.
 """
 
 from __future__ import annotations
@@ -42,10 +42,10 @@ log = logging.getLogger(__name__)
 
 
 class SpoolMachine:
-    """The mail queue in the SQLite file at `path`, as node `node_id` sees it.
+    """The mail queue of node `node_id`, stored in the SQLite file at `path`.
 
-    Set `read_entry` before the node starts: it returns the command of a log entry, and may block. `monotonic` is for
-    tests and the simulator; it decides nothing, and only tells `now_ms` how long ago the last stamp was applied.
+    Set `read_entry` before the node starts: it returns the command in a log entry, and may block. Tests and the
+    simulator replace `monotonic`. It never affects the state: `now_ms` uses it to extrapolate from the last stamp.
     """
 
     level_known: Final = LEVEL
@@ -58,15 +58,15 @@ class SpoolMachine:
         monotonic: Callable[[], float] = time.monotonic,
         background: bool = True,
     ) -> None:
-        """`background=False`: what threads of its own would do is done when it comes up, by whoever calls."""
+        """With `background=False`, the work of the background threads is done inline by the calling thread."""
         self.node_id = node_id
         self.read_entry: Callable[[int], bytes] | None = None
         self.on_changes: Callable[[Changes], object] | None = None
         """Called on the apply thread after a batch is committed, if it changed something for this node."""
         self.on_damage: Callable[[SpoolDamaged], object] | None = None
-        """Called, on the thread that read it, when something was read that is not what was written."""
-        self.reader = Reader(path, self._tell_damage)
-        """Reads what is committed, on a thread of its own."""
+        """Called on the reading thread when a read finds corrupt data."""
+        self.reader = Reader(path, self._report_damage)
+        """Runs queries against the committed state, on its own thread."""
         self._path = path
         self._monotonic = monotonic
         self._store = Store(path)
@@ -76,26 +76,26 @@ class SpoolMachine:
         self._digest = RollingDigest(0, bytes(32), 0, bytes(32))
         self._applied_index = 0
         self._synced_index = 0
-        self._synced_copies = 0  # copies of bodies in entries up to here are synced
-        self._copied = True  # the last compaction found room for all it had to copy
-        self._clock = (0, monotonic())  # stamp last applied, and when that was
+        self._synced_copies = 0  # the body copies of entries up to this index are synced
+        self._copied = True  # False if the disk filled up during the last copy of bodies
+        self._clock = (0, monotonic())  # the last applied stamp, and the monotonic time at which it was applied
         self._counters_json = b"{}"
-        self._installed = False  # a snapshot is in place that nobody was told of
+        self._installed = False  # a snapshot was installed, and `on_changes` has not been called yet
         self._ledger = Ledger(node_id, yields_gil=background) if COMPILED else None
         self.read_run = None if self._ledger is None else self._ledger.read
-        """Takes commands from the log together: see `StateMachine`, for `is_urgent` too."""
+        """Decodes consecutive commands as one `Run`. `StateMachine` documents this and `is_urgent`."""
         self.is_urgent = None if self._ledger is None else self._ledger.is_urgent
 
     def open(self) -> Applied:
-        """Open or create the database; return how far it is applied.
+        """Open or create the database, and return its applied position.
 
         Raises:
-            SpoolDamaged: it is damaged. After `put_aside` this may be called again.
-            SpoolUnusable: it is not a spool.
-            SpoolNewer: a newer version wrote it.
+            SpoolDamaged: the database is corrupt. Call `put_aside` on the error, then open again.
+            SpoolUnusable: the file is not a queue database.
+            SpoolNewer: a newer release wrote the database.
         """
         try:
-            with self._damage_named():
+            with self._translate_damage():
                 meta = self._store.open()
                 needed = self._store.needed_from(meta.copied_index)
                 self._restore()
@@ -106,26 +106,26 @@ class SpoolMachine:
             self.reader.suspend()
             self._store.close()
             raise
-        tell = self.on_changes
-        if self._installed and tell is not None:
-            tell(Changes(meta.applied_index, resync=True))
+        on_changes = self.on_changes
+        if self._installed and on_changes is not None:
+            on_changes(Changes(meta.applied_index, resync=True))
         self._installed = False
         log.info("spool open path=%s applied_index=%d counters=%s", self._path, self._applied_index, meta.counters)
         return Applied(meta.applied_index, meta.notes, meta.applied_index if needed is None else needed - 1)
 
     @contextmanager
-    def _damage_named(self) -> Iterator[None]:
+    def _translate_damage(self) -> Iterator[None]:
         try:
             yield
         except DAMAGE as error:
             raise SpoolDamaged(self._path, f"damaged: {error}") from error
 
-    def _tell_damage(self, error: SpoolDamaged) -> None:
+    def _report_damage(self, error: SpoolDamaged) -> None:
         if self.on_damage is not None:
             self.on_damage(error)
 
     def _restore(self) -> None:
-        """Take everything in memory from the database: at start, and after a transaction was undone."""
+        """Reload all in-memory state from the database, at start and after a rollback."""
         meta = self._store.meta()
         self._counters_json = meta.counters.encode()
         self._applied_index = meta.applied_index
@@ -135,15 +135,16 @@ class SpoolMachine:
         self._queue = Queue(self._store, self.node_id, counters, meta.copied_index)
 
     def apply(self, items: Sequence[Item | Run], notes: bytes) -> Sequence[object]:
-        """Apply `items`, which follow the last applied one, in one transaction; return one result an item.
+        """Apply the next `items` of the log in one transaction, and return one result per item.
 
-        A command's result: ACCEPT the message id, CHUNK its bytes, FORGET_UPLOAD a count, OUTCOMES a tuple of which
-        counted, HOLD and its like (count, id to go on after), KEY_PUT, KEY_DELETE and RECORD a `KeyResult`; or a
-        `Refusal`. That of a run is a list: (session, number, result) of what this node proposed.
+        A command's result is a `Refusal`, or: for ACCEPT the message id; for CHUNK its size; for FORGET_UPLOAD a count;
+        for OUTCOMES one boolean per outcome, True if it was recorded; for HOLD, RELEASE, DELETE and FLUSH (count,
+        number to resume after); for KEY_PUT, KEY_DELETE and RECORD a `KeyResult`. A run's result is a list of
+        (session, seq, result) for the commands that this node proposed.
 
         Raises:
-            SpoolFull: no room; nothing was applied, the same items may be given again.
-            SpoolNewer: a newer node proposed a command that this version does not know.
+            SpoolFull: the disk is full. Nothing was applied, and the same items may be passed again.
+            SpoolNewer: a newer node proposed a command that this release does not know.
         """
         store = self._store
         if self._checkpointer.consider(store.wal_pages):
@@ -182,13 +183,13 @@ class SpoolMachine:
         self._counters_json = counters_json
         self._clock = (stamp_ms, self._monotonic())
         changes = self._queue.take_changes(applied_index)
-        tell = self.on_changes
-        if changes is not None and tell is not None:
-            tell(changes)
+        on_changes = self.on_changes
+        if changes is not None and on_changes is not None:
+            on_changes(changes)
         return results
 
     def _apply_each(self, items: Sequence[Item]) -> tuple[list[object], bytes, Sequence[tuple[int, bytes]], int]:
-        """Apply items in memory; return their results, the digest and its points, and the time after the last."""
+        """Apply items in memory. Return their results, the new digest, the new digest points, and cluster time."""
         results: list[object] = []
         kinds: list[int] = []
         effects: list[bytes] = []
@@ -206,12 +207,12 @@ class SpoolMachine:
     def _apply_runs(
         self, items: Sequence[Item | Run], ledger: Ledger
     ) -> tuple[list[object], bytes, Sequence[tuple[int, bytes]], int]:
-        """As `_apply_each`; what is usual in runs is the ledger's, as long as it lasts."""
+        """Like `_apply_each`, but the compiled ledger applies the ordinary mail in runs, and `Queue` the rest."""
         queue = self._queue
         counters = queue.counters
         first, last = self._applied_index + 1, items[-1].index if items else self._applied_index
-        ledger.begin(self._digest.current[0], self._clock[0], first, last, counters.ended, *queue.leavers())
-        queue.elsewhere = ledger.hand_over
+        ledger.begin(self._digest.current[0], self._clock[0], first, last, counters.ended, *queue.ended_messages())
+        queue.from_ledger = ledger.hand_over
         results: list[object] = []
 
         def apply_one(item: Item) -> object:
@@ -238,14 +239,14 @@ class SpoolMachine:
                 place += 1
             results.append(mine)
         queue.take_over(ledger.hand_over())
-        queue.elsewhere = None
+        queue.from_ledger = None
         counters.ended = ledger.ended
         counters.accepted += ledger.accepted
         counters.delivered += ledger.delivered
         return results, ledger.digest, ledger.points, ledger.now_ms
 
     def _apply_one(self, item: Item, now_ms: int) -> tuple[object, int, bytes]:
-        """Return the result of an item, its kind and its effect."""
+        """Apply one item. Return its result, and its kind and effect for the digest."""
         queue = self._queue
         queue.now_ms = now_ms
         match item:
@@ -268,13 +269,13 @@ class SpoolMachine:
         self._restore()
 
     def checkpoint(self) -> int:
-        """Make what was applied survive power loss; return the index up to which the log may be cut.
+        """Sync the applied state to disk, and return the index up to which the log may be compacted.
 
-        On a full disk that is less than what was applied, and nothing else is wrong.
+        A full disk is not an error here: the returned index is then below the applied index.
         """
         if (self._synced_index, self._synced_copies) != (self._applied_index, self._queue.copied_index):
             try:
-                with self._damage_named():
+                with self._translate_damage():
                     self._sync()
             except apsw.FullError as error:
                 log.warning("spool not synced: no room path=%s error=%s", self._path, error)
@@ -285,15 +286,15 @@ class SpoolMachine:
         self._synced_index, self._synced_copies = self._applied_index, self._queue.copied_index
 
     def before_compaction(self, to_index: int) -> None:
-        """Copy the living bodies whose entries are not above `to_index` into the database, and sync the copies.
+        """Copy the bodies of queued messages from the log entries up to `to_index` into the database, and sync.
 
-        Transactions of about 4 MiB: a crash between two of them repeats little. Entries copied before are not read
-        again. If there is no room for all, `checkpoint` will say how far it went.
+        Each transaction copies about 4 MiB, so little is repeated after a crash. Entries that were copied before are
+        not read again. If the disk fills up, `checkpoint` returns how far the copy got.
         """
         assert to_index <= self._applied_index, f"compaction to {to_index}, applied {self._applied_index}"
         try:
             if to_index > self._queue.copied_index:
-                with self._damage_named():
+                with self._translate_damage():
                     self._copy_up_to(to_index)
             self._copied = True
         except apsw.FullError as error:
@@ -325,30 +326,30 @@ class SpoolMachine:
         return self.read_entry
 
     def give_back_room(self) -> None:
-        """The disk is full: keep neither free pages nor a damaged database for people to look at."""
+        """Free disk space: release the database's free pages, and delete any damaged database kept for inspection."""
         shrink(self._store)
         forget_damaged(self._path)
 
     def write_snapshot(self, path: str) -> Applied:
-        """Write the state after the last applied index, with every living body, to the new file `path`.
+        """Write the applied state, including the bodies of all queued messages, to the new file `path`.
 
-        Beside the applying, on a thread of its own. The log must forget nothing meanwhile.
+        Runs on its own thread, concurrently with `apply`. The log must not be compacted meanwhile.
 
         Raises:
-            SpoolFull: no room for it.
-            SpoolDamaged: the database, or the copy of it, is not what was written.
-            OSError: the disk, or SQLite, cannot do it now.
+            SpoolFull: the disk is full.
+            SpoolDamaged: the database or its copy is corrupt.
+            OSError: another disk or SQLite error; a later attempt may succeed.
         """
         try:
             meta = write_copy(self._path, path, self._reader_of_entries(), gently=self._background)
         except DAMAGE as error:
             raise self.reader.damaged(error) from error
-        except apsw.Error as error:  # the state itself is the apply thread's to judge
+        except apsw.Error as error:  # only the apply thread may declare the state unusable
             raise OSError(f"{path}: {error}") from error
         return Applied(meta.applied_index, meta.notes)
 
     def install_snapshot(self, path: str) -> None:
-        """Put the state in the file `path` in the place of this one; `open` follows. See `StateMachine`."""
+        """Replace the database with the snapshot file at `path`. The caller then calls `open`; see `StateMachine`."""
         self._checkpointer.close()
         self.reader.suspend()
         self._store.close()
@@ -356,7 +357,7 @@ class SpoolMachine:
         self._installed = True
 
     def digest(self) -> tuple[int, int]:
-        """Return (index, first 8 bytes of the digest) of the newest multiple of 64 applied, or (0, 0)."""
+        """Return (index, first 8 bytes of the digest) at the last applied index that is a multiple of 64, or (0, 0)."""
         index, digest = self._digest.newest_point()
         return (index, int.from_bytes(digest[:8], "big")) if index else (0, 0)
 
@@ -385,7 +386,7 @@ class SpoolMachine:
         return {NodeId(node): count for node, count in counters.owners.items()}
 
     def now_ms(self) -> int:
-        """Return the machine's time now: the last stamp applied and what has passed on this node since."""
+        """Return the current cluster time: the last applied stamp plus the time elapsed on this node since."""
         stamp_ms, at = self._clock
         return stamp_ms + int((self._monotonic() - at) * 1000)
 

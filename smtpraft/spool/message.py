@@ -1,4 +1,4 @@
-"""A queued message as the machine works with it, and what the results of an attempt do to it. No SQL, no clock."""
+"""The state machine's mutable form of a queued message, and how delivery results change it. No SQL and no clock."""
 
 from __future__ import annotations
 
@@ -34,15 +34,15 @@ HELD_AS_POISON: Final = 2
 
 
 class QueuedMessage(msgspec.Struct, gc=False):
-    """The fields up to `auth` are the columns of table `messages`, in their order."""
+    """A message in the queue. The fields up to `auth` are the columns of table `messages`, in the same order."""
 
     number: int
     owner: NodeId
     epoch: int
     held: int
-    """0: not held; 1: by an operator; `HELD_AS_POISON`: by its owner, which could not process it."""
+    """0: not held. 1: held by an operator. `HELD_AS_POISON`: held by its owner, which could not process it."""
     due_ms: int
-    """Machine time of the earliest next attempt; 0 = some recipient may be tried at once."""
+    """The cluster time of the earliest next attempt; 0 if a recipient is due immediately."""
     flags: int
     accepted_ms: int
     size_bytes: int
@@ -55,16 +55,16 @@ class QueuedMessage(msgspec.Struct, gc=False):
     auth: str
     recipients: list[Recipient]
     open_count: int
-    """How many of them are not final."""
+    """The number of recipients that are not in a final state."""
     chunks: tuple[BodyPart, ...] = ()
     stored: bool = False
-    """The database has it (perhaps as it was before this batch)."""
+    """True if the database has a row for the message, possibly without this batch's changes."""
     dsn: DsnRequest | None = None
-    """It never changes, nor does the next; table `extras` has them if `FLAG_EXTRAS` is set."""
+    """`dsn` and `forwarded` are immutable. They are stored in table `extras` if `FLAG_EXTRAS` is set."""
     forwarded: Forwarded | None = None
 
     def info(self) -> MessageInfo:
-        """Return the message as the users of the queue see it."""
+        """Return an immutable `MessageInfo` of the message's current state."""
         number = self.number
         flags = self.flags
         return MessageInfo(
@@ -93,7 +93,7 @@ class QueuedMessage(msgspec.Struct, gc=False):
     def accepted(
         cls, header: AcceptHeader, node: NodeId, index: int, now_ms: int, body_offset: int, body_bytes: int
     ) -> QueuedMessage:
-        """Return what the command in the entry at `index` makes, proposed by `node`; of its chunks nothing yet."""
+        """Return the message for an ACCEPT command at `index` that `node` proposed. The caller adds any chunks."""
         addresses = header.recipients
         if len(addresses) == 1:  # nearly all messages
             recipients = [Recipient(0, addresses[0])]
@@ -151,18 +151,18 @@ class QueuedMessage(msgspec.Struct, gc=False):
 
     @property
     def parts(self) -> tuple[BodyPart, ...]:
-        """Where its body is, in order."""
+        """The locations of the body's parts, in order."""
         if self.chunks and not self.body_bytes:
             return self.chunks
         return (*self.chunks, BodyPart(self.number, self.body_offset, self.body_bytes))
 
     @property
     def index(self) -> int:
-        """The log index of the entry that made it, and holds its body or the last of it."""
+        """The index of the log entry that queued the message. It contains the body, or the body's last part."""
         return self.number >> ORDINAL_BITS
 
     def counts_for(self, outcome: OutcomeHeader) -> bool:
-        """Return whether every result in `outcome` is the next of a recipient that is still open: all or nothing."""
+        """True if `outcome` has results, and each is the next attempt for a different recipient that is still open."""
         recipients = self.recipients
         count = len(recipients)
         seen = -1 if len(outcome.results) == 1 else 0
@@ -180,13 +180,13 @@ class QueuedMessage(msgspec.Struct, gc=False):
         return bool(outcome.results)
 
     def completed_by(self, outcome: OutcomeHeader) -> bool:
-        """Return whether `outcome` says of all recipients that are still open, and of no others, that they have it."""
+        """True if `outcome` reports delivery to exactly the recipients that are still open."""
         delivered = [result.ordinal for result in outcome.results if STATES[result.state] is RecipientState.DELIVERED]
         still_open = [recipient.ordinal for recipient in self.recipients if not recipient.state.final]
         return len(outcome.results) == len(delivered) and sorted(delivered) == still_open
 
     def record(self, outcome: OutcomeHeader, now_ms: int) -> list[Recipient]:
-        """Put the results into the recipients; return the changed ones. `counts_for(outcome)` holds."""
+        """Update the recipients with the results, and return the changed ones. Requires `counts_for(outcome)`."""
         changed = []
         for result in outcome.results:
             before = self.recipients[result.ordinal]
@@ -195,7 +195,7 @@ class QueuedMessage(msgspec.Struct, gc=False):
                 before.ordinal,
                 before.address,
                 state,
-                # Giving up is no attempt of its own: it follows from the clock.
+                # Expiry is not a delivery attempt.
                 before.attempts if state is RecipientState.EXPIRED else result.attempt,
                 now_ms + result.delay_ms if state is RecipientState.DEFERRED else 0,
                 now_ms,
@@ -211,5 +211,5 @@ class QueuedMessage(msgspec.Struct, gc=False):
         return changed
 
     def reschedule(self) -> None:
-        """Bring `due_ms` up to date with the recipients."""
+        """Recompute `due_ms` from the recipients."""
         self.due_ms = min((r.next_attempt_ms for r in self.recipients if not r.state.final), default=0)

@@ -1,12 +1,13 @@
-"""The log of messages: one line for each thing that happened to one, in words that KumoMTA's users know.
+"""Message events: one log line for each step in a message's life, named like KumoMTA's log record types.
 
-    Reception         a majority has it, and the client was told so
+    Reception         a majority has stored the message, and the client was sent its 250
     Delivery, TransientFailure, Bounce, Expiration, DeadLetter   see `delivery.records`
 
-A line names the queue id and the log index in it, this node and its term; outside text is quoted; no line holds a body.
-As JSON each of these is a field of its own. An event that nobody listens to is never made: ask the logger first.
-There are two of them in the life of each message, so a process that writes its log itself takes them by a short way of
-their own (`go_straight_to`); elsewhere they are records like any other.
+Each line has the queue id, its log index, this node and its term; in JSON these are separate fields. Untrusted text is
+quoted, and no line contains a body. Callers check the logger's level before they build an event.
+
+Every message causes at least two events. So a process that writes its own log passes them directly to the handler
+(`go_straight_to`). Otherwise they are ordinary log records.
 """
 
 from __future__ import annotations
@@ -20,22 +21,22 @@ import msgspec
 
 from smtpraft.spool.types import MessageId, index_of
 
-_OUTSIDE: Final = frozenset({"sender", "recipient", "content", "command", "helo", "security", "user"})
+_UNTRUSTED: Final = frozenset({"sender", "recipient", "content", "command", "helo", "security", "user"})
 _PLAIN: Final = frozenset({int, float, str})
 
 
 class Shape:
-    """A kind of event: its name and the names of its facts, the first of which is `id`."""
+    """A type of event: its name and the names of its fields. The first field is `id`."""
 
     def __init__(self, kind: str, keys: Sequence[str]) -> None:
         assert keys[0] == "id"
         self.kind = kind
         self.keys = tuple(keys)
-        self.template = " ".join([kind, *(f"{key}=%{'r' if key in _OUTSIDE else 's'}" for key in keys)])
+        self.template = " ".join([kind, *(f"{key}=%{'r' if key in _UNTRUSTED else 's'}" for key in keys)])
 
 
 class MessageEvent(msgspec.Struct, gc=False, eq=False):
-    """One event, as a logger takes it: `log.info(MessageEvent(RECEPTION, (…)))`."""
+    """One message event. It can be passed to a logger: `log.info(MessageEvent(RECEPTION, (…)))`."""
 
     shape: Shape
     values: tuple[object, ...]
@@ -45,14 +46,14 @@ class MessageEvent(msgspec.Struct, gc=False, eq=False):
 
     @property
     def index(self) -> int:
-        """The log index of the entry that brought the message; 0 if its id is none of ours."""
+        """The index of the log entry that queued the message; 0 if the id is not a valid message id."""
         try:
             return index_of(MessageId(str(self.values[0])))
         except ValueError:
             return 0
 
     def add_facts(self, facts: dict[str, object]) -> None:
-        """Put every value into `facts`, by name; `type` is the kind."""
+        """Add the event's fields to `facts` by name, and its kind as `type`."""
         values = self.values
         if not _PLAIN.issuperset(map(type, values)):
             values = tuple(value if isinstance(value, int | float | str) else str(value) for value in values)
@@ -61,20 +62,20 @@ class MessageEvent(msgspec.Struct, gc=False, eq=False):
 
 
 Sink = Callable[[str, "MessageEvent"], None]
-"""Takes an event of level INFO, with the name of its logger. Quick, and raises nothing."""
+"""Callback for an INFO event, with the logger's name. It must be quick and must not raise."""
 
 _sink: Sink | None = None
 _root: Final = logging.getLogger()
 
 
 def go_straight_to(sink: Sink | None) -> None:
-    """Give events to `sink`, the way of the only handler there is; None, or another handler: make records of them."""
+    """Pass events directly to `sink` while the root logger has only one handler. None restores ordinary records."""
     global _sink
     _sink = sink
 
 
 def tell(log: logging.Logger, event: MessageEvent) -> None:
-    """Log `event` at level INFO, for whoever was found to listen (`log.isEnabledFor`)."""
+    """Log `event` at level INFO. The caller has checked `log.isEnabledFor`."""
     if _sink is None or len(_root.handlers) != 1:
         log.info(event)
     else:
@@ -82,7 +83,7 @@ def tell(log: logging.Logger, event: MessageEvent) -> None:
 
 
 def event_writer(log: logging.Logger) -> Callable[[MessageEvent], object] | None:
-    """Return what does the same as `tell` now, for many events in a row; None if nobody listens."""
+    """Return a callable that logs like `tell`, for a burst of events; None if INFO is disabled for `log`."""
     if not log.isEnabledFor(logging.INFO):
         return None
     return log.info if _sink is None or len(_root.handlers) != 1 else partial(_sink, log.name)
@@ -91,7 +92,7 @@ def event_writer(log: logging.Logger) -> Callable[[MessageEvent], object] | None
 _RECEPTION: Final = ("id", "trace", "client", "helo", "sender", "nrcpt", "size", "ms", "client_gone")
 RECEPTION: Final = Shape("Reception", _RECEPTION)
 USER_RECEPTION: Final = Shape("Reception", (*_RECEPTION, "user"))
-"""From a client who had logged in."""
+"""The Reception event for an authenticated client."""
 _RESULT: Final = (
     "id",
     "sender",

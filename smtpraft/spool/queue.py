@@ -1,11 +1,11 @@
-"""What each command and each coming and going of a node does to the queue.
+"""Applies commands and node up/down events to the mail queue.
 
-One batch of the log is one unit of work. The messages it concerns are loaded (or still in memory from an earlier
-batch), changed as objects, and written in a few statements at the end: so a message costs a few microseconds, one that
-came and went in the same batch costs no SQL at all, and the number of interpreter-lock hand-overs does not grow with
+The unit of work is one batch of log entries. Its messages are loaded (or are still cached from an earlier batch),
+changed as objects, and written with a few SQL statements at the end. So a message costs a few microseconds, a message
+that arrives and leaves within one batch needs no row in `messages`, and the number of GIL hand-overs does not grow with
 the batch.
 
-Deterministic: what is in memory never shows, neither in a result nor in the tables.
+Invariant: results and tables are deterministic. They never depend on which messages are cached.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ import msgspec
 
 from smtpraft.cluster.base.machine import Command, NodeDown, NodeUp
 from smtpraft.spool import commands
-from smtpraft.spool.changes import CHANGES_MAX, Touched
+from smtpraft.spool.changes import CHANGES_MAX, ChangeSet
 from smtpraft.spool.commands import (
     DELETE,
     FLAG_8BITMIME,
@@ -58,16 +58,16 @@ from smtpraft.spool.types import (
 )
 from smtpraft.types import NodeId
 
-CACHED_RECIPIENTS_MAX: Final = 20_000  # some 20 MB of messages kept between batches
+CACHED_RECIPIENTS_MAX: Final = 20_000  # about 20 MB of messages cached between batches
 UPLOAD_MS_MAX: Final = 10 * 60 * 1000  # chunks are proposed within one commit deadline (seconds) of each other
 LATE_DELIVERIES: Final = 2
-"""From this level of the cluster on a delivery counts that is reported when the message is another node's by then."""
+"""From this cluster level on, a delivery is recorded even if the message has moved to another node meanwhile."""
 NOTICES: Final = 2
-"""From this level on a sender may be told of more than failures: of deliveries, and once of a delay."""
+"""From this cluster level on, senders can also be notified of a delivery, and once of a delay."""
 POISON: Final = 3
-"""From this level on a node may hold a message as poison."""
+"""From this cluster level on, a node may hold a message that it cannot process (a poison message)."""
 POISON_STATUS: Final = "4.3.0"
-HISTORY_RECIPIENTS: Final = 20  # of one message in the history: failures first
+HISTORY_RECIPIENTS: Final = 20  # recipients kept per message in the history, failures first
 
 DONE: Final = "done"
 DELETED: Final = "deleted"
@@ -85,36 +85,36 @@ _DELIVERED: Final = STATE_NUMBERS[RecipientState.DELIVERED]
 
 
 class Queue:
-    """The queue within a transaction that the caller begins and ends.
+    """The mail queue's logic and cache. The caller begins and ends the database transaction.
 
-    If the transaction is undone, throw this object away: its memory is ahead of the database.
+    Discard this object after a rollback: its cache is then ahead of the database.
     """
 
     def __init__(self, store: Store, node: NodeId, counters: Counters, copied_index: int) -> None:
         self.counters = counters
         self.copied_index = copied_index
         self.now_ms = 0
-        """The machine's time; the caller sets it from each item's stamp."""
+        """Cluster time. The caller sets it from each item's stamp."""
         self._store = store
         self._node = node
         self._nodes = store.nodes()
         self._messages: dict[int, QueuedMessage] = {}
         self._cached_recipients = 0
-        # What `write` has yet to write:
+        # Changes that `write` has yet to store:
         self._dirty: dict[int, QueuedMessage] = {}
-        self._recipients: dict[tuple[int, int], Recipient] = {}  # changed ones of messages that are stored
+        self._recipients: dict[tuple[int, int], Recipient] = {}  # changed recipients of stored messages
         self._gone: dict[int, None] = {}
         self._gone_chunked: list[int] = []
         self._gone_extras: list[int] = []
         self._history: list[HistoryRow] = []
-        self._touched = Touched()
-        self.elsewhere: Callable[[Iterable[int]], Iterable[QueuedMessage]] | None = None
-        """Hands over those of some messages that were accepted in this transaction and are not here yet."""
+        self._changes = ChangeSet()
+        self.from_ledger: Callable[[Iterable[int]], Iterable[QueuedMessage]] | None = None
+        """Callback that takes message numbers, and hands over those of the messages that the compiled ledger has."""
 
     # Commands. Each returns (result for the proposer, effect for the digest).
 
     def command(self, item: Command) -> tuple[object, bytes]:
-        """Apply one command; a bad one is refused, and changes nothing."""
+        """Apply one command. An invalid command is refused and changes nothing."""
         decoded = commands.decode(item.data)
         if isinstance(decoded, Refusal):
             return _refused(decoded)
@@ -137,7 +137,7 @@ class Queue:
                 return self._change_key(item, op, header, body_offset)
             case RecordHeader():
                 result, changed, effect = change_record(self._store.cursor(), item, header, body_offset)
-                self._touched.records += changed
+                self._changes.records += changed
                 return result, effect
 
     def _accept(self, item: Command, header: AcceptHeader, body_offset: int) -> tuple[object, bytes]:
@@ -168,10 +168,10 @@ class Queue:
         self._cached_recipients += len(message.recipients)
         self.counters.add(message)
         if message.owner == self._node:
-            self._touched.accepted[number] = None
+            self._changes.accepted[number] = None
 
     def _chunk(self, item: Command, header: ChunkHeader, body_offset: int) -> tuple[object, bytes]:
-        # What was forgotten too early to know of this chunk (a deadline passed, a node died) ends here.
+        # Expire abandoned uploads: a chunk can commit after its FORGET_UPLOAD, or its node can die.
         self._store.forget_uploads("stamp_ms < ?", (self.now_ms - UPLOAD_MS_MAX,))
         if self._store.has_chunk(item.node, header.upload, header.number):
             return _refused(Refusal.CHUNK_REPEATED)
@@ -192,8 +192,8 @@ class Queue:
             message = self._messages.get(outcome.number)
             if outcome.bounce_bytes:
                 ordinal += 1
-            # A result of a node that lost the message, or of an ownership that is over, changes nothing; but what has
-            # reached all who wait for it need not be sent again.
+            # Ignore an outcome from a former owner or an old epoch, unless it reports delivery to all remaining
+            # recipients: that message need not be sent again.
             if message is None or not (
                 message.counts_for(outcome)
                 if message.owner == item.node and message.epoch == outcome.epoch
@@ -215,7 +215,7 @@ class Queue:
     def _record_one(
         self, item: Command, message: QueuedMessage, outcome: OutcomeHeader, ordinal: int, offset: int
     ) -> int:
-        """Record an outcome that counts; return its effect: 1 recorded, + 2 bounced, + 4 the message is done."""
+        """Record a valid outcome, and return its `EFFECT_` bits for the digest."""
         counters, number = self.counters, message.number
         self.counters.add(message, -1)
         changed = message.record(outcome, self.now_ms)
@@ -233,7 +233,7 @@ class Queue:
                     counters.expired += 1
                     gave_up = True
         effect = EFFECT_RECORDED
-        # Never an answer to a null reverse-path: that would be a bounce of a bounce (RFC 5321 §6.1).
+        # Never notify a null reverse-path: that would be a bounce of a bounce (RFC 5321 §6.1).
         if outcome.bounce_bytes and message.sender and (gave_up or _is_notice(item, message, outcome)):
             effect |= EFFECT_BOUNCED
             self._bounce(item, message, outcome, ordinal, offset)
@@ -241,16 +241,16 @@ class Queue:
             self._change(message, changed)
             self.counters.add(message)
             if message.owner == self._node:
-                self._touched.deferred[number] = None
+                self._changes.deferred[number] = None
         else:
             effect |= EFFECT_DONE
             self._end(item, message, DONE)
             if message.owner == self._node:
-                self._touched.done[number] = None
+                self._changes.done[number] = None
         return effect
 
     def _record_delivered(self, item: Command, message: QueuedMessage, result: ResultHeader) -> int:
-        """As `_record_one`, of a message whose only recipient was delivered: a short way for nearly all."""
+        """A shortcut for `_record_one` in the common case: the message's only recipient was delivered."""
         counters = self.counters
         counters.add(message, -1)
         counters.delivered += 1
@@ -261,7 +261,7 @@ class Queue:
         message.open_count = 0
         self._end(item, message, DONE)
         if message.owner == self._node:
-            self._touched.done[message.number] = None
+            self._changes.done[message.number] = None
         return EFFECT_RECORDED | EFFECT_DONE
 
     def _bounce(self, item: Command, about: QueuedMessage, outcome: OutcomeHeader, ordinal: int, offset: int) -> None:
@@ -280,13 +280,13 @@ class Queue:
         self.counters.bounces += 1
 
     def _operate(self, item: Command, op: int, header: OperatorHeader) -> tuple[object, bytes]:
-        """Result: (messages changed, the id to go on after; 0 = that was all)."""
-        go_on = 0
+        """Apply an operator command. The result is (messages changed, number to resume after or 0 if finished)."""
+        resume_after = 0
         if header.numbers is None:
             self.write()
             numbers = self._store.numbers_between(header.after, header.to, header.limit)
             if len(numbers) == header.limit and numbers:
-                go_on = numbers[-1]
+                resume_after = numbers[-1]
         else:
             numbers = list(dict.fromkeys(header.numbers))
         self._fetch(numbers)
@@ -295,17 +295,17 @@ class Queue:
             message = self._messages.get(number)
             if message is not None:
                 count += self._operate_one(item, op, message)
-        return (count, go_on), _COUNT.pack(count)
+        return (count, resume_after), _COUNT.pack(count)
 
     def _operate_one(self, item: Command, op: int, message: QueuedMessage) -> bool:
-        touched, number = self._touched, message.number
+        changes, number = self._changes, message.number
         ours = message.owner == self._node
         if op == DELETE:
             self.counters.add(message, -1)
             self._end(item, message, DELETED)
             self.counters.deleted += 1
             if ours:
-                touched.deleted[number] = None
+                changes.deleted[number] = None
             return True
         if op == FLUSH:
             waiting = [r for r in message.recipients if not r.state.final and r.next_attempt_ms]
@@ -318,7 +318,7 @@ class Queue:
             message.reschedule()
             self._change(message, changed)
             if ours:
-                touched.flushed[number] = None
+                changes.flushed[number] = None
         else:
             assert op in (HOLD, RELEASE), f"op {op}"
             held = int(op == HOLD)
@@ -328,8 +328,8 @@ class Queue:
             message.held = held
             self._change(message, ())
             if ours:
-                (touched.held if held else touched.released)[number] = None
-                (touched.released if held else touched.held).pop(number, None)
+                (changes.held if held else changes.released)[number] = None
+                (changes.released if held else changes.held).pop(number, None)
         self.counters.add(message)
         return True
 
@@ -360,7 +360,7 @@ class Queue:
                 self._recipients[message.number, recipient.ordinal] = recipient
 
     def _end(self, item: Command, message: QueuedMessage, how: str) -> None:
-        """Take a message out of the queue. It is uncounted already; its state no longer matters but to the history."""
+        """Remove a message and add it to the history. The caller has already subtracted it from the counters."""
         number = message.number
         del self._messages[number]
         self._cached_recipients -= len(message.recipients)
@@ -373,8 +373,8 @@ class Queue:
             self._gone_extras.append(number)
         recipients = message.recipients
         if len(recipients) > HISTORY_RECIPIENTS:
-            told = sorted(recipients, key=lambda r: (r.state is RecipientState.DELIVERED, r.ordinal))
-            recipients = told[:HISTORY_RECIPIENTS]
+            by_priority = sorted(recipients, key=lambda r: (r.state is RecipientState.DELIVERED, r.ordinal))
+            recipients = by_priority[:HISTORY_RECIPIENTS]
         self._history.append(
             (
                 self.counters.ended % HISTORY_MESSAGES,
@@ -425,18 +425,18 @@ class Queue:
     # Nodes
 
     def node_up(self, item: NodeUp) -> tuple[object, bytes]:
-        """Record the node; it starts with no upload under way, and takes what nobody could take before."""
+        """Mark a node as up, drop its unfinished uploads, and give it the messages whose owners are down."""
         self._set_node(item.node, item.index, up=True)
         self._store.forget_uploads("node = ?", (item.node,))
         moved = 0
         for owner in sorted(self.counters.owners):
-            # It went down when nobody was there to take over.
+            # This owner went down while no other node was up to take over.
             if not self._nodes.get(NodeId(owner), (0, True))[1]:
                 moved += self._move(NodeId(owner), (item.node,), item.index)
         return None, _COUNT.pack(moved)
 
     def node_down(self, item: NodeDown) -> tuple[object, bytes]:
-        """Give the node's messages to the live ones in turn; they keep their owner if there is none."""
+        """Distribute a node's messages round-robin among the live nodes. With no live node, they keep their owner."""
         incarnation = self._nodes.get(item.node, (0, False))[0]
         self._set_node(item.node, incarnation, up=False)
         self._store.forget_uploads("node = ?", (item.node,))
@@ -449,13 +449,13 @@ class Queue:
         self._store.set_node(node, incarnation, up)
 
     def _move(self, owner: NodeId, live: tuple[NodeId, ...], epoch: int) -> int:
-        """Move all messages of `owner`, under a new epoch. The tables do it: there may be a million."""
+        """Reassign all messages of `owner` under a new epoch. This is done in SQL, as there may be a million."""
         count = self.counters.owners.get(owner, 0)
         if not count:
             return 0
         self.write()
         if owner == self._node:
-            self._touched.tell(self._touched.moved_away, self._store.numbers_owned(owner, CHANGES_MAX + 1))
+            self._changes.add(self._changes.moved_away, self._store.numbers_owned(owner, CHANGES_MAX + 1))
         self._store.move(owner, live, epoch)
         for number in [number for number, message in self._messages.items() if message.owner == owner]:
             self._forget(number)
@@ -465,19 +465,19 @@ class Queue:
         self.counters.moved += count
         if self._node in live:
             numbers = self._store.moved_to(self._node, epoch, CHANGES_MAX + 1)
-            if self._touched.tell(self._touched.moved_here, numbers):
+            if self._changes.add(self._changes.moved_here, numbers):
                 self._fetch(numbers)
         return count
 
-    # Memory and tables
+    # Cache and database
 
     def _fetch(self, numbers: Iterable[int]) -> None:
-        """Bring the messages into memory; those that do not exist stay out of it."""
+        """Load the messages with these numbers into the cache, skipping those that do not exist."""
         messages = self._messages
         gone = self._gone
-        if self.elsewhere is not None:
+        if self.from_ledger is not None:
             numbers = list(numbers)
-            self.take_over(self.elsewhere(numbers))
+            self.take_over(self.from_ledger(numbers))
         missing = [number for number in dict.fromkeys(numbers) if number not in messages and number not in gone]
         if missing:
             for message in self._store.load(missing):
@@ -485,19 +485,19 @@ class Queue:
                 self._cached_recipients += len(message.recipients)
 
     def take_over(self, messages: Iterable[QueuedMessage]) -> None:
-        """Go on with messages that were accepted, and counted as that, elsewhere."""
+        """Add messages that the compiled ledger has accepted. The ledger counts them in `Counters.accepted`."""
         for message in messages:
             self._add(message)
 
-    def leavers(self) -> tuple[list[HistoryRow], dict[int, None]]:
-        """Return where to note who leaves the queue elsewhere: rows of the history, and numbers if this node's own."""
-        return self._history, self._touched.done
+    def ended_messages(self) -> tuple[list[HistoryRow], dict[int, None]]:
+        """Return the collections in which the ledger records ended messages: history rows, and this node's numbers."""
+        return self._history, self._changes.done
 
     def _forget(self, number: int) -> None:
         self._cached_recipients -= len(self._messages.pop(number).recipients)
 
     def write(self) -> None:
-        """Write what has changed in memory."""
+        """Write all pending changes to the database."""
         store = self._store
         if self._dirty:
             messages = list(self._dirty.values())
@@ -538,21 +538,21 @@ class Queue:
             self._history.clear()
 
     def take_changes(self, applied_index: int) -> Changes | None:
-        """Return what the batch means for the delivery on this node (None: nothing), and begin the next batch."""
-        touched, self._touched = self._touched, Touched()
-        changes = touched.changes(applied_index, self._node, self._messages)
+        """Return the batch's changes that concern this node's delivery, or None if there are none. Ends the batch."""
+        change_set, self._changes = self._changes, ChangeSet()
+        changes = change_set.build(applied_index, self._node, self._messages)
         self._evict()
         return changes
 
     def _evict(self) -> None:
-        """Let go of the messages that came into memory first, as long as there are too many."""
-        assert not self._dirty, "a changed message must be written before it is let go"
+        """Evict the oldest messages from the cache until it is within its limit."""
+        assert not self._dirty, "a changed message must be written before it is evicted"
         while self._cached_recipients > CACHED_RECIPIENTS_MAX and self._messages:
             self._forget(next(iter(self._messages)))
 
 
 def _is_notice(item: Command, message: QueuedMessage, outcome: OutcomeHeader) -> bool:
-    """True if the notification of an outcome without a failure counts; mark the message if it tells of a delay."""
+    """True if a notification that reports no failure is to be queued. Marks the message if it is a delay warning."""
     if item.level < NOTICES:
         return False
     if outcome.bounce_flags & FLAG_WARNED:

@@ -1,7 +1,7 @@
-"""The records of the cluster, for code on the event loop: read from memory, written by way of the log.
+"""The API of the replicated records for code on the event loop. Reads come from memory; writes go through the log.
 
-What a node reads may be some milliseconds old, unless it asks to `catch_up` first. Memory holds
-every record, so the limits in `records.py` bound it.
+A read may be a few milliseconds stale, unless `catch_up` is awaited first. All records are kept in memory, bounded by
+the limits in `records.py`.
 """
 
 from __future__ import annotations
@@ -25,22 +25,22 @@ log = logging.getLogger(__name__)
 
 DEADLINE_S: Final = 5.0
 READ_AGAIN_S: Final = 1.0
-RISE_S: Final = 3.0  # a new cluster gets its level a second after its first leader
+RISE_S: Final = 3.0  # how long a write waits for the level, which a new cluster raises a second after its election
 
 _SPACES: Final = frozenset(Space)
 
 
 class NotYet(SmtpRaftError, ValueError):
-    """A node of an older release takes part: nothing was changed."""
+    """The write needs a cluster level that a node with an older release prevents. Nothing was changed."""
 
 
 class Records:
-    """One per node. Make it before the node starts; `start` it after."""
+    """A node's in-memory copy of the replicated records. Create it before the node starts, and `start` it after."""
 
     def __init__(
         self, node: KeyReplicator, machine: SpoolMachine, client: SpoolClient, *, level: Callable[[], int]
     ) -> None:
-        """`level` returns that of the cluster."""
+        """`level` returns the cluster's current level."""
         self._node = node
         self._machine = machine
         self._level = level
@@ -51,20 +51,20 @@ class Records:
         self._reading: asyncio.Task[None] | None = None
         self._read_again = False
         self.has_caught_up = False
-        """True once `catch_up` has: before that, this node may know nothing yet, or what was so when it was stopped."""
+        """True once `catch_up` has succeeded. Until then, the records may be empty or date from the last shutdown."""
         client.subscribe(self._on_changes)
 
     def start(self) -> None:
-        """Read all of them."""
+        """Begin loading all records from the database."""
         self._read()
 
     def close(self) -> None:
-        """Read no more."""
+        """Cancel any load that is in progress."""
         if self._reading is not None:
             self._reading.cancel()
 
     def of(self, space: Space) -> MappingProxyType[str, bytes]:
-        """Return the records of a space; it changes with them."""
+        """Return a live, read-only view of the records in `space`."""
         return MappingProxyType(self._known[space])
 
     def keys(self, space: Space) -> Sequence[str]:
@@ -74,19 +74,19 @@ class Records:
         return self._keys[space]
 
     def revision(self, space: Space, key: str) -> int:
-        """Return which version of a record `of` has; `ABSENT`, which is 0: it has none."""
+        """Return the revision of a record as this node has it, or `ABSENT` (0) if it does not exist."""
         return self._revisions[space].get(key, ABSENT)
 
     def subscribe(self, changed: Callable[[Space], None]) -> None:
-        """Have `changed` called after records of a space have changed."""
+        """Call `changed(space)` whenever records in a space have changed."""
         self._subscribers.append(changed)
 
     async def catch_up(self, *, deadline_s: float = DEADLINE_S) -> None:
-        """Return once `of` is at least as new as every write that had finished when this was called, on any node.
+        """Wait until `of` reflects every write that had completed, on any node, before this call.
 
         Raises:
-            NotReplicated: no majority confirmed it in time: it may be old.
-            Stopped: the node stops.
+            NotReplicated: no majority confirmed the read in time; the records may be stale.
+            Stopped: the node is stopping.
         """
         loop = asyncio.get_running_loop()
         until = loop.time() + deadline_s
@@ -108,18 +108,18 @@ class Records:
         expected: int | None = None,
         deadline_s: float = DEADLINE_S,
     ) -> None:
-        """Write a record, or delete it if `value` is None; with `expected` only if it is at that revision.
+        """Write a record, or delete it if `value` is None. With `expected`, do so only if it is at that revision.
 
-        When this returns, it is on the disks of a majority, and `of` shows it.
+        On return, a majority has the change on disk, and `of` reflects it.
 
         Raises:
-            KeyConflict: it is at another revision: somebody else has changed it. Nothing was changed.
-            SpaceFull: there is no room for one more. Nothing was changed.
-            NotYet: an older release takes part.
-            NotReplicated: nothing was changed, and will not be.
-            OutcomeUnknown: it may be written or not.
-            Stopped: nothing was handed to the cluster.
-            ValueError: invalid key, value or revision.
+            KeyConflict: the record is at another revision; nothing was changed.
+            SpaceFull: the space is full; nothing was changed.
+            NotYet: a node still runs an older release; nothing was changed.
+            NotReplicated: the write did not happen and never will.
+            OutcomeUnknown: the write may or may not have happened.
+            Stopped: the node is stopping, and nothing was proposed.
+            ValueError: the key, value or revision is invalid.
         """
         check_record(key, value or b"")
         check_revision(expected)
@@ -147,13 +147,13 @@ class Records:
             try:
                 space = Space(record.space)
             except ValueError:
-                continue  # a newer release's
+                continue  # a space of a newer release
             spaces.add(space)
             self._keep(space, record)
         if self._reading is not None and spaces:
-            self._read_again = True  # what is being read may be from before
+            self._read_again = True  # the load in progress may predate this change
         for space in spaces:
-            self._tell(space)
+            self._notify(space)
 
     def _keep(self, space: Space, record: Record) -> None:
         if record.value is None or record.key not in self._known[space]:
@@ -165,7 +165,7 @@ class Records:
             self._known[space][record.key] = record.value
             self._revisions[space][record.key] = record.revision
 
-    def _tell(self, space: Space) -> None:
+    def _notify(self, space: Space) -> None:
         for changed in self._subscribers:
             changed(space)
 
@@ -196,7 +196,7 @@ class Records:
                     known.clear()
                     known.update(values[space])
                 for space in Space:
-                    self._tell(space)
+                    self._notify(space)
         finally:
             self._reading = None
 

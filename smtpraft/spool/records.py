@@ -1,17 +1,18 @@
-"""What the nodes remember together besides mail and keys: small records, in spaces of their own.
+"""Small replicated records that the nodes share besides mail and the key-value map, grouped in namespaces (*spaces*).
 
-    SUSPENDED   destination -> why                   an operator has stopped its mail, on all nodes
-    POLICIES    domain -> MTA-STS policy             known policies protect a domain while others hide them
-    USERS       address -> passwords, as hashes      who may send
+    SUSPENDED   destination -> reason                delivery that an operator has suspended on all nodes
+    POLICIES    domain -> MTA-STS policy             a cached policy still applies if an attacker blocks its lookup
+    USERS       address -> password hashes           the users who may log in and send
     ALIASES     address or @domain -> addresses
-    BANS        address or network -> until when     it guessed passwords
-    SECRETS     name -> key                          what all nodes sign or encrypt with
-    GRANTS      user -> addresses and @domains       what a user may also send as; deleted with the user
+    BANS        address or network -> expiry time    clients banned for failed logins
+    SECRETS     name -> key                          signing and encryption keys that all nodes share
+    GRANTS      user -> addresses and @domains       further sender addresses of a user; deleted with the user
 
-A full space of records that operators entered refuses new ones. Any other full space evicts its oldest record.
-Strangers choose the size of POLICIES, so that space is also bounded in bytes. A database that an older release made
-gets the table with its first record. That release leaves the table alone, and is gone before there is a row in it
-(`LEVEL`).
+When full, USERS, ALIASES, SECRETS and GRANTS refuse new records; the other spaces evict their oldest record. Remote
+domains choose the size of their policies, so POLICIES is also limited in bytes.
+
+The table is created with the first record. Older releases ignore it, and `LEVEL` ensures that they have left the
+cluster before it has a row.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ POLICIES_BOUND_LEVEL: Final = 3
 POLICIES_BYTES_MAX: Final = 8 * 1024 * 1024  # 10,000 real policies take 2 MB
 RECORDS_MAX: Final = 10_000
 KEPT_RECORDS_MAX: Final = 100_000
-"""In a space that refuses when it is full."""
+"""The record limit of the spaces that refuse new records when full. `RECORDS_MAX` applies to the others."""
 KEY_BYTES_MAX: Final = 1024
 VALUE_BYTES_MAX: Final = 64 * 1024
 
@@ -48,7 +49,7 @@ _EFFECT: Final = struct.Struct(">BQI")  # done | revision | number of changed re
 
 
 class Space(enum.IntEnum):
-    """Only ever append."""
+    """The namespaces of records. The numbers are stored, so append only."""
 
     SUSPENDED = 1
     POLICIES = 2
@@ -63,17 +64,17 @@ _KEPT: Final = frozenset({Space.USERS, Space.ALIASES, Space.SECRETS, Space.GRANT
 
 
 class SpaceFull(SmtpRaftError):
-    """Nothing was changed: the space holds as many records as it may; delete something first."""
+    """The space has reached its limit of records. Nothing was changed."""
 
     def __init__(self, space: Space) -> None:
         super().__init__(f"there are {KEPT_RECORDS_MAX} {space.name.lower()} already: delete some first")
 
 
 def check_record(key: str, value: bytes) -> None:
-    """Refuse what cannot be a record.
+    """Check the size of a record's key and value.
 
     Raises:
-        ValueError: the text says why.
+        ValueError: the key is empty or too long, or the value is too long.
     """
     if not key or len(key.encode("utf-8")) > KEY_BYTES_MAX:
         raise ValueError(f"a record's key has 1 to {KEY_BYTES_MAX} bytes")
@@ -160,10 +161,10 @@ def _count(cursor: apsw.Cursor, space: int) -> int:
 
 
 def read_records(cursor: apsw.Cursor, after: int = 0, limit: int = -1) -> list[tuple[int, Record]]:
-    """Return records with their row numbers, in the order of these.
+    """Return up to `limit` (rowid, record) pairs with a rowid above `after`, in rowid order.
 
     Raises:
-        RotError: one is not what was written.
+        RotError: a record fails its checksum.
     """
     if not cursor.execute("SELECT 1 FROM sqlite_master WHERE type = 'table' AND name = 'records'").fetchall():
         return []

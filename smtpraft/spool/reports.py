@@ -1,7 +1,7 @@
-"""Outcomes on their way into the log.
+"""Batches delivery outcomes into OUTCOMES commands, and proposes each until it is applied.
 
-One command is on its way to be committed, and everything that arrives meanwhile goes into the next. What is committed
-may wait for the machine's answer in company: that says only which of the outcomes counted.
+At most one command is uncommitted at a time; outcomes that arrive meanwhile go into the next. Several committed
+commands may be waiting for their results, which only say which outcomes were recorded.
 """
 
 from __future__ import annotations
@@ -21,16 +21,16 @@ from smtpraft.spool.types import Outcome
 log = logging.getLogger(__name__)
 
 COMMAND_BYTES_MAX: Final = 1000 * 1024
-"""Of outcomes in one command: less than an entry holds, more than one outcome of ours ever takes."""
+"""The size limit of the outcomes in one command: below an entry's limit, and above the largest single outcome."""
 ATTEMPT_DEADLINE_S: Final = 10.0
 PAUSE_FIRST_S: Final = 0.05
 PAUSE_MAX_S: Final = 1.0
 
 
 Committed = Callable[[int], object]
-"""Hears of how many more outcomes of a report are committed."""
+"""Called with the number of further outcomes of a report that are now committed."""
 Replicate = Callable[[bytes, float, Callable[[], object]], Awaitable[object]]
-"""Puts a command to the log: deadline in seconds, and what to call when it is committed; returns the answer."""
+"""Takes (command, deadline in seconds, callback at commit), replicates the command and returns its result."""
 
 
 class _Report:
@@ -46,7 +46,7 @@ class _Report:
 
 
 _Waiting = tuple[_Report, int, OutcomeHeader, bytes, int]
-"""Report, place in it, outcome, its bounce, the bytes of both."""
+"""(report, position in the report, outcome, its bounce, the encoded size of both)."""
 
 
 class Reports:
@@ -60,7 +60,7 @@ class Reports:
         self._closed = False
 
     async def report(self, outcomes: Sequence[Outcome], committed: Committed | None = None) -> list[bool]:
-        """Record `outcomes`; see `SpoolClient.report`. A caller that is cancelled does not undo it."""
+        """Record `outcomes`; see `SpoolClient.report`. Cancelling the caller does not withdraw them."""
         if self._closed:
             raise Stopped("the queue's client is closed")
         if not outcomes:
@@ -79,7 +79,7 @@ class Reports:
         return await report.future
 
     async def close(self) -> None:
-        """Stop; what is not recorded now fails with Stopped."""
+        """Stop proposing. Reports that are still pending fail with Stopped."""
         self._closed = True
         tasks = [*self._commands] if self._task is None else [self._task, *self._commands]
         for task in tasks:
@@ -98,19 +98,19 @@ class Reports:
                 try:
                     await committed
                 except BaseException as error:
-                    self._fail(batch, error)  # a task that is cancelled before it has begun tells nobody
+                    self._fail(batch, error)  # a task cancelled before it starts cannot fail its reports
                     raise
         finally:
             self._task = None
 
     async def _record(self, batch: Sequence[_Waiting], committed: asyncio.Future[None]) -> None:
-        """Have `batch` recorded, and tell who reported it. `committed` is done when it is, or never will be."""
+        """Replicate `batch` and resolve its reports. Sets `committed` once the command is committed or has failed."""
         loop = asyncio.get_running_loop()
 
         def at_commit() -> None:
             if not committed.done():
                 committed.set_result(None)
-                loop.call_soon(_tell_committed, batch)  # not in the middle of the node's own work
+                loop.call_soon(_notify_committed, batch)  # not inside the driver's turn
 
         try:
             command = commands.encode_outcomes(
@@ -138,7 +138,7 @@ class Reports:
         return batch
 
     async def _propose(self, command: bytes, committed: Callable[[], object]) -> object:
-        """Propose until it is applied. A repeat changes nothing that counted: each result names its attempt."""
+        """Propose `command` until it is applied. Repeating it is safe, because each result names its attempt."""
         pause_s = PAUSE_FIRST_S
         while True:
             try:
@@ -158,7 +158,7 @@ class Reports:
                 report.future.set_result(report.counted)
 
     def _fail(self, batch: Sequence[_Waiting], error: BaseException) -> None:
-        """Tell all that wait. A bug is told as what it is: who reports must not take it for a node that stops."""
+        """Fail `batch` and all waiting reports. An unexpected error is passed on as it is, not as Stopped."""
         waiting = [*batch, *self._waiting]
         self._waiting.clear()
         for report, *_ in waiting:
@@ -170,7 +170,7 @@ class Reports:
                 report.future.set_exception(Stopped("outcomes may not be recorded: the node stops"))
 
 
-def _tell_committed(batch: Sequence[_Waiting]) -> None:
+def _notify_committed(batch: Sequence[_Waiting]) -> None:
     for report, count in Counter(map(itemgetter(0), batch)).items():
         if report.committed is not None:
             report.committed(count)

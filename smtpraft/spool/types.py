@@ -1,8 +1,8 @@
-"""What the mail queue is made of, as its users see it: ids, envelopes, recipients, outcomes, and what changed.
+"""The public types of the mail queue: message ids, envelopes, recipients, delivery outcomes and change notifications.
 
-A message id is 12 characters of Crockford's base 32 (no I, L, O, U), fixed width, so that ids sort as text in the order
-of the log. Its number is `log index << 12 | ordinal`: ordinal 0 is the message an entry accepted, the others are the
-bounces that an entry of outcomes made. Unique in the cluster for as long as it lives, because log indexes are.
+A message id is 12 characters of Crockford's base 32 (no I, L, O, U). The fixed width makes ids sort in log order. An id
+encodes the message's *number*, `log index << 12 | ordinal`. Ordinal 0 is the message that an ACCEPT entry queued;
+higher ordinals are the bounces in an OUTCOMES entry. Ids are unique within a cluster, because log indexes are.
 """
 
 from __future__ import annotations
@@ -24,17 +24,17 @@ ORDINAL_MAX: Final = (1 << ORDINAL_BITS) - 1
 INDEX_MAX: Final = (1 << (5 * MESSAGE_ID_CHARS - ORDINAL_BITS)) - 1  # 2**48: ninety years at 100,000 entries a second
 
 CHUNK_BYTES: Final = 960 * 1024
-"""A longer body travels in several entries, so that none comes near 1 MiB and no heartbeat waits behind one."""
+"""A larger body is split across entries, so that each stays below 1 MiB and does not delay heartbeats."""
 
 _ALPHABET: Final = "0123456789ABCDEFGHJKMNPQRSTVWXYZ"
 _PAIRS: Final = tuple(a + b for a in _ALPHABET for b in _ALPHABET)
-# For `int`. Whatever is not of the alphabet becomes "!", or signs, blanks and "_" would pass.
+# A table for `int(…, 32)`. Other characters map to "!", because `int` accepts signs, spaces and "_".
 _AS_BASE_32: Final = bytes(b"0123456789abcdefghijklmnopqrstuv!"[_ALPHABET.find(chr(octet))] for octet in range(256))
-_LENIENT: Final = str.maketrans("ILO", "110")  # Crockford: what the eye confuses, the reader forgives
+_LENIENT: Final = str.maketrans("ILO", "110")  # Crockford's aliases for easily confused characters
 
 
 class MessageNotFound(SmtpRaftError):
-    """No such message is in the queue (any more): it was delivered, bounced or deleted, or never was."""
+    """The message is not in the queue: it was delivered, bounced or deleted, or it never existed."""
 
 
 def message_id(index: int, ordinal: int = 0) -> MessageId:
@@ -51,7 +51,7 @@ def message_id(index: int, ordinal: int = 0) -> MessageId:
 
 
 def id_of_number(number: int) -> MessageId:
-    """Return the id whose number (`index << 12 | ordinal`) is `number`. Trusted input: the machine's own numbers."""
+    """Return the id for a message number (`index << 12 | ordinal`). Does not validate `number`."""
     pairs = _PAIRS
     return MessageId(
         pairs[number >> 50]
@@ -67,7 +67,7 @@ def number_of(message: str) -> int:
     """Return the number of an id: `index << 12 | ordinal`.
 
     Raises:
-        ValueError: `message` is no message id.
+        ValueError: `message` is not a message id.
     """
     if len(message) != MESSAGE_ID_CHARS:
         raise ValueError(f"{message!r} is no message id: {MESSAGE_ID_CHARS} characters of 0-9 A-Z without I, L, O, U")
@@ -89,16 +89,16 @@ def index_of(message: MessageId) -> int:
     """Return the log index whose entry holds the message's body, or the last part of it.
 
     Raises:
-        ValueError: `message` is no message id.
+        ValueError: `message` is not a message id.
     """
     return number_of(message) >> ORDINAL_BITS
 
 
 def parse_message_id(text: str) -> MessageId:
-    """Return what a person typed as an id: any case, `I` and `L` for 1, `O` for 0, spaces around it.
+    """Normalise a message id that a person typed. Accepts any case, `I` and `L` for 1, `O` for 0, and outer spaces.
 
     Raises:
-        ValueError: it is no message id even so.
+        ValueError: `text` is not a message id.
     """
     message = text.strip().upper().translate(_LENIENT)
     number_of(message)
@@ -106,14 +106,14 @@ def parse_message_id(text: str) -> MessageId:
 
 
 class DsnRequest(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """Which delivery status notifications the sender asked for (RFC 3461 §4). Every text is as the client wrote it."""
+    """The delivery status notifications that the sender requested (RFC 3461 §4), as the client wrote them."""
 
     returned: str = ""
     """RET: `FULL` or `HDRS`; "" = not given."""
     envelope_id: str = ""
     """ENVID."""
     recipients: tuple[tuple[str, str], ...] = ()
-    """(NOTIFY in capitals, ORCPT) of each recipient, in the order of the envelope."""
+    """(NOTIFY in upper case, ORCPT) for each recipient, in envelope order."""
 
     def notify(self, ordinal: int) -> str:
         """Return NOTIFY of a recipient; "" = not given."""
@@ -125,18 +125,18 @@ class DsnRequest(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 class Forwarded(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """Who the sender is for recipients outside the domains served here, whom an alias of ours has led to.
+    """The rewritten sender (SRS) for the external recipients to which one of our aliases forwards a message.
 
-    Their servers would look for us in the SPF record of the true sender, who still gets all notifications.
+    With the original sender, their servers' SPF checks would fail. The original sender still gets all notifications.
     """
 
     sender: str
     recipients: tuple[int, ...]
-    """Places in the envelope."""
+    """The ordinals of those recipients."""
 
 
 class Envelope(msgspec.Struct, frozen=True, gc=False):
-    """Who a message is from and for, and where we had it from. `sender` is "" for the null reverse-path `<>`."""
+    """A message's sender and recipients, and the client that sent it. `sender` is "" for the null reverse-path `<>`."""
 
     sender: str
     recipients: tuple[str, ...]
@@ -148,13 +148,13 @@ class Envelope(msgspec.Struct, frozen=True, gc=False):
     auth: str = ""
     """The user the client logged in as; "" = none."""
     dsn: DsnRequest | None = None
-    """Only once all nodes know it: see `commands`."""
+    """May be set only from cluster level 2 on; see `commands`."""
     forwarded: Forwarded | None = None
-    """As `dsn`."""
+    """May be set only from cluster level 2 on."""
 
 
 class RecipientState(enum.StrEnum):
-    """Where one recipient of a message stands. The last three are final: nothing leads out of them."""
+    """The delivery state of one recipient. DELIVERED, FAILED and EXPIRED are final."""
 
     QUEUED = "queued"
     DEFERRED = "deferred"
@@ -165,29 +165,29 @@ class RecipientState(enum.StrEnum):
     final: bool
 
     def __init__(self, name: str) -> None:
-        self.final = name not in ("queued", "deferred")  # no property: each recipient is asked again and again
+        self.final = name not in ("queued", "deferred")  # not a property, because it is read very often
 
 
 class Recipient(msgspec.Struct, frozen=True, gc=False):
-    """One recipient of a queued message. `ordinal` is its place in the envelope, and its name in an `Outcome`."""
+    """One recipient of a queued message. `ordinal` is its position in the envelope, and identifies it in a `Result`."""
 
     ordinal: int
     address: str
     state: RecipientState = RecipientState.QUEUED
     attempts: int = 0
     next_attempt_ms: int = 0
-    """Machine time (`SpoolClient.now_ms`) before which it is not tried again; 0 = at once."""
+    """The cluster time (`SpoolClient.now_ms`) of the next attempt; 0 means immediately."""
     last_attempt_ms: int = 0
-    """Machine time at which the last result was recorded; 0 = never tried."""
+    """Cluster time at which the last result was recorded; 0 = never tried."""
     last_status: str = ""
     """The enhanced status code of the last reply, `4.4.1`; "" = none."""
     last_reply: str = ""
 
 
 class BodyPart(msgspec.Struct, frozen=True, gc=False):
-    """Where a part of a body is: `length` bytes at `offset` of the command in the entry `number >> 12`.
+    """The location of one part of a body: `length` bytes at `offset` of the command in log entry `number >> 12`.
 
-    `number` is also the key of the copy that the spool keeps once the log has forgotten that entry.
+    `number` is also the key of the part's copy in the database, which is made before that entry is compacted.
     """
 
     number: int
@@ -196,19 +196,19 @@ class BodyPart(msgspec.Struct, frozen=True, gc=False):
 
 
 class MessageInfo(msgspec.Struct, frozen=True, gc=False):
-    """A queued message, complete but for its bytes: enough to deliver it without another query."""
+    """A queued message without its body: all the metadata that delivery needs."""
 
     id: MessageId
     owner: NodeId
     """The only node that may deliver it."""
     epoch: int
-    """Which ownership this is: a result that names another epoch changes nothing."""
+    """Changes whenever the owner changes. An outcome with another epoch is ignored."""
     sender: str
     recipients: tuple[Recipient, ...]
-    """All of them, those that are final too."""
+    """All recipients, including those in a final state."""
     size_bytes: int
     accepted_ms: int
-    """Machine time of acceptance: milliseconds since 1970 by the leader's clock, never going back."""
+    """The cluster time of acceptance, in milliseconds since the epoch. Cluster time never goes back."""
     held: bool
     is_bounce: bool
     smtputf8: bool
@@ -220,11 +220,11 @@ class MessageInfo(msgspec.Struct, frozen=True, gc=False):
     parts: tuple[BodyPart, ...]
     dsn: DsnRequest | None = None
     warned: bool = False
-    """True if the sender was told that the message is late."""
+    """True if a delay warning has been queued for the sender."""
     forwarded: Forwarded | None = None
 
     def sender_for(self, recipient: Recipient) -> str:
-        """Return the reverse-path with which the message goes to a recipient."""
+        """Return the reverse-path to use when delivering to `recipient`."""
         forwarded = self.forwarded
         if forwarded is None or recipient.ordinal not in forwarded.recipients:
             return self.sender
@@ -232,7 +232,7 @@ class MessageInfo(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def open_recipients(self) -> tuple[Recipient, ...]:
-        """Those still to be delivered to."""
+        """The recipients that are not in a final state."""
         recipients = self.recipients
         if len(recipients) == 1:  # nearly all messages
             return () if recipients[0].state.final else recipients
@@ -240,7 +240,7 @@ class MessageInfo(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def next_attempt_ms(self) -> int:
-        """Machine time of the earliest next attempt; 0 = at once."""
+        """Cluster time of the earliest next attempt; 0 = at once."""
         return min((recipient.next_attempt_ms for recipient in self.open_recipients), default=0)
 
     @property
@@ -252,50 +252,51 @@ class MessageInfo(msgspec.Struct, frozen=True, gc=False):
 
 
 class Result(msgspec.Struct, frozen=True, gc=False):
-    """What became of one attempt at one recipient. Made by `delivered`, `deferred`, `failed` and `expired` below.
+    """The result of one delivery attempt for one recipient. See `delivered`, `deferred`, `failed` and `expired`.
 
-    `attempt` is the number of the attempt, from 1. It makes a report that is repeated after an unknown outcome
-    harmless: a result whose attempt is already recorded changes nothing.
+    `attempt` numbers the attempts from 1. A result whose attempt is already recorded is ignored, so it is safe to
+    repeat a report whose outcome is unknown.
     """
 
     ordinal: int
     attempt: int
     state: RecipientState
     delay_ms: int = 0
-    """Deferred only: not before so many milliseconds after the result is recorded."""
+    """For DEFERRED only: the time from recording this result to the next attempt."""
     status: str = ""
     reply: str = ""
 
 
 def delivered(recipient: Recipient, reply: str = "", status: str = "2.0.0") -> Result:
-    """The destination took responsibility for `recipient`."""
+    """Return the result for a recipient that the destination has accepted."""
     return Result(recipient.ordinal, recipient.attempts + 1, RecipientState.DELIVERED, 0, status, reply)
 
 
 def deferred(recipient: Recipient, delay_ms: int, reply: str, status: str = "4.0.0") -> Result:
-    """It did not work this time; the next attempt is due `delay_ms` after this is recorded."""
+    """Return the result for a temporary failure. The next attempt is due `delay_ms` after it is recorded."""
     return Result(recipient.ordinal, recipient.attempts + 1, RecipientState.DEFERRED, delay_ms, status, reply)
 
 
 def failed(recipient: Recipient, reply: str, status: str = "5.0.0") -> Result:
-    """It will never work. The outcome carries the bounce."""
+    """Return the result for a permanent failure. The bounce goes into the `Outcome`."""
     return Result(recipient.ordinal, recipient.attempts + 1, RecipientState.FAILED, 0, status, reply)
 
 
 def expired(recipient: Recipient, reply: str = "", status: str = "4.4.7") -> Result:
-    """It was tried for long enough (RFC 3463: 4.4.7, delivery time expired). The outcome carries the bounce."""
+    """Return the result for a recipient whose retries have expired (RFC 3463: 4.4.7). The `Outcome` has the bounce."""
     return Result(recipient.ordinal, recipient.attempts + 1, RecipientState.EXPIRED, 0, status, reply)
 
 
 class Outcome(msgspec.Struct, frozen=True, gc=False):
-    """What one session made of one message: results for some of its recipients, all or nothing.
+    """The results of one delivery attempt for some of a message's recipients. They are recorded all or not at all.
 
-    It counts only if `epoch` is the message's epoch, the reporter its owner, and every recipient named still open with
-    this attempt unrecorded. `bounce` is the finished notification (headers and body, CRLF lines) about the failed and
-    expired recipients here; it is queued to the message's sender exactly if the failure counts, in the same
-    transaction, and never if that sender is null (RFC 5321 §6.1). Empty: the failure is recorded and nobody is told.
-    From level 2 of the cluster on `bounce` may also tell of recipients who have the message, or, if `warns` is set, of
-    a delay: that counts once for each message.
+    An outcome is recorded only if it comes from the message's owner, `epoch` is the message's epoch, and each result is
+    the next attempt for a recipient that is still open.
+
+    `bounce` is the complete notification (header and body, with CRLF) about the failed and expired recipients. It is
+    queued for the message's sender in the transaction that records the failure, unless that sender is null (RFC 5321
+    §6.1). If it is empty, the failure is recorded without a notification. From cluster level 2 on, `bounce` may also
+    report successful deliveries or, with `warns`, a delay. At most one delay warning is queued per message.
     """
 
     message: MessageId
@@ -307,7 +308,7 @@ class Outcome(msgspec.Struct, frozen=True, gc=False):
 
 
 class EndedMessage(msgspec.Struct, frozen=True, gc=False):
-    """A message that left the queue: the tracing record of one of the last 10,000."""
+    """The history record of a message that has left the queue. The last 10,000 are kept."""
 
     id: MessageId
     how: str
@@ -316,7 +317,7 @@ class EndedMessage(msgspec.Struct, frozen=True, gc=False):
     ended_ms: int
     ended_index: int
     node: NodeId
-    """The node that reported the last outcome, or that the operator spoke to."""
+    """The node that reported the last outcome, or that received the operator's command."""
     sender: str
     size_bytes: int
     is_bounce: bool
@@ -324,11 +325,11 @@ class EndedMessage(msgspec.Struct, frozen=True, gc=False):
 
 
 WHENEVER_MS: Final = (1 << 63) - 1
-"""Later than any time: due by then is everything."""
+"""The largest cluster time: every message is due by then."""
 
 
 class Record(NamedTuple):
-    """One of `records`, as it is now; `value` None: there is none of that key any more, and `revision` is 0."""
+    """The current state of a replicated record (see `records`). After a deletion, `value` is None and `revision` 0."""
 
     space: int
     key: str
@@ -336,33 +337,33 @@ class Record(NamedTuple):
     revision: int
 
     def __repr__(self) -> str:
-        """Not the value: it may be a password's hash, or a key."""
+        """Omit the value, which may be a password hash or a key."""
         return f"Record({self.space}, {self.key!r}, revision={self.revision})"
 
 
 class Changes(msgspec.Struct, frozen=True, gc=False):
-    """What one applied batch means for the delivery on this node: all of it is about messages that are or were its own.
+    """The changes of one applied batch to the messages that this node owns or owned, and to the replicated records.
 
-    Order of application: if `resync` is set, forget everything and read `SpoolClient.owned` again: too much changed to
-    tell one by one (a take-over of thousands, above all), and the lists are empty then. A message may be in several
-    lists; `done`, `deleted` and `moved_away` win.
+    If `resync` is set, too many messages changed to list (as in a large takeover). The message lists are then empty,
+    and the subscriber must discard its state and read `SpoolClient.owned` again. A message may be in several lists;
+    `done`, `deleted` and `moved_away` take precedence.
     """
 
     applied_index: int
     accepted: tuple[MessageInfo, ...] = ()
-    """New here and to be delivered, our own bounces included."""
+    """New messages for this node to deliver, including bounces."""
     moved_here: tuple[MessageInfo, ...] = ()
     """Taken over from a node that went down, each with its new epoch."""
     moved_away: tuple[MessageId, ...] = ()
-    """Not ours any more: this node was found down. A result for one of them would change nothing."""
+    """Reassigned because this node was declared down. This node must stop delivering them."""
     deferred: tuple[MessageInfo, ...] = ()
-    """Results were recorded and recipients are left; each with its new schedule."""
+    """Messages that still have open recipients after an attempt, with their new schedules."""
     held: tuple[MessageId, ...] = ()
     released: tuple[MessageInfo, ...] = ()
     flushed: tuple[MessageInfo, ...] = ()
-    """An operator wants these tried now: all their waits are over."""
+    """Messages that an operator has made due immediately."""
     deleted: tuple[MessageId, ...] = ()
     done: tuple[MessageId, ...] = ()
     resync: bool = False
     records: tuple[Record, ...] = ()
-    """Every node is told of these. With `resync` there may be others that have changed."""
+    """Changed records; these are reported on every node. With `resync`, the list may be incomplete."""

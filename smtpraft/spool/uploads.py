@@ -1,7 +1,7 @@
-"""Long messages: brought into the queue in chunks, each an entry of the log, and tied together by the last.
+"""Replicates a large message as several CHUNK entries, followed by an ACCEPT entry that joins them.
 
-The log has one order, so other mail waits behind the chunks that are under way. Their size follows the line between the
-nodes: it begins small, grows while chunks commit about as quickly as the quickest one did, and shrinks when they queue.
+The log is ordered, so other mail waits behind the chunks in flight. The chunk size therefore adapts to the link between
+the nodes: it starts small, grows while chunks commit about as fast as the fastest one did, and shrinks when they queue.
 """
 
 from __future__ import annotations
@@ -21,23 +21,23 @@ from smtpraft.spool.types import CHUNK_BYTES, Envelope
 log = logging.getLogger(__name__)
 
 Replicate = Callable[[bytes, float], Awaitable[object]]
-"""`Node.replicate`, of a command and its deadline in seconds."""
+"""`Node.replicate`, called with a command and its deadline in seconds."""
 
-UPLOAD_WINDOW: Final = 4  # chunks of one message under way at a time: 4 MiB at most
+UPLOAD_WINDOW: Final = 4  # chunks of one message in flight: at most 4 MiB
 CHUNK_BYTES_MIN: Final = 32 * 1024  # a window of these takes 0.1 s at 10 Mbit/s
-QUEUE_S: Final = 0.05  # what a chunk may take beyond twice the time of the quickest one
+QUEUE_S: Final = 0.05  # a chunk's allowed commit time is this plus twice that of the fastest chunk
 FORGET_DEADLINE_S: Final = 10.0
 
 
 class ChunkSize:
-    """The size of the next chunk of one message."""
+    """Chooses the size of a message's next chunk from the commit times of its earlier chunks."""
 
     def __init__(self) -> None:
         self.size_bytes = min(CHUNK_BYTES_MIN, CHUNK_BYTES)
         self._quickest_s = inf
 
     def committed(self, size_bytes: int, took_s: float) -> None:
-        """A chunk of `size_bytes` took so long: choose the size that would have taken the time allowed."""
+        """Record that a chunk took `took_s` to commit, and scale the size so that the next takes the allowed time."""
         self._quickest_s = min(self._quickest_s, took_s)
         allowed_s = 2 * self._quickest_s + QUEUE_S
         fitting = int(size_bytes * allowed_s / max(took_s, 0.001))  # a loop's clock may count milliseconds
@@ -45,7 +45,7 @@ class ChunkSize:
 
 
 class Uploads:
-    """Sends long messages by `replicate`. What it leaves running is in `tasks`; `random_bits` names each of them."""
+    """Replicates large messages in chunks. Background tasks are added to `tasks`; `random_bits` makes upload ids."""
 
     def __init__(
         self, replicate: Replicate, tasks: set[asyncio.Task[object]], random_bits: Callable[[int], int]
@@ -55,10 +55,10 @@ class Uploads:
         self._random_bits = random_bits
 
     async def accept(self, envelope: Envelope, content: Sequence[bytes], deadline_s: float) -> object:
-        """Send the chunks, a few at a time; then the envelope, with the last of them if there is room for it.
+        """Replicate the chunks, a few at a time, and then the envelope, together with the last chunk if it fits.
 
-        Each chunk has `deadline_s` from the moment when the one before it is committed: over a slow link a long message
-        takes its time, and to refuse it would only have it sent again.
+        `deadline_s` applies to each chunk, from the commit of the previous one. Over a slow link a large message takes
+        long, and refusing it would only make the client send it again.
         """
         upload = self._random_bits(62) | 1
         size, now = ChunkSize(), asyncio.get_running_loop().time
@@ -104,14 +104,14 @@ class Uploads:
                 task.cancel()
             await asyncio.gather(*under_way, return_exceptions=True)
             self._forget(upload)
-            # The envelope was not proposed, so whatever became of the parts, there will be no message.
+            # The ACCEPT was not proposed, so the message is not queued even if its chunks commit.
             if isinstance(error, OutcomeUnknown):
                 raise NotReplicated("a part of the message was not committed in time") from error
             raise
         return await self._replicate(command, deadline_s)
 
     def _forget(self, upload: int) -> None:
-        """Let the machine forget the chunks of an upload. It would in some minutes anyway: one try is enough."""
+        """Propose to discard an upload's chunks. One try is enough, because they also expire after some minutes."""
 
         async def forget() -> object:
             try:
@@ -126,7 +126,7 @@ class Uploads:
 
 
 def _chunks(content: Sequence[bytes], size: ChunkSize) -> Iterator[list[memoryview]]:
-    """Yield the content in lists of pieces, each but the last as long as `size` says then; at least one list."""
+    """Split `content` into one or more chunks, each a list of views. `size` is read again for each chunk."""
     gathered: list[memoryview] = []
     room = size.size_bytes
     for data in content:
