@@ -115,4 +115,4 @@ def check_revision(expected: int | None) -> None:
         ValueError: the revision is out of range.
     """
     if expected is not None and not 0 <= expected < 2**63:
-        raise ValueError(f"{expected} is no revision: 0 (absent) or the index of a log entry")
+        raise ValueError(f"{expected} is not a revision: use 0 (absent) or the index of a log entry")

@@ -70,13 +70,13 @@ def number_of(message: str) -> int:
         ValueError: `message` is not a message id.
     """
     if len(message) != MESSAGE_ID_CHARS:
-        raise ValueError(f"{message!r} is no message id: {MESSAGE_ID_CHARS} characters of 0-9 A-Z without I, L, O, U")
+        raise ValueError(f"{message!r} is not a message id: {MESSAGE_ID_CHARS} characters, 0-9 A-Z except I, L, O, U")
     try:
         number = int(message.encode("ascii").translate(_AS_BASE_32), 32)
     except ValueError:
-        raise ValueError(f"{message!r} is no message id: it is not made of {_ALPHABET}") from None
+        raise ValueError(f"{message!r} is not a message id: use only {_ALPHABET}") from None
     if number >> ORDINAL_BITS == 0:
-        raise ValueError(f"{message!r} is no message id: there is no log index 0")
+        raise ValueError(f"{message!r} is not a message id: there is no log index 0")
     return number
 
 

@@ -75,7 +75,6 @@ PART_OF: Final = {
     "_version": "version",
     "__main__": "cli",
     "_fastcodec": "fastlog",
-    "_fastcommands": "fastlog",
     "_fastlog": "fastlog",
     "_formats": "fastlog",
     "_logformat": "fastlog",

@@ -211,9 +211,6 @@ class Lane:
         self._closed = True
 
 
-PlainLane = Lane
-
-
 def observe(histogram: Histogram, value: float) -> int:
     """Do what `Histogram.observe` does, without a Python call when compiled. Returns 0, as C's success."""
     counts = histogram.counts

@@ -369,7 +369,7 @@ async def test_operators_act_on_some_or_all(client: SpoolClient, bench: Bench, m
     assert await client.delete(messages[:1]) == 1
     assert await client.delete(None) == 4
     assert await client.delete(None) == 0
-    with pytest.raises(ValueError, match="is no message id"):
+    with pytest.raises(ValueError, match="is not a message id"):
         await client.hold(["nonsense"])  # type: ignore[list-item]
 
 

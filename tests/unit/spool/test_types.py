@@ -49,13 +49,13 @@ def test_there_are_no_ids_out_of_bounds(index: int, ordinal: int) -> None:
     "text", ["", "0", "0" * 12, "0000000004U0", "00000000040", "0000000004000", "00000000040é", "00000000040a"]
 )
 def test_what_is_no_id_is_said_to_be_none(text: str) -> None:
-    with pytest.raises(ValueError, match="is no message id"):
+    with pytest.raises(ValueError, match="is not a message id"):
         number_of(text)
 
 
 @pytest.mark.parametrize("text", ["+00000004000", " 00000004000", "0000_0004000", "00000000400\n", "00000000400\udc80"])
 def test_what_python_would_read_as_a_number_is_no_id(text):
-    with pytest.raises(ValueError, match="is no message id"):
+    with pytest.raises(ValueError, match="is not a message id"):
         number_of(text)
 
 
@@ -63,5 +63,5 @@ def test_people_may_write_an_id_carelessly() -> None:
     assert parse_message_id(" 0000epyd2m05\n") == "0000EPYD2M05"
     assert parse_message_id("ooooepyd2mo5") == "0000EPYD2M05"
     assert parse_message_id("iL0000000000") == MessageId("110000000000")
-    with pytest.raises(ValueError, match="is no message id"):
+    with pytest.raises(ValueError, match="is not a message id"):
         parse_message_id("postmaster")
