@@ -118,7 +118,7 @@ class TlsLayer(asyncio.Transport, asyncio.BufferedProtocol):
         try:
             self.connection.do_handshake()
         except Exception as raised:
-            error = raised
+            error = raised.with_traceback(None)  # a traceback would form a cycle through this frame, and leak the layer
         with contextlib.suppress(RuntimeError):  # the loop was closed meanwhile
             self._loop.call_soon_threadsafe(self._stepped, error)
 

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import hashlib
 import itertools
 import socket
 import ssl
 import threading
+import weakref
 from base64 import b64encode
 from pathlib import Path
 from typing import Any
@@ -61,6 +63,25 @@ async def room(start_room: StartRoom, shop: Shop, engine: str) -> Room:
 async def secured(room: Room, shop: Shop, **how: Any) -> Client:
     """Return a client that has TLS from the first byte."""
     return await room.connect(listener=1, ssl=shop.client(), server_hostname=NAME, **how)
+
+
+async def test_a_session_inside_tls_is_freed_without_the_garbage_collector(room: Room, shop: Shop) -> None:
+    """A node rarely runs a full collection, so a reference cycle through the TLS layer would be a memory leak."""
+    gc.collect()
+    gc.disable()
+    try:
+        implicit, upgraded = await secured(room, shop), await room.connect()
+        await log_in(implicit)
+        await upgraded.greet()
+        await start_tls(upgraded, shop)
+        assert await upgraded.ask(b"EHLO client.example", b"MAIL FROM:<a@b>", b"RCPT TO:<c@d>", b"DATA") == 354
+        clients = [weakref.ref(session.session) for session in room.server.host.admission.sessions]
+        implicit.vanish(reset=True)
+        upgraded.vanish(reset=True)
+        await until(lambda: not room.server.statistics.connections)
+        await until(lambda: [client() for client in clients] == [None, None], "both sessions are freed")
+    finally:
+        gc.enable()
 
 
 async def log_in(client: Client) -> None:
