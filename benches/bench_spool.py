@@ -18,11 +18,12 @@ import apsw
 import pytest
 from pytest_benchmark.fixture import BenchmarkFixture
 
-from smtpraft import fastlog, lane
+from smtpraft import fastlog
 from smtpraft.cluster.base import envelope
 from smtpraft.cluster.base.machine import Command, Item, NodeDown
 from smtpraft.cluster.state.applier import Applier, Batch
-from smtpraft.spool import commands, ledger
+from smtpraft.spool import commands
+from smtpraft.spool import machine as spool_machine
 from smtpraft.spool.machine import SpoolMachine
 from smtpraft.spool.types import (
     CHUNK_BYTES,
@@ -145,9 +146,9 @@ def bench_applying_from_the_log(
     benchmark: BenchmarkFixture, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, way: str
 ) -> None:
     """Time applying 1,000 message life cycles from encoded entries with their sessions, as a node does."""
-    if way == "ledger" and not ledger.COMPILED:
+    if way == "ledger" and not spool_machine.COMPILED:
         pytest.skip("the compiled extensions are not built")
-    monkeypatch.setattr(lane, "ENABLED", way == "ledger")
+    monkeypatch.setattr(spool_machine, "COMPILED", way == "ledger")
     applier = Applier(
         machine := SpoolMachine(str(tmp_path / "spool.db"), A),
         A,

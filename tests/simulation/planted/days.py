@@ -19,8 +19,7 @@ from smtpraft.cluster.commands import lane
 from smtpraft.simulator.campaign import Order, live_order
 from smtpraft.simulator.plan import Plan
 from smtpraft.smtp import server
-from smtpraft.spool import ledger
-from smtpraft.types import NodeId
+from smtpraft.spool import machine
 
 PROOF: Final = 50
 """Among this many commands or messages, some must have taken the fast path if it is on."""
@@ -34,7 +33,7 @@ def check_loaded() -> None:
         "front": server.Front is not None,
         "lane": lane.COMPILED,
         "round": find_spec("smtpraft.cluster.replication._fastready") is not None,
-        "ledger": ledger.open_ledger(NodeId("n1")) is not None,
+        "ledger": machine.COMPILED,
     }
     if missing := [part for part, is_there in loaded.items() if not is_there]:
         sys.exit(f"the lane is not on: no compiled {', '.join(missing)}")
