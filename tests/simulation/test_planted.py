@@ -45,7 +45,10 @@ def test_a_planted_bug_is_caught(bug: Bug) -> None:
 @pytest.mark.parametrize(
     ("bug", "reason"),
     [
-        (Bug("switched off", "lane.py", "ENABLED: Final[bool] = ", "ENABLED = False and "), "no compiled front, lane"),
+        (
+            Bug("switched off", "compiled.py", "FAST_PATH: Final[bool] = ", "FAST_PATH = False and "),
+            "no compiled front, lane",
+        ),
         (
             Bug("not used", "cluster/replication/rounds.py", "if not lane.ENABLED or ", "if True or "),
             "nothing went through round",
