@@ -90,7 +90,7 @@ class Reporter:
         task.add_done_callback(self._notices.discard)
 
     async def defer(self, job: Job, answer: Answer) -> None:
-        """Conclude a job without an attempt. The message may expire, and its sender be notified of that or of a delay."""
+        """Conclude a job without an attempt. This may expire the message, or warn its sender of a delay."""
         content: list[bytes] = []
         info = job.item.info
         if self._concluder.needs_content(info, self._client.now_ms()):

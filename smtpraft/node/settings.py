@@ -38,7 +38,7 @@ from smtpraft.config import (
     parse_listener,
 )
 from smtpraft.delivery.routes import Routes
-from smtpraft.logins.source import parse_users
+from smtpraft.logins.node import parse_users
 from smtpraft.mail.mailbox import canonical_domain
 from smtpraft.node import advice
 from smtpraft.node.values import Mistakes, shown, value_of

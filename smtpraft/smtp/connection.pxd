@@ -32,6 +32,7 @@ cdef class ClientConnection:
     cdef public Loan _loan
     cdef public object _request
     cdef public object _request_timer
+    cdef public bint _queues_read
     cdef public double _command_s
     cdef public double _command_stressed_s
     cdef public double _waiting_since
@@ -48,6 +49,7 @@ cdef class ClientConnection:
     cdef _suspend(self)
     cdef _fail(self, object error)
     cdef _run(self, object step=*, object argument=*)
+    cdef _input_buffer(self)
     cdef _take_input(self, Py_ssize_t nbytes)
     cdef bint _yields_turn(self, Py_ssize_t commands_done) except -1
     cdef _idle(self)

@@ -46,6 +46,7 @@ from smtpraft.smtp.state import (
 
 log = logging.getLogger("smtpraft.smtp.protocol")
 
+QUEUED_READ_BYTES: Final = 8 * 1024  # content that is read while a pass has no time left; the rest waits in the kernel
 STRESS_TIMEOUT_S: Final = 10.0  # for idle clients while connections are scarce; Postfix: smtpd_timeout under stress
 DATA_GRACE_S: Final = 600.0
 DATA_BYTES_PER_S_MIN: Final = 100  # averaged over a message, after the grace period; Postfix has 500 under stress
@@ -81,6 +82,7 @@ class ClientConnection:
         self._buffer = host.buffer
         self._turns = host.turns
         self._unread = b""  # input that waits for a turn; reading is paused meanwhile
+        self._queues_read = False  # the current read goes to `_unread`
         self._lines = CommandLines()
         self._replies: list[bytes] = []
         self._state = COMMAND
@@ -120,24 +122,37 @@ class ClientConnection:
             self._fail(error)
 
     def get_buffer(self, sizehint: int) -> memoryview:
+        # Decided here, once: the TLS layer may spend the rest of the pass before it calls `buffer_updated`.
+        self._queues_read = bool(self._unread) or (self._turns.is_spent and not self._is_busy())
+        if self._state is not CONTENT:
+            return self._buffer
+        if self._queues_read:
+            return self._buffer[:QUEUED_READ_BYTES]
+        self._turns.begin()  # the read counts too: filling fresh memory costs more than scanning it
+        return self._input_buffer()
+
+    def _input_buffer(self) -> memoryview:
+        """Return the buffer in which `_take_input` expects the next bytes."""
         content = self._content
         return self._buffer if content is None or self._state is not CONTENT else content.room()
 
     def buffer_updated(self, nbytes: int) -> None:
         if self._state is CLOSED or self._lost:
             return  # discarded; reading it avoids a reset
-        if self._unread or (self._turns.is_spent and not self._is_busy()):
+        if self._queues_read:
             if not self._unread:
                 self._turns.wait(self._take_unread)
-            self._unread += self.get_buffer(-1)[:nbytes]
+            self._unread += self._buffer[:nbytes]
             self._pause_reading()
         else:
+            if self._state is CONTENT:
+                self._turns.end()
             self._take_input(nbytes)
 
     def _take_unread(self) -> None:
         """Process the input that waited for a turn, as if the transport had just received it."""
         while self._unread and not (self._state is CLOSED or self._lost):
-            room = self.get_buffer(-1)
+            room = self._input_buffer()
             count = min(len(room), len(self._unread))
             room[:count] = self._unread[:count]
             self._unread = self._unread[count:]

@@ -52,7 +52,7 @@ class TlsClient:
     # --- Opportunistic TLS
 
     def demand(self, peer: str, demand: TlsDemand) -> TlsDemand:
-        """Return `demand` for `peer` (address and port), or PLAIN if opportunistic TLS is off or failed there recently."""
+        """Return `demand` for `peer` (address and port), or PLAIN if opportunistic TLS is off or recently failed."""
         if demand.use is Use.OFFERED and (not self.offered or self.has_failed(peer)):
             return PLAIN
         return demand

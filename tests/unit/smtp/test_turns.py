@@ -11,6 +11,7 @@ import pytest
 
 from smtpraft.cluster.network.turns import PASS_S, TURN_S, LoopBudget
 from smtpraft.recipients.result import RecipientAnswer
+from smtpraft.smtp.connection import QUEUED_READ_BYTES
 
 from .peer import MAIL, FakeTransport, Peer, codes
 from .people import People
@@ -128,6 +129,26 @@ async def test_a_message_gets_through_a_flood_whole() -> None:
     assert sender.accepted[0][1].endswith(text)
     assert len(crowd.book.found) < 30 * 50 // 2, "it did not wait for the end of the flood"
     await crowd.leave([sender, *flood])
+
+
+@pytest.mark.usefixtures("engine")
+async def test_reading_content_counts_as_work_and_little_is_read_once_the_time_is_spent() -> None:
+    crowd = Crowd(SlowBook())
+    peers = await crowd.join(30)
+    for number, peer in enumerate(peers):
+        await peer.say(MAIL + recipients(number, 1) + b"DATA\r\n" + b"a line\r\n" * 150_000)
+    sizes = []
+    for peer in peers:
+        room = peer.session.get_buffer(-1)
+        sizes.append(len(room))
+        room[:3] = b"x\r\n"
+        crowd.book.found.append("the time of the read")
+        peer.session.buffer_updated(3)
+    assert sizes[0] > QUEUED_READ_BYTES
+    assert set(sizes[LOOK_UPS_PER_PASS + 1 :]) == {QUEUED_READ_BYTES}
+    await peers[-1].say(b".\r\n")
+    assert peers[-1].accepted[0][1].endswith(b"a line\r\nx\r\n")
+    await crowd.leave(peers)
 
 
 @pytest.mark.usefixtures("engine")
