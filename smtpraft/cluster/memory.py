@@ -64,6 +64,7 @@ class MemoryMachine(ABC):
         self._first = b""  # the dump of the initial state
         self._since: list[Command | NodeUp | NodeDown] = []  # items applied since the file was written
         self._since_bytes = 0
+        self._inconsistent = False  # a rollback was itself interrupted by `NoRoom`, and must be repeated
         self._node: NodeId | None = None
 
     @abstractmethod
@@ -72,7 +73,8 @@ class MemoryMachine(ABC):
 
         This must be deterministic: a function of the state and of `item`, whose `stamp` is the only clock. Do not use
         randomness, the order of sets or local settings. If it raises, every node rolls its state back, and
-        `Node.replicate` raises `CommandFailed`. System errors (`OSError`, `MemoryError`) stop the node instead.
+        `Node.replicate` raises `CommandFailed`. System errors (`OSError`, `MemoryError`) stop the node instead. After
+        `NoRoom` this node rolls its state back and retries.
         """
 
     @abstractmethod
@@ -107,6 +109,7 @@ class MemoryMachine(ABC):
         self._applied, state = _decode(self.path, content)
         self._durable_index = self._applied.index
         self._since, self._since_bytes = [], 0
+        self._inconsistent = False
         self._compares = len(state) <= COMPARED_BYTES_MAX
         self.load(state)
         return self._applied
@@ -116,13 +119,26 @@ class MemoryMachine(ABC):
         self._node = node
 
     def apply(self, items: Sequence[Item], notes: bytes) -> Sequence[object]:
-        """Apply committed items in order, and return their results."""
+        """Apply committed items in order, and return their results.
+
+        Raises:
+            NoRoom: `command` raised it. None of the items counts as applied, so the caller can retry all of them.
+        """
         results: list[object] = []
         with self._state:
-            for item in items:
-                results.append(self._do(item))
-                if self._compares and item.index % self._interval == self.dump_version % POINT_INTERVAL:
-                    self._compare_at(item.index)
+            if self._inconsistent:
+                self._roll_back()
+            count, size_bytes = len(self._since), self._since_bytes
+            try:
+                for item in items:
+                    results.append(self._do(item))
+                    if self._compares and item.index % self._interval == self.dump_version % POINT_INTERVAL:
+                        self._compare_at(item.index)
+            except NoRoom:
+                del self._since[count:]
+                self._since_bytes = size_bytes
+                self._roll_back()
+                raise
             self._applied = Applied(items[-1].index, notes)
         if self._since_bytes > SINCE_BYTES_MAX:
             self.checkpoint()
@@ -136,7 +152,7 @@ class MemoryMachine(ABC):
                 raise  # a local failure, which other nodes do not share
             except BaseException as error:  # includes SystemExit, which would end this thread after every restart
                 log.warning("command failed index=%d error=%s: %s", item.index, type(error).__name__, error)
-                self._put_back()
+                self._roll_back()
                 return CommandFailed(f"{type(error).__name__}: {error}")
             self._since.append(item)
             self._since_bytes += len(item.data)
@@ -149,8 +165,9 @@ class MemoryMachine(ABC):
             self._since.append(item)
         return None
 
-    def _put_back(self) -> None:
+    def _roll_back(self) -> None:
         """Roll back a failed command: reload the last stored state, and replay the items applied since."""
+        self._inconsistent = True
         state = self._first
         if self._durable_index:
             with open(self.path, "rb") as file:
@@ -161,6 +178,7 @@ class MemoryMachine(ABC):
                 self.command(item)
             else:
                 self.node_changed(item)
+        self._inconsistent = False
 
     def _compare_at(self, index: int) -> None:
         digest, size_bytes = sha256(), 0
@@ -199,6 +217,8 @@ class MemoryMachine(ABC):
     def write_snapshot(self, path: str) -> Applied:
         """Write the state to `path` and sync it."""
         with self._state:
+            if self._inconsistent:
+                raise OSError(errno.ENOSPC, "the state cannot be rebuilt until the disk has space")
             applied = self._applied
             pieces = [_FACTS.pack(applied.index, len(applied.notes)), applied.notes, *_pieces(self.dump())]
         crc = 0

@@ -11,7 +11,18 @@ from pathlib import Path
 
 import pytest
 
-from smtpraft.cluster import Applied, Command, CommandFailed, Item, MemoryMachine, NodeDown, NodeId, NodeUp, Skipped
+from smtpraft.cluster import (
+    Applied,
+    Command,
+    CommandFailed,
+    Item,
+    MemoryMachine,
+    NodeDown,
+    NodeId,
+    NodeUp,
+    NoRoom,
+    Skipped,
+)
 from smtpraft.cluster.memory import POINT_BYTES, POINT_INTERVAL
 from smtpraft.errors import Fatal
 
@@ -244,3 +255,46 @@ def test_a_larger_state_is_compared_less_often_and_also_with_a_node_that_has_jus
     restarted.apply(items(POINT_INTERVAL + 1, names[POINT_INTERVAL:]), b"")
     assert [n for n in range(1, 6) if running.digest_at(n * POINT_INTERVAL) is not None] == [1, 4]
     assert restarted.digest() == running.digest()
+
+
+class NeedsRoom(Names):
+    """Raises `NoRoom` halfway through each command that is in `refused`."""
+
+    refused: tuple[bytes, ...] = ()
+
+    def command(self, item: Command) -> object:
+        count = super().command(item)
+        if item.data in self.refused:
+            raise NoRoom("the disk is full")
+        return count
+
+
+@pytest.mark.parametrize("stored", [False, True], ids=["no state file", "state file"])
+def test_a_batch_that_is_retried_after_no_room_is_applied_once(tmp_path: Path, stored: bool) -> None:
+    machine = NeedsRoom(str(tmp_path / "state"))
+    machine.open()
+    machine.apply(items(1, ["a"]), b"")
+    if stored:
+        machine.checkpoint()
+    machine.refused = (b"c",)
+    for _ in range(2):
+        with pytest.raises(NoRoom):
+            machine.apply(items(2, ["b", "c"]), b"")
+        assert machine.names == ["a"]
+    machine.refused = ()
+    assert machine.apply(items(2, ["b", "c"]), b"") == [2, 3]
+    assert machine.names == ["a", "b", "c"]
+
+
+def test_a_rollback_that_has_no_room_either_is_repeated_and_never_stored(tmp_path: Path) -> None:
+    machine = NeedsRoom(str(tmp_path / "state"))
+    machine.open()
+    machine.apply(items(1, ["a", "b"]), b"")
+    machine.refused = (b"a", b"d")
+    with pytest.raises(NoRoom):
+        machine.apply(items(3, ["c", "d"]), b"")
+    assert machine.checkpoint() == 0
+    machine.refused = ()
+    assert machine.apply(items(3, ["c", "d"]), b"") == [3, 4]
+    assert machine.checkpoint() == 4
+    assert reopened(tmp_path / "state")[0].names == ["a", "b", "c", "d"]
