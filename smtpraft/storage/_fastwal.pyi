@@ -3,6 +3,7 @@ from typing import Self, final
 
 from smtpraft.storage.batch import HardState
 from smtpraft.storage.disk import Buffer
+from smtpraft.storage.wal import Tail
 
 __all__ = ["CLOSED", "IDLE", "SLOW", "SYNC_FAILED", "WRITE_FAILED", "Batch", "Pump"]
 
@@ -21,7 +22,7 @@ class Batch:
     job: Callable[[], None] | None
     first_index: int
     last_index: int
-    told: bool
+    recorded: bool
     @property
     def sync(self) -> bool: ...
     @property
@@ -78,22 +79,5 @@ class Pump:
     def error(self) -> int: ...
     def lock_state(self) -> None: ...
     def unlock_state(self) -> None: ...
-    @property
-    def writes(self) -> bool: ...
-    def state(self) -> tuple[int, int, int, int, int, int]: ...
-    def set_state(
-        self,
-        fd: int,
-        receipt_fd: int,
-        salt: int,
-        segment_bytes: int,
-        end_offset: int,
-        number: int,
-        durable: int,
-        floor: int,
-        first_index: int,
-        last_index: int,
-        last_term: int,
-        crc: int,
-        hard_state: HardState,
-    ) -> None: ...
+    def tail(self) -> Tail | None: ...
+    def set_tail(self, tail: Tail) -> None: ...

@@ -21,10 +21,13 @@ from __future__ import annotations
 
 import errno
 import logging
-from collections.abc import Sequence
+from array import array
+from collections.abc import Callable, Sequence
 from contextlib import suppress
+from threading import Lock
 from time import perf_counter
-from typing import Final
+from types import TracebackType
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from smtpraft.errors import Stopped
 from smtpraft.fastlog import Log
@@ -37,7 +40,7 @@ from smtpraft.storage.batch import (
     header_of,
     survey,
 )
-from smtpraft.storage.disk import Buffer, Disk
+from smtpraft.storage.disk import Buffer, Disk, RealFile
 from smtpraft.storage.errors import WalFailed, WalFull, WalReadOnly
 from smtpraft.storage.hard_state_copy import Promise
 from smtpraft.storage.healing import clear_away, forget_damaged
@@ -53,7 +56,9 @@ from smtpraft.storage.segments.segment import (
     begin_segment,
 )
 from smtpraft.storage.stats import WalStats
-from smtpraft.storage.writelock import WriteLock
+
+if TYPE_CHECKING:
+    from smtpraft.storage._fastwal import Batch
 
 log = logging.getLogger(__name__)
 
@@ -63,6 +68,28 @@ CACHE_BYTES: Final = 64 * 1024 * 1024
 MARK_BYTES: Final = batch_size_bytes(0)
 
 _ZEROS: Final = memoryview(bytes(BATCH_ALIGN_BYTES))
+
+
+class Tail(NamedTuple):
+    """The end of a log: everything that a writer needs to append batches to the last segment by itself."""
+
+    fd: int
+    """The last segment's descriptor, or -1 if the next batch must go through `Wal.write`."""
+    receipt_fd: int
+    """The descriptor of the `promises` file, which gets a receipt after each sync, or -1 if there is no such file."""
+    salt: int
+    segment_bytes: int
+    end_offset: int
+    number: int
+    """The number of the last batch."""
+    durable: int
+    """The number of the last batch that was synced."""
+    floor: int
+    first_index: int
+    last_index: int
+    last_term: int
+    crc: int
+    hard_state: HardState
 
 
 class Wal:
@@ -93,6 +120,8 @@ class Wal:
         self._marked = 0  # The number of the last mark, which needs no further mark after it.
 
         self._catalog = Catalog()
+        self.index_lock = self._catalog.lock
+        """Guards the positions of the entries; see `record_batches`. Never held during I/O."""
         self.stats = WalStats()
 
     @classmethod
@@ -199,6 +228,11 @@ class Wal:
     def abstain_term(self) -> int:
         """Nonzero if this log lost data that is not known to be recovered; see `Promise`."""
         return self._promises.current.abstain_term if self._promises is not None and self._promises.current else 0
+
+    @property
+    def on_real_disk(self) -> bool:
+        """True if the segments are files of the operating system, with descriptors that `lend_tail` can lend."""
+        return isinstance(self._segments[-1].file, RealFile)
 
     @property
     def failure(self) -> WalFailed | None:
@@ -379,6 +413,66 @@ class Wal:
         if self._closed:
             raise Stopped("the write-ahead log is closed")
 
+    # ---------------------------------------------------------------------------------------------- lending the tail
+
+    def lend_tail(self) -> Tail:
+        """Return the end of the log, for a writer that appends batches by itself. Call this under the write lock.
+
+        The log's own view of its end is then out of date until `take_back`, so the borrower must call that whenever the
+        write lock is acquired; see `WriteLock.set_callbacks`.
+        """
+        segment, promises = self._segments[-1], self._promises
+        fd = receipt_fd = -1
+        if isinstance(segment.file, RealFile) and self._failure is None and not self._closed:
+            # While a promise is in only one of its two slots, batches must go through `write`, which fills the other.
+            if promises is None or promises.complete:
+                fd = segment.file.fileno()
+            if promises is not None and isinstance(promises.file, RealFile):
+                receipt_fd = promises.file.fileno()
+        return Tail(
+            fd=fd,
+            receipt_fd=receipt_fd,
+            salt=segment.header.salt,
+            segment_bytes=segment.header.size_bytes,
+            end_offset=segment.end_offset,
+            number=self._number,
+            durable=self._durable,
+            floor=self._floor,
+            first_index=self._index.first_index,
+            last_index=self._index.last_index,
+            last_term=self._last_term,
+            crc=self._crc,
+            hard_state=self._hard_state,
+        )
+
+    def take_back(self, tail: Tail) -> None:
+        """Continue from the borrower's `tail`. Call this under the write lock, after `record_batches`."""
+        self._number, self._durable, self._crc = tail.number, tail.durable, tail.crc
+        self._last_term, self._hard_state = tail.last_term, tail.hard_state
+
+    def record_batches(self, batches: list[Batch]) -> None:
+        """Index and count the batches that the borrower has written, in order and each once. Hold `index_lock`."""
+        catalog, stats = self._catalog, self.stats
+        segment = catalog.segments[-1]  # A new segment is started only after all batches have been recorded.
+        for batch in batches:
+            if batch.recorded or not batch.written:
+                continue
+            batch.recorded = True
+            segment.end_offset = batch.end_offset
+            stats.batches += 1
+            stats.bytes_written += batch.size_bytes
+            if batch.sync:
+                stats.synced(batch.synced_s)
+            if batch.count:
+                segment.holds_from(batch.first_index)
+                ends = array("I", batch.ends)
+                catalog.index.append(Extent(batch.first_index, batch.last_index, segment, batch.position, ends))
+                stats.wrote(batch.count)
+
+    def tail_failed(self, action: str, error: OSError) -> WalFailed | WalFull:
+        """Record that the borrower's "write" or "sync" failed; return the error that `write` would have raised."""
+        return self._fail(action, self._segments[-1].file.path, error)
+
     # ------------------------------------------------------------------------------------------------------- reading
 
     def read(self, lo: int, hi: int, log: Log | None, *, fresh: bool = False) -> bytes:
@@ -514,9 +608,12 @@ class Wal:
         )
         behind, self._hard_state = hard_state[:2] != self._hard_state[:2], hard_state
         if damaged or behind:  # A vote that is only in the `promises` file would be lost with that file.
-            with suppress(*(() if damaged else (WalFull,))):
+            try:
                 self._write((), 0, 0, hard_state)
                 self._sync()
+            except WalFull:
+                if damaged:
+                    raise
 
     def abstain(self, term: int = 0) -> HardState:
         """Durably record that the node must abstain, and return the new hard state.
@@ -589,3 +686,35 @@ class Wal:
                 if self._promises is not None:
                     self._promises.close()
                 self._catalog.release(self._segments)
+
+
+class WriteLock:
+    """A lock that calls the borrower's `take` callback after each acquire, and `give` before each release."""
+
+    def __init__(self) -> None:
+        self._lock = Lock()
+        self._take: Callable[[], None] | None = None
+        self._give: Callable[[], None] | None = None
+
+    def set_callbacks(self, take: Callable[[], None] | None, give: Callable[[], None] | None) -> None:
+        """Set the borrower's callbacks. Pass None for both to remove them."""
+        with self._lock:
+            self._take, self._give = take, give
+
+    def __enter__(self) -> None:
+        self._lock.acquire()
+        if self._take is not None:
+            try:
+                self._take()
+            except BaseException:
+                self._lock.release()
+                raise
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        try:
+            if self._give is not None:
+                self._give()
+        finally:
+            self._lock.release()
