@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from smtpraft import lane
+from smtpraft import compiled
 from smtpraft.cluster import Node
 from smtpraft.cluster.network.handshake import Channel
 from smtpraft.storage.fastwriter import COMPILED, CompiledWalWriter
@@ -18,7 +18,7 @@ from tests.waiting import until
 
 from .cluster import Cluster, SteadyCluster
 
-pytestmark = pytest.mark.skipif(not COMPILED or not lane.ENABLED, reason="no log's thread that could do it")
+pytestmark = pytest.mark.skipif(not COMPILED or not compiled.FAST_PATH, reason="no log's thread that could do it")
 
 
 @pytest.fixture

@@ -50,7 +50,7 @@ def test_a_planted_bug_is_caught(bug: Bug) -> None:
             "no compiled front, lane",
         ),
         (
-            Bug("not used", "cluster/replication/rounds.py", "if not lane.ENABLED or ", "if True or "),
+            Bug("not used", "cluster/replication/rounds.py", "if not compiled.load(", "if True or compiled.load("),
             "nothing went through round",
         ),
     ],

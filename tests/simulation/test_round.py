@@ -7,12 +7,11 @@ from __future__ import annotations
 
 from dataclasses import replace
 from functools import cache
-from importlib.util import find_spec
 from typing import Final
 
 import pytest
 
-from smtpraft import lane
+from smtpraft import compiled
 from smtpraft.cluster.replication import driver, rounds
 from smtpraft.simulator import process
 from smtpraft.simulator.direct import DirectRound
@@ -24,7 +23,7 @@ SECONDS: Final = 5
 WRITE_BYTES_MAX: Final = 4 * 1024 * 1024
 
 pytestmark = pytest.mark.skipif(
-    not lane.ENABLED or find_spec("smtpraft.cluster.replication._fastready") is None,
+    not compiled.load("smtpraft.cluster.replication._fastready", fast_path=True),
     reason="the lane is switched off, or not compiled",
 )
 

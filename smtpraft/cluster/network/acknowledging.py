@@ -17,7 +17,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, Protocol
 
-from smtpraft import fastlog, lane
+from smtpraft import compiled, fastlog
 from smtpraft.cluster.network import wire
 from smtpraft.cluster.network.connection import Connection
 from smtpraft.cluster.network.handshake import Channel, Established
@@ -54,7 +54,7 @@ class Acknowledging:
         """`in_a_hurry` returns True if somebody at this node waits for what follows a sync."""
         self._in_a_hurry = in_a_hurry
         self._transport = transport
-        self._writer = writer if isinstance(writer, CompiledWalWriter) and lane.ENABLED else None
+        self._writer = writer if isinstance(writer, CompiledWalWriter) and compiled.FAST_PATH else None
         self._on_failure = on_failure
         self._task: asyncio.Task[None] | None = None
         self._wanted = NO_NODE

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Protocol
 
-from smtpraft import lane
+from smtpraft import compiled
 from smtpraft.cluster.network.acknowledging import Acknowledging
 from smtpraft.cluster.network.outbound import Outbound
 from smtpraft.cluster.network.transport import Transport
@@ -39,14 +39,12 @@ class Parts(Protocol):
 def compiled_round(driver: Parts, outbound: Outbound, acknowledging: Acknowledging) -> Round | None:
     """Return the compiled fast path for `driver` and its parts, or None if it is disabled or unavailable."""
     watch = getattr(driver.core, "handed_out", None)
-    if not lane.ENABLED or (type(driver.core) is not RawNode and watch is None):
+    if type(driver.core) is not RawNode and watch is None:
         return None  # The fast path would bypass a subclass's own `ready`.
-    try:
-        import smtpraft.cluster.replication._fastready as _round  # `from … import` would raise a plain ImportError
-    except ModuleNotFoundError as error:
-        if error.name != "smtpraft.cluster.replication._fastready":
-            raise
+    if not compiled.load("smtpraft.cluster.replication._fastready", fast_path=True):
         return None
+    from smtpraft.cluster.replication import _fastready
+
     if isinstance(driver.writer, CompiledWalWriter) and isinstance(driver.transport, Transport):
-        return _round.Round(driver, outbound, acknowledging, driver.writer, driver.transport.links, watch)
-    return _round.Round(driver, outbound, acknowledging, None, None, watch)
+        return _fastready.Round(driver, outbound, acknowledging, driver.writer, driver.transport.links, watch)
+    return _fastready.Round(driver, outbound, acknowledging, None, None, watch)
