@@ -53,7 +53,7 @@ PLAIN: Final = {
     ),
     "smtpraft.cluster.base": ("clock",),
     "smtpraft.cluster.state": ("applier",),
-    "smtpraft.cluster.replication": ("appends", "driver", "inbound", "quorum_contact", "reads"),
+    "smtpraft.cluster.replication": ("appends", "driver", "leadership", "quorum_contact", "reads", "ticker"),
     "smtpraft.cluster.commands": ("commit_replies", "forwarding", "lane", "proposals"),
     "smtpraft.cluster.network": ("acknowledging", "connection", "heartbeats", "outbound", "sockets", "wire"),
     "smtpraft.smtp": ("connection", "memory", "session"),

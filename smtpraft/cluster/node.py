@@ -19,7 +19,7 @@ from smtpraft.cluster.base.clock import passed_s
 from smtpraft.cluster.base.durations import COMMIT_BUCKETS_S, Durations
 from smtpraft.cluster.base.machine import StateDamaged, StateMachine
 from smtpraft.cluster.base.settings import NodeOptions
-from smtpraft.cluster.base.status import NodeStatus
+from smtpraft.cluster.base.status import NodeStatus, PeerStatus
 from smtpraft.cluster.commands.lane import Lane
 from smtpraft.cluster.commands.proposals import GIVE_UP_AFTER_S, PATIENCE_S, Committed, Done, settle
 from smtpraft.cluster.memory import MemoryMachine
@@ -29,10 +29,8 @@ from smtpraft.cluster.network.member_facts import MemberFacts
 from smtpraft.cluster.network.rpc import Arguments
 from smtpraft.cluster.operations.changes import MembershipChanges, role_of
 from smtpraft.cluster.operations.discovery import with_cluster
-from smtpraft.cluster.operations.handover import hand_over, wait_until
+from smtpraft.cluster.operations.handover import hand_over
 from smtpraft.cluster.operations.identify import describe, encode_answer
-from smtpraft.cluster.operations.identity_check import check_identity
-from smtpraft.cluster.operations.reporting import node_status
 from smtpraft.cluster.replication.driver import Driver
 from smtpraft.cluster.snapshot import snapshots
 from smtpraft.cluster.snapshot.files import SnapshotFiles
@@ -41,6 +39,7 @@ from smtpraft.consensus import Role
 from smtpraft.consensus.config import ELECTION_RAFT
 from smtpraft.errors import CommandFailed, NotReplicated, SmtpRaftError, Stopped
 from smtpraft.storage import Identity, RealDisk, Wal, WalStats
+from smtpraft.storage.identity import check_identity
 from smtpraft.types import NodeId, node_order
 
 log = logging.getLogger(__name__)
@@ -108,9 +107,12 @@ class Node:
         )
         # A directory keeps the id of its cluster, whatever the list of peers has become since.
         options = self.options = replace(options, cluster_id=self._identity.facts.cluster_id)
-        files = SnapshotFiles(disk := RealDisk(), str(data_dir / "snapshot"))
+        disk = RealDisk()
+        files = SnapshotFiles(disk, str(data_dir / "snapshot"))
         pending = await asyncio.to_thread(snapshots.begin_at, files, self._machine)
         entries = fastlog.Log()
+        has_peers = options.has_company or self._identity.facts.company
+        can_heal = has_peers and options.election == ELECTION_RAFT
         wal, recovery = await asyncio.to_thread(
             Wal.open,
             disk,
@@ -121,7 +123,7 @@ class Node:
             segment_bytes=options.segment_bytes,
             cache_bytes=options.log_cache_bytes,
             promises=str(data_dir),
-            heal=(heals := (options.has_company or self._identity.facts.company) and options.election == ELECTION_RAFT),
+            heal=can_heal,
         )
         self._wal = wal
         if recovery.damage is not None:
@@ -136,7 +138,7 @@ class Node:
         check_identity(self._identity.facts, entries, options.data_dir)
         hard_state = recovery.hard_state
         if pending is not None:
-            hard_state = await asyncio.to_thread(snapshots.complete, files, wal, entries, hard_state, pending, heals)
+            hard_state = await asyncio.to_thread(snapshots.complete, files, wal, entries, hard_state, pending, can_heal)
         driver = Driver(
             options, self._machine, entries, wal, hard_state, self._identity, self._carry_out, self._failed, files
         )
@@ -378,7 +380,7 @@ class Node:
 
     async def wait_quorum(self, timeout_s: float) -> bool:
         """Wait until `has_quorum`, at most `timeout_s`; return whether it came."""
-        return await wait_until(self._driver, self.has_quorum, timeout_s) and self.has_quorum()
+        return await self._driver.wait_until(self.has_quorum, timeout_s) and self.has_quorum()
 
     async def transfer_leadership(self, to: NodeId | None = None) -> NodeId | None:
         """Hand leadership to `to`, or to the furthest peer with a quick disk; return whom, None if nobody took it.
@@ -397,13 +399,13 @@ class Node:
             SmtpRaftError: this node does not lead, or nobody is there to take over.
         """
         self._check_running()
-        self._driver.stand_aside_until = self._driver.now() + seconds
+        self._driver.leadership.stand_aside_until = self._driver.now() + seconds
         try:
             to = await self.transfer_leadership()
             if to is None:
                 raise NotReplicated("nobody took leadership over; this node leads on")
         except SmtpRaftError:
-            self._driver.stand_aside_until = 0.0
+            self._driver.leadership.stand_aside_until = 0.0
             raise
         return to
 
@@ -504,7 +506,7 @@ class Node:
     @property
     def loop_lag_s(self) -> float:
         """How late the last tick was: what keeps the loop busy delays heartbeats too."""
-        return self._driver.loop_lag_s
+        return self._driver.ticker.lag_s
 
     @property
     def term(self) -> int:
@@ -513,7 +515,70 @@ class Node:
 
     def status(self) -> NodeStatus:
         """Return the facts for operators."""
-        return node_status(self._driver, self.lease_expires_in_s(), self.has_quorum())
+        driver = self._driver
+        core, entries = driver.core, driver.entries
+        lease_expires_in_s, has_quorum = self.lease_expires_in_s(), self.has_quorum()
+        first, last = entries.first_index, entries.last_index
+        return NodeStatus(
+            node_id=driver.id,
+            cluster_id=driver.options.cluster_id.hex(),
+            role=core.role.value,
+            term=core.term,
+            leader_id=core.leader_id or None,
+            last_index=last,
+            commit_index=core.commit_index,
+            applied_index=driver.applier.applied_index,
+            durable_index=driver.durable_index,
+            first_index=first,
+            voters=core.conf_state.voters,
+            peers=self._peer_statuses(),
+            lease_held=lease_expires_in_s > 0,
+            lease_expires_in_ms=int(lease_expires_in_s * 1000),
+            has_quorum=has_quorum,
+            disk=driver.disk.state.value,
+            abstains=core.abstains,
+            snapshot=driver.snapshots.receiver.progress(),
+            nodes_up=tuple(sorted(driver.heartbeats.sessions, key=node_order)),
+            proposals_pending=len(driver.proposals),
+            proposals_pending_bytes=driver.proposals.pending_bytes,
+            election=driver.options.election,
+            elections_started=driver.leadership.elections_started,
+            leader_changes=driver.leadership.leader_changes,
+            leader_lost=driver.contact.leader_lost,
+            log_bytes=entries.size_bytes(first, last) if last >= first else 0,
+            log_cached_bytes=entries.cached_bytes,
+            level=driver.membership.leader_duties.known.level.cluster,
+            level_waits_for=driver.membership.leader_duties.known.waits_for,
+        )
+
+    def _peer_statuses(self) -> tuple[PeerStatus, ...]:
+        driver = self._driver
+        core = driver.core
+        progress = core.status().progress
+        leading = core.role is Role.LEADER
+        beats, usual_s = driver.heartbeats, driver.membership.distances.usual_s
+        traffic = driver.transport.traffic()
+        peers = []
+        for peer in (member.peer for member in driver.membership.roster.members.values() if member.id != driver.id):
+            row = progress.get(peer.id) if leading else None
+            round_trip_s = (beats.round_trip_s.get if leading else usual_s)(peer.id)
+            peers.append(
+                PeerStatus(
+                    id=peer.id,
+                    address=f"{peer.host}:{peer.port}",
+                    reachable=driver.transport.connected(peer.id),
+                    match_index=row.match_index if row else None,
+                    next_index=row.next_index if row else None,
+                    state=str(row.state.value) if row else None,
+                    applied_index=beats.applied.get(peer.id) if leading else None,
+                    round_trip_ms=round(round_trip_s * 1000, 3) if round_trip_s is not None else None,
+                    disk_lag_ms=beats.disk_lag_ms.get(peer.id) if leading else None,
+                    disk_full=peer.id in beats.short_of_room if leading else None,
+                    snapshot=driver.snapshots.sender.progress(peer.id),
+                    encrypted=traffic[peer.id].encrypted if peer.id in traffic else None,
+                )
+            )
+        return tuple(peers)
 
     # ---- small things -----------------------------------------------------------------------------------------------
 
@@ -546,7 +611,7 @@ class Node:
             ]
             self._driver.proposals.propose_down(session, envelope.encode_down(session, others))
             self._driver.want_turn()
-            await wait_until(self._driver, lambda: self._driver.proposals.session != session, LEAVE_S)
+            await self._driver.wait_until(lambda: self._driver.proposals.session != session, LEAVE_S)
         if self._driver.core.role is Role.LEADER:
             to = await self.transfer_leadership()
             if to is not None:

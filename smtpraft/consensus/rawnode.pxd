@@ -26,6 +26,10 @@ cdef class RawNode:
     cpdef step(self, Message message)
     @cython.locals(raft=Raft, raftlog=RaftLog)
     cpdef bint has_ready(self) except -1
+    @cython.locals(raft=Raft)
+    cdef bint state_changed(self) except -1
+    @cython.locals(advanced="bint")
+    cdef bint take_commit(self) except -1
     @cython.locals(
         raft=Raft,
         raftlog=RaftLog,
@@ -42,7 +46,7 @@ cdef class RawNode:
     @cython.locals(raft=Raft, commit="unsigned long long")
     cdef _hard_state_if_changed(self)
     @cython.locals(raftlog=RaftLog, message=Message)
-    cdef Message _storage_append(self, EntryRange entries, object hard_state, object snapshot, list responses)
+    cdef Message storage_append(self, EntryRange entries, object hard_state, object snapshot, list responses)
     @cython.locals(raftlog=RaftLog, message=Message)
     cdef Message _storage_append_response(self, object snapshot)
 

@@ -451,6 +451,25 @@ class RawNode:
             or (raftlog.snapshot is not None and not raftlog.snapshot_handed)
         )
 
+    def state_changed(self) -> bool:
+        """True if the role, the leader, the term or the vote has changed since the last output."""
+        raft = self.raft
+        return (
+            raft.role is not self._last_role
+            or raft.leader_id != self._last_leader
+            or raft.term != self._last_term
+            or raft.vote != self._last_vote
+        )
+
+    def take_commit(self) -> bool:
+        """Mark the commit index as output; return True if it has advanced since the last output.
+
+        For a driver that collects the pending work without `ready`, which it may do unless `state_changed`.
+        """
+        advanced = self.raft.raftlog.commit_index != self._last_commit
+        self._last_commit = self.raft.raftlog.commit_index
+        return advanced
+
     def ready(self) -> Output:
         """Return all pending work. Each piece of work is returned only once."""
         assert not self._advance_due, "two outputs without an advance between them"
@@ -484,7 +503,7 @@ class RawNode:
         raft.after_append = []
         if self._async:
             if must_sync or hard_state is not None or snapshot is not None or after_append:
-                messages.append(self._storage_append(entries, hard_state, snapshot, after_append))
+                messages.append(self.storage_append(entries, hard_state, snapshot, after_append))
             if committed is not NO_ENTRIES:
                 messages.append(_storage_apply(self.id, committed))
         else:
@@ -512,13 +531,14 @@ class RawNode:
         self._last_term, self._last_vote, self._last_commit = raft.term, raft.vote, commit
         return _new_tuple(HardState, (raft.term, raft.vote, commit))  # a third of the time of HardState(…)
 
-    def _storage_append(
+    def storage_append(
         self,
         entries: EntryRange,
         hard_state: HardState | None,
         snapshot: SnapshotMeta | None,
         responses: list[Message],
     ) -> Message:
+        """Return the STORAGE_APPEND for this work. `responses` are to be delivered once it is durable."""
         # Attach the response whenever any entry is unstable, even if this write has no entries. If a term change
         # invalidates one response, the next one then makes up for it.
         raftlog = self.raft.raftlog

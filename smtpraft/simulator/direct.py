@@ -1,4 +1,4 @@
-"""Runs the compiled `Round` as a real node does: it passes entries to the log writer and frames to connections itself.
+"""Runs the driver's fast path as on a real node, where it writes entries and sends frames by itself.
 
 This module provides the writer and the connections that it needs, on the simulated disk and network. One difference
 remains: no writer thread sends acknowledgements (`cluster.network.acknowledging`), so they all leave through the loop.
@@ -15,8 +15,7 @@ from smtpraft import fastlog
 from smtpraft.cluster.network import wire
 from smtpraft.cluster.network.connection import Connection
 from smtpraft.cluster.network.handshake import Channel
-from smtpraft.cluster.replication.driver import Driver
-from smtpraft.cluster.replication.rounds import Round
+from smtpraft.cluster.replication.driver import Driver, FastPath
 from smtpraft.consensus.messages import EntryRange
 from smtpraft.simulator.judges.specification_node import SpecifiedNode
 from smtpraft.simulator.parts import Host
@@ -28,7 +27,7 @@ FRAME_BYTES_MAX: Final = 1 << 24
 
 
 class DirectRound:
-    """The compiled `Round` of one simulated process, together with the log writer interface that it uses.
+    """The compiled `FastReady` of one simulated process, together with the log writer interface that it uses.
 
     `storing` is called with the first index and the entries before a write begins. `written` is called with the round's
     completion callback when the write has finished.
@@ -52,17 +51,17 @@ class DirectRound:
         self._piece_bytes = host.world.plan.piece_bytes
         self._used = host.world.lane_used
         links = {node: SimpleNamespace(outgoing={Channel.BULK: _Wire(host, driver, node)}) for node in host.world.hosts}
-        make = cast(Callable[..., Round], type(driver._round))  # The driver's own round is not direct.
-        self._round = make(driver, driver._outbound, driver._acknowledging, self, links, driver.core.handed_out)
+        make = cast(Callable[..., FastPath], type(driver.fast_path))  # The driver's own round is not direct.
+        self.compiled = make(driver, self, links, driver.core.handed_out)
 
     def take(self, peer: NodeId, kind: int, head: bytes, tail: bytes) -> bool:
-        """Pass a received frame to `Round.take`."""
-        return self._round.take(peer, kind, head, tail)
+        """Pass a received frame to `FastReady.take`."""
+        return self.compiled.take(peer, kind, head, tail)
 
     def turn(self) -> bool:
-        """Run `Round.turn`, unless the new entries exceed the plan's piece size and must be written in pieces.
+        """Run `FastReady.turn`, unless the new entries exceed the plan's piece size and must be written in pieces.
 
-        `Round.turn` declines such writes too, but it knows only the piece size of a real node.
+        `FastReady.turn` declines such writes too, but it knows only the piece size of a real node.
         """
         raftlog = self._raftlog
         first, last = raftlog.handed_index + 1, raftlog.last_index
@@ -72,7 +71,7 @@ class DirectRound:
             and self._driver.entries.size_bytes(first, last) > self._piece_bytes
         ):
             return False
-        taken = self._round.turn()
+        taken = self.compiled.turn()
         self._used["round"] += taken
         return taken
 
@@ -96,7 +95,7 @@ class _Wire(Connection):
     """A connection to the simulated network. It has no descriptor, so the round passes all bytes to `write_rest`."""
 
     def __init__(self, host: Host, driver: Driver, peer: NodeId) -> None:
-        self._fd = -1
+        self.fd = -1
         self.sent_bytes = self.sent_frames = 0
         self._host = host
         self._driver = driver
@@ -117,4 +116,4 @@ class _Wire(Connection):
         host.world.invariants.sent(host.process, message)
         host.aim("crash-send")
         if not driver.transport.send(peer, kind, head, [tail]):
-            driver._unreachable(peer)
+            driver.report_unreachable(peer)

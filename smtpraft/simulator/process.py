@@ -22,7 +22,6 @@ from smtpraft.cluster.network.transport import Transport
 from smtpraft.cluster.node import Node
 from smtpraft.cluster.operations.changes import MembershipChanges
 from smtpraft.cluster.operations.identify import NodeAnswer, describe
-from smtpraft.cluster.operations.identity_check import check_identity
 from smtpraft.cluster.replication.appends import Appends
 from smtpraft.cluster.replication.driver import Driver
 from smtpraft.cluster.snapshot.snapshots import begin_at, complete
@@ -53,6 +52,7 @@ from smtpraft.simulator.parts import Host
 from smtpraft.simulator.transport import VirtualTransport
 from smtpraft.simulator.violation import Violation
 from smtpraft.storage.disk_space import Room
+from smtpraft.storage.identity import check_identity
 from smtpraft.types import NodeId
 
 LEASE_MS: Final = 2000
@@ -164,7 +164,7 @@ class Process(Driver):
         self.machine.read_entry = self._command_at
         self.log_writer = cast(VirtualWriter, self.writer)
         self.wires = cast(VirtualTransport, self.transport)
-        self._appends = Appends(self.core, self.log, piece_bytes_max=plan.piece_bytes)
+        self.appends = Appends(self.core, self.log, piece_bytes_max=plan.piece_bytes)
         self.roster: Roster = self.membership.roster
         node.attach(self, MembershipChanges(self, host.ask))
         self.mail = self._mail_side() if world.mail_judge is not None else None
@@ -176,14 +176,14 @@ class Process(Driver):
 
     # ---- where judges listen, and crashes are aimed -----------------------------------------------------------------
 
-    def _do_now(self) -> None:
+    def flush(self) -> None:
         if self._round_has_written:
             self._round_has_written = False
             cast(SpecifiedNode, self.core).moved_by_round()
         if self._puts_off:
             self.want_turn()
         else:
-            super()._do_now()
+            super().flush()
 
     def _do_ready(self) -> None:
         super()._do_ready()
@@ -198,7 +198,7 @@ class Process(Driver):
         """Let the judges look at this node as it is now."""
         self.world.invariants.after_turn(self)
 
-    def _store(self, message: Message, must_sync: bool) -> None:
+    def store(self, message: Message, must_sync: bool) -> None:
         entries = message.entries
         if message.snapshot is not None:
             self.world.invariants.restores(self, message.snapshot)
@@ -206,7 +206,7 @@ class Process(Driver):
             self._storing(entries.first, self.log.spans(entries.first, entries.last))
         else:
             self.look()
-        super()._store(message, must_sync)
+        super().store(message, must_sync)
 
     def _storing(self, first: int, spans: Sequence[records.Span]) -> None:
         """Tell the judges of entries that are handed to the log's writer next, by the driver or by the round."""
@@ -222,7 +222,7 @@ class Process(Driver):
         self.look()
 
     def _written(self, done: Callable[[], None]) -> None:
-        """A write of the round is on the disk. `done` may move the commit index, and ends with `_do_now`."""
+        """A write of the round is on the disk. `done` may move the commit index, and ends with `flush`."""
         self._round_has_written = True
         done()
 
@@ -232,12 +232,12 @@ class Process(Driver):
         super()._stored(message)
         self.world.invariants.stored(self)
 
-    def _send(self, message: Message) -> None:
+    def send(self, message: Message) -> None:
         self.world.invariants.sent(self, message)
         if message.snapshot is not None:
             self.world.snapshots.sent(self.id, message.to, message.snapshot)
         self.host.aim("crash-send")
-        super()._send(message)
+        super().send(message)
 
     def step(self, message: Message) -> None:
         core = self.core
@@ -267,7 +267,7 @@ class Process(Driver):
             raise Violation("R15", f"{self.id} has applied change {changes[-1].index}, and counts the former voters")
 
     def _role_changed(self) -> None:
-        role, core = self._role, self.core
+        role, core = self.leadership.role, self.core
         if core.role is not role:
             self.world.note(self.id, "role", f"{role.value} to {core.role.value} in term {core.term}")
         super()._role_changed()
@@ -318,8 +318,8 @@ class Process(Driver):
 
     async def _begin(self) -> None:
         await self.start()
-        if self._round is not None:
-            self._round = DirectRound(self.host, self, self._storing, self._written)
+        if self.fast_path is not None:
+            self.fast_path = DirectRound(self.host, self, self._storing, self._written)
         if self.mail is not None:
             await self.mail.start()
 

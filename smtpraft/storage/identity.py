@@ -26,7 +26,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Final
 
-from smtpraft.fastlog import crc32c
+from smtpraft.fastlog import Log, crc32c
 from smtpraft.storage.disk import Disk, RealDisk
 from smtpraft.storage.errors import DirectoryInUse, IdentityMismatch
 from smtpraft.storage.hard_state_copy import PROMISES_FILE
@@ -307,3 +307,21 @@ def _lock(directory: str) -> int:
     os.ftruncate(fd, 0)
     os.pwrite(fd, f"{os.getpid()}\n".encode(), 0)
     return fd
+
+
+def check_identity(facts: Facts, entries: Log, data_dir: str) -> None:
+    """Check that a node may start from this identity and log.
+
+    Raises:
+        IdentityMismatch: the node was removed from its cluster, or the identity and the log do not belong together.
+    """
+    if facts.standing is Standing.REMOVED:
+        raise IdentityMismatch(
+            f"{data_dir}: this node was removed from its cluster. To add it again, empty the whole "
+            f"directory, start it with --join, and run smtpraft member add {facts.node_id}=HOST:PORT on the cluster"
+        )
+    if facts.standing is Standing.FRESH and entries.last_index:
+        raise IdentityMismatch(
+            f"{data_dir}: identity.json is new, but the log is not: they are not of one run. Restore "
+            "both, or empty the whole directory and replace the member: smtpraft member replace"
+        )

@@ -13,7 +13,8 @@ import pytest
 from smtpraft import compiled
 from smtpraft.cluster import Node
 from smtpraft.cluster.network.handshake import Channel
-from smtpraft.storage.fastwriter import COMPILED, CompiledWalWriter
+from smtpraft.storage import Wal
+from smtpraft.storage.fastwriter import COMPILED
 from tests.waiting import until
 
 from .cluster import Cluster, SteadyCluster
@@ -35,20 +36,20 @@ async def followers(cluster: Cluster) -> tuple[Node, list[Node]]:
 
 
 async def wait_connected(node: Node, leader: Node) -> None:
-    await until(lambda: node._driver._acknowledging.leader == leader.id)
+    await until(lambda: node._driver.acknowledging.leader == leader.id)
 
 
 @pytest.fixture
 def acknowledged(monkeypatch: pytest.MonkeyPatch) -> Counter[object]:
-    """The last index that each writer's thread has acknowledged itself. Writes without entries may follow it."""
+    """The last index that each log's writer thread has acknowledged itself. Writes without entries may follow it."""
     indexes: Counter[object] = Counter()
-    tell = CompiledWalWriter._tell
+    record = Wal.record_batches
 
-    def watched(writer, batches) -> None:
-        indexes[writer] = max([indexes[writer], *(batch.last_index for batch in batches if batch.acknowledged)])
-        tell(writer, batches)
+    def watched(wal, batches) -> None:
+        indexes[wal] = max([indexes[wal], *(batch.last_index for batch in batches if batch.acknowledged)])
+        record(wal, batches)
 
-    monkeypatch.setattr(CompiledWalWriter, "_tell", watched)
+    monkeypatch.setattr(Wal, "record_batches", watched)
     return indexes
 
 
@@ -66,7 +67,7 @@ async def test_a_lost_connection_is_replaced_and_nothing_waits_for_it(
             await wait_connected(node, leader)
         before = leader._driver.entries.last_index
         await leader.replicate(b"whole=%d" % number)
-        await until(lambda before=before: all(acknowledged[node._driver.writer] > before for node in others))
+        await until(lambda before=before: all(acknowledged[node._driver.wal] > before for node in others))
 
 
 async def test_without_a_free_descriptor_the_loop_acknowledges(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -80,6 +81,6 @@ async def test_without_a_free_descriptor_the_loop_acknowledges(tmp_path: Path, m
         leader, others = await followers(cluster)
         for number in range(20):
             await leader.replicate(b"number=%d" % number)
-        assert all(node._driver._acknowledging.leader == "" and node._driver.running for node in others)
+        assert all(node._driver.acknowledging.leader == "" and node._driver.running for node in others)
     finally:
         await cluster.close()

@@ -285,10 +285,10 @@ async def test_a_write_that_was_overtaken_by_a_truncation_is_not_durable(tmp_pat
         done: list[Callable[[], None]] = []
         driver.writer.submit = lambda *arguments: done.append(arguments[-1])  # type: ignore[method-assign]
         driver.entries.append(9, 0, 0, [b""] * 6)
-        driver._store(Message(MessageType.STORAGE_APPEND, entries=EntryRange(base + 1, base + 6)), True)
+        driver.store(Message(MessageType.STORAGE_APPEND, entries=EntryRange(base + 1, base + 6)), True)
         driver.entries.truncate(base + 3)
         driver.entries.append(10, 0, 0, [b""] * 2)
-        driver._store(Message(MessageType.STORAGE_APPEND, entries=EntryRange(base + 3, base + 4)), True)
+        driver.store(Message(MessageType.STORAGE_APPEND, entries=EntryRange(base + 3, base + 4)), True)
         done[0]()
         assert driver.durable_index == base + 2
         done[1]()

@@ -32,7 +32,7 @@ async def sole_candidate(cluster: Cluster) -> tuple[Node, list[Node]]:
     leader = await cluster.leader()
     others = [node for node in cluster.nodes.values() if node is not leader]
     for node in others:
-        node._driver.stand_aside_until = inf
+        node._driver.leadership.stand_aside_until = inf
         node._driver.core.barred = True
     return leader, others
 
@@ -53,7 +53,7 @@ async def test_who_stays_knows_that_the_leader_was_removed_though_nobody_leads_n
     await cluster.stop(leader.id)
     await until(lambda: all(leader.id not in node._driver.membership.roster.members for node in others))
     for node in others:
-        node._driver.stand_aside_until = 0.0
+        node._driver.leadership.stand_aside_until = 0.0
     await (await cluster.leader()).replicate(b"colour=blue")
     await cluster.close()
 

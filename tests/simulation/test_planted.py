@@ -50,7 +50,7 @@ def test_a_planted_bug_is_caught(bug: Bug) -> None:
             "no compiled front, lane",
         ),
         (
-            Bug("not used", "cluster/replication/rounds.py", "if not compiled.load(", "if True or compiled.load("),
+            Bug("not used", "cluster/replication/driver.py", "    if module is None:", "    if True:"),
             "nothing went through round",
         ),
     ],

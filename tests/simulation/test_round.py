@@ -12,7 +12,7 @@ from typing import Final
 import pytest
 
 from smtpraft import compiled
-from smtpraft.cluster.replication import driver, rounds
+from smtpraft.cluster.replication import driver
 from smtpraft.simulator import process
 from smtpraft.simulator.direct import DirectRound
 from smtpraft.simulator.plan import Plan
@@ -36,7 +36,7 @@ def facts(day: Day) -> tuple[object, ...]:
 @cache
 def facts_without_the_round(plan: Plan) -> tuple[object, ...]:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(driver, "compiled_round", lambda *parts: None)
+        patch.setattr(driver, "load_fast_path", lambda node: None)
         day = live(plan)
     assert not day.lane["round"]
     return facts(day)
@@ -48,12 +48,12 @@ def test_a_seed_is_the_same_history_with_and_without_the_round(
     is_direct: bool, first: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Holds whether the compiled handler stores and sends through the driver, or by itself."""
-    made: list[rounds.Round] = []
+    made: list[driver.FastPath] = []
 
-    def counted(host, node, *hooks) -> rounds.Round:
+    def counted(host, node, *hooks) -> driver.FastPath:
         """Return the simulator's round, or the one that the driver has made for itself."""
-        chosen = DirectRound(host, node, *hooks) if is_direct else node._round
-        made.append(chosen._round if is_direct else chosen)
+        chosen = DirectRound(host, node, *hooks) if is_direct else node.fast_path
+        made.append(chosen.compiled if is_direct else chosen)
         return chosen
 
     monkeypatch.setattr(process, "DirectRound", counted)
@@ -62,5 +62,5 @@ def test_a_seed_is_the_same_history_with_and_without_the_round(
         day = live(plan)
         assert facts(day) == facts_without_the_round(plan), f"seed {seed}"
         assert not day.failed, f"seed {seed}: {day.text}"
-    taken, left = (sum(getattr(each, name) for each in made) for name in ("taken", "left"))
+    taken, left = (sum(getattr(each, name) for each in made) for name in ("fast_turns", "slow_turns"))
     assert taken > left / 4, "hardly any turn was usual, so nothing was compared"

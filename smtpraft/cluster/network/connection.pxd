@@ -21,7 +21,7 @@ cdef class Connection:
     cdef public Py_ssize_t _frame_bytes_max
     cdef public Py_ssize_t _buffered_bytes_max
     cdef public object _transport
-    cdef public int _fd
+    cdef public int fd
     cdef public object _tls
     cdef public int _tls_fd
     cdef public object _decoder

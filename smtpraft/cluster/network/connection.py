@@ -149,8 +149,8 @@ class Connection:
         self._handshake_timeout_s = handshake_timeout_s
         self._transport: asyncio.Transport | None = None
         self._socket: socket.socket | None = None
-        self._fd = -1
-        """For frames in clear text; -1 with TLS."""
+        self.fd = -1
+        """The socket's descriptor, for direct writes; -1 if it is closed, encrypted or not available."""
         self._tls = tls
         self._tls_key = tls_key
         self._tls_fd = -1
@@ -190,9 +190,9 @@ class Connection:
         if self._tls is not None:
             self._write_encrypted(b"".join([header, *spans]))
         elif tail_bytes:
-            sockets.write_parts(transport, self._fd, [header, *spans], size)
+            sockets.write_parts(transport, self.fd, [header, *spans], size)
         else:
-            sockets.write(transport, self._fd, header)
+            sockets.write(transport, self.fd, header)
         return True
 
     def send_frame(self, frame: bytes) -> bool:
@@ -207,7 +207,7 @@ class Connection:
         if self._tls is not None:
             self._write_encrypted(frame)
         else:
-            sockets.write(transport, self._fd, frame)
+            sockets.write(transport, self.fd, frame)
         return True
 
     def _has_room(self, transport: asyncio.Transport, size: int) -> bool:
@@ -250,11 +250,6 @@ class Connection:
         """Leave writing to `write`, which takes whole frames: from now on nothing is written here but through it."""
         assert self._tls is None
         self._lent = write
-
-    @property
-    def fd(self) -> int:
-        """The descriptor of the socket; -1 if it is closed or encrypted, or only its transport may write."""
-        return self._fd
 
     @property
     def buffered_bytes(self) -> int:
@@ -322,7 +317,7 @@ class Connection:
         transport = cast("asyncio.Transport", transport)  # uvloop's only looks like one
         self._transport = transport
         self._socket = transport.get_extra_info("socket")
-        self._fd = sockets.descriptor(transport)
+        self.fd = sockets.descriptor(transport)
         peer_name = transport.get_extra_info("peername")
         if isinstance(peer_name, tuple):
             self.host = peer_name[0]
@@ -418,7 +413,7 @@ class Connection:
             self.by_peer = isinstance(exc, ConnectionError)
         self._transport = None
         self._socket = None
-        self._fd = self._tls_fd = -1
+        self.fd = self._tls_fd = -1
         self._decoder = None
         self.settled.set()
         self._owner.lost(self)
@@ -428,7 +423,7 @@ class Connection:
 
     def _use_tls(self, tls: TlsStream) -> None:
         self._tls = tls
-        self._tls_fd, self._fd = self._fd, -1
+        self._tls_fd, self.fd = self.fd, -1
 
     def _queue_for_tls(self, data: bytes) -> bool:
         """Keep `data` for `continue_handshake` if this is an acceptor and the dialler speaks TLS. False otherwise."""

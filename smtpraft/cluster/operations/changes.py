@@ -19,7 +19,7 @@ from smtpraft.cluster.membership import priority
 from smtpraft.cluster.membership.leader_duties import LAG_ENTRIES_MAX
 from smtpraft.cluster.network.handshake import NodeIdentity
 from smtpraft.cluster.network.rpc import Arguments, Declined
-from smtpraft.cluster.operations.handover import hand_over, wait_until
+from smtpraft.cluster.operations.handover import hand_over
 from smtpraft.cluster.operations.identify import NoAnswer, NodeAnswer, ask
 from smtpraft.cluster.state.members import Member, encode_context
 from smtpraft.cluster.upkeep.disk_health import DiskState
@@ -71,7 +71,7 @@ class MembershipChanges:
     async def _request(self, operation: str, arguments: Arguments, timeout_s: float) -> object:
         core, connected = self._driver.core, self._driver.transport.connected
         # A leader that has just died is still believed in: wait for its successor.
-        if not await wait_until(self._driver, lambda: core.role is Role.LEADER or connected(core.leader_id), LEADER_S):
+        if not await self._driver.wait_until(lambda: core.role is Role.LEADER or connected(core.leader_id), LEADER_S):
             raise NotReplicated("no leader is known: no majority, or this node is no member yet")
         if core.role is Role.LEADER:
             return await self.carry_out(operation, arguments)
@@ -80,8 +80,8 @@ class MembershipChanges:
         except OutcomeUnknown:
             # The node that was to answer may be the one that is gone.
             node = arguments.get("node")
-            if operation == "remove" and await wait_until(
-                self._driver, lambda: node not in self._driver.membership.roster.members, LEADER_S
+            if operation == "remove" and await self._driver.wait_until(
+                lambda: node not in self._driver.membership.roster.members, LEADER_S
             ):
                 return node
             raise
@@ -122,7 +122,9 @@ class MembershipChanges:
         while True:
             await asyncio.sleep(priority.LOOK_EVERY_S)
             now = self._driver.now()
-            able = driver.id in core.conf_state.voters and not core.abstains and now >= driver.stand_aside_until
+            able = (
+                driver.id in core.conf_state.voters and not core.abstains and now >= driver.leadership.stand_aside_until
+            )
             well = (
                 able and driver.disk.state is DiskState.OK and driver.applier.lag(core.commit_index) <= LAG_ENTRIES_MAX
             )
@@ -157,7 +159,7 @@ class MembershipChanges:
     async def _prefer(self, arguments: Arguments) -> object:
         driver, now = self._driver, self._driver.now()
         node = NodeId(str(arguments.get("node")))
-        own, led_for_s = driver.options.election_priority, now - driver.leader_since
+        own, led_for_s = driver.options.election_priority, now - driver.leadership.since
         chosen = priority.weigh(arguments, own, led_for_s, driver.membership.leader_duties.lags(node, now))
         if isinstance(chosen, int):
             return chosen
@@ -201,8 +203,8 @@ class MembershipChanges:
         if node == driver.id:
             self._check_spare(set(driver.core.conf_state.voters) - {node}, force)
             to = await hand_over(driver, None)
-            if to is not None and await wait_until(
-                self._driver, lambda: driver.core.leader_id not in ("", driver.id), LEADER_S
+            if to is not None and await self._driver.wait_until(
+                lambda: driver.core.leader_id not in ("", driver.id), LEADER_S
             ):
                 log.info("leadership handed over before removal to=%s", driver.core.leader_id)
                 try:
@@ -351,8 +353,8 @@ class MembershipChanges:
     async def _contacts_known(self) -> None:
         """A leader that has just been elected has not heard of everybody yet: give them a moment."""
         voters = self._driver.core.conf_state.voters
-        await wait_until(
-            self._driver, lambda: all(map(self._is_there, voters)), 2 * self._driver.options.contact_window_s
+        await self._driver.wait_until(
+            lambda: all(map(self._is_there, voters)), 2 * self._driver.options.contact_window_s
         )
 
     # ---- through the log --------------------------------------------------------------------------------------------
@@ -367,7 +369,7 @@ class MembershipChanges:
         core = driver.core
         if not driver.membership.roster.founded:
             raise Declined("the first members are not in the log yet; that takes all of them, on this release")
-        if not await wait_until(self._driver, lambda: not core.conf_change_pending, LEADER_S):
+        if not await self._driver.wait_until(lambda: not core.conf_change_pending, LEADER_S):
             raise Declined("another change of the members is under way; try again")
         try:
             core.propose_conf_change(ConfChangeV2(tuple(changes), context=encode_context(added)))
@@ -375,7 +377,7 @@ class MembershipChanges:
             raise NotReplicated(str(error)) from None
         finally:
             driver.want_turn()
-        if not await wait_until(self._driver, lambda: done() and not core.conf_state.voters_outgoing, CHANGE_S):
+        if not await self._driver.wait_until(lambda: done() and not core.conf_state.voters_outgoing, CHANGE_S):
             raise OutcomeUnknown("no majority took the change in time; it may still come: look with member list")
 
 

@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from smtpraft.cluster.replication.driver import Driver
 from smtpraft.consensus import Role
 from smtpraft.errors import SmtpRaftError
 from smtpraft.types import NodeId
-
-if TYPE_CHECKING:
-    from smtpraft.cluster.replication.driver import Driver
 
 TRANSFER_S: Final = 1.0
 
@@ -43,14 +39,4 @@ async def hand_over(driver: Driver, to: NodeId | None) -> NodeId | None:
         return None
     target = to
     driver.guard(lambda: core.transfer_leader(target))
-    return target if await wait_until(driver, lambda: core.role is not Role.LEADER, TRANSFER_S) else None
-
-
-async def wait_until(driver: Driver, condition: Callable[[], bool], timeout_s: float) -> bool:
-    """Look at `condition` after every turn; return whether it came true in time."""
-    deadline = driver.now() + timeout_s
-    while not condition():
-        if driver.now() >= deadline or not driver.running:
-            return False
-        await asyncio.shield(driver.next_turn())
-    return True
+    return target if await driver.wait_until(lambda: core.role is not Role.LEADER, TRANSFER_S) else None

@@ -1,24 +1,20 @@
 from collections.abc import Callable, Sequence
 from typing import final
 
-from smtpraft.cluster.network.acknowledging import Acknowledging
 from smtpraft.cluster.network.link import Link
-from smtpraft.cluster.network.outbound import Outbound
 from smtpraft.consensus import Message
 from smtpraft.storage.fastwriter import CompiledWalWriter
 from smtpraft.types import NodeId
 
-__all__ = ["Round"]
+__all__ = ["FastReady"]
 
 @final
-class Round:
-    taken: int
-    left: int
+class FastReady:
+    fast_turns: int
+    slow_turns: int
     def __init__(
         self,
         driver: object,
-        outbound: Outbound,
-        acknowledging: Acknowledging,
         writer: CompiledWalWriter | None,
         links: dict[NodeId, Link] | None,
         watch: Callable[[Sequence[Message]], None] | None,

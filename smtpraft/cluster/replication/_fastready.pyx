@@ -21,7 +21,6 @@ from smtpraft.cluster.replication.appends cimport Appends
 from smtpraft.cluster.replication.driver cimport Driver
 from smtpraft.cluster.network.acknowledging cimport Acknowledging
 from smtpraft.cluster.network.connection cimport Connection
-from smtpraft.cluster.network.outbound cimport Outbound
 from smtpraft.cluster.replication.reads cimport Reads
 from smtpraft.consensus.follower cimport commit_synced
 from smtpraft.consensus.messages cimport EntryRange, Message, new_message
@@ -36,7 +35,7 @@ from smtpraft.cluster.network.handshake import Channel
 from smtpraft.consensus.messages import APPEND_THREAD, APPLY_THREAD, MessageType, Role
 from smtpraft.storage import HardState
 
-__all__ = ["Round"]
+__all__ = ["FastReady"]
 
 cdef extern from "../../_fastlog.h" nogil:
     uint64_t load_u64(const uint8_t *)
@@ -49,7 +48,7 @@ cdef extern from "<sys/uio.h>" nogil:
     Py_ssize_t writev(int, const iovec *, int)
 
 cdef enum:
-    SPANS_MAX = 16  # limit on the buffers of one turn's entries; beyond it `Driver._send` sends them
+    SPANS_MAX = 16  # limit on the buffers of one turn's entries; beyond it `Driver.send` sends them
     APP_HEAD = 32
     APP_RESP_HEAD = 41
     ENTRY_HEADER = 36
@@ -70,17 +69,17 @@ cdef uint64_t write_bytes_max = PIECE_BYTES_MAX
 cdef class _Write:
     """A pending write of entries. The writer calls it once these and all earlier entries are on disk."""
 
-    cdef Round round
+    cdef FastReady owner
     cdef uint64_t last, last_term, term
     cdef list answers
     cdef bint acknowledges
 
     def __call__(self):
-        self.round.written(self)
+        self.owner.written(self)
 
 
 @cython.final
-cdef class Round:
+cdef class FastReady:
     """The fast path of one node's driver. Event loop thread only."""
 
     cdef RawNode core
@@ -94,12 +93,12 @@ cdef class Round:
     cdef dict links, waiting, commit_said, held, awaited
     cdef bint direct
     cdef uint64_t answered_index
-    cdef readonly uint64_t taken
+    cdef readonly uint64_t fast_turns
     """The number of turns that took the fast path."""
-    cdef readonly uint64_t left
+    cdef readonly uint64_t slow_turns
     """The number of turns that fell back to the pure-Python implementation."""
 
-    def __init__(self, Driver driver, Outbound outbound, Acknowledging acknowledging, writer, dict links, watch):
+    def __init__(self, Driver driver, writer, dict links, watch):
         """`writer` is the compiled WAL writer and `links` are the real transport's links, or both are None.
 
         `watch`, if not None, is called with the core's outgoing messages in each turn.
@@ -111,16 +110,16 @@ cdef class Round:
         self.raftlog = self.raft.raftlog
         self.log = driver.entries
         self.reads = driver.reads
-        self.appends = driver._appends
+        self.appends = driver.appends
         self.writer = writer
-        self.acknowledging = acknowledging
+        self.acknowledging = driver.acknowledging
         self.direct = writer is not None
         if self.direct:
             self.links = links
-            self.waiting = outbound.waiting
-            self.commit_said = outbound.commit_said
-            self.held = outbound.held
-            self.awaited = outbound.awaited
+            self.waiting = driver.outbound.waiting
+            self.commit_said = driver.outbound.commit_said
+            self.held = driver.outbound.held
+            self.awaited = driver.outbound.awaited
 
     # ------------------------------------------------------------------------------------------------------------- in
 
@@ -153,18 +152,15 @@ cdef class Round:
 
     # ----------------------------------------------------------------------------------------------------------- turn
 
-    cdef bint is_usual(self) except -1:
+    cdef bint applies(self) except -1:
         """True if the fast path covers all of the core's pending work. Changes nothing."""
         cdef Raft raft = self.raft
-        cdef RawNode core = self.core
         cdef RaftLog raftlog = self.raftlog
         cdef uint64_t first = raftlog.handed_index + 1
         cdef Message message
         if raft.read_states or raft.reads_to_confirm or raftlog.snapshot is not None or self.reads.waiting:
             return False
-        if raft.role is not core._last_role or raft.leader_id != core._last_leader:
-            return False
-        if raft.term != core._last_term or raft.vote != core._last_vote:
+        if self.core.state_changed():
             return False
         for message in raft.messages:
             if message.type is not APP:
@@ -185,19 +181,18 @@ cdef class Round:
         cdef list messages, answers
         cdef EntryRange entries, committed
         cdef Message message
-        cdef bint news
-        if not self.is_usual():
-            self.left += 1
+        cdef bint commit_advanced
+        if not self.applies():
+            self.slow_turns += 1
             return False
-        self.taken += 1
+        self.fast_turns += 1
         messages, raft.messages = raft.messages, []
         answers, raft.after_append = raft.after_append, []
         if raft.unsent_appends:
             raft.unsent_appends.clear()
         if self.watch is not None:
             self.watch(messages)
-        news = raftlog.commit_index != core._last_commit
-        core._last_commit = raftlog.commit_index
+        commit_advanced = core.take_commit()
         entries = raftlog.next_entries()
         committed = raftlog.next_committed(False)
         raftlog.handed_index = raftlog.last_index
@@ -208,20 +203,20 @@ cdef class Round:
         else:
             if self.direct and not answers and raftlog.stable_index == raftlog.last_index:
                 self.answer()  # a commit index alone is not written to disk
-            elif entries.last or news or answers:
-                message = core._storage_append(entries, True if news else None, None, answers)
-                self.driver._store(message, entries.last != 0)
+            elif entries.last or commit_advanced or answers:
+                message = core.storage_append(entries, True if commit_advanced else None, None, answers)
+                self.driver.store(message, entries.last != 0)
                 if not entries.last:
                     self.answer()  # reply to local clients before telling the peers
             for message in messages:
-                self.driver._send(message)
+                self.driver.send(message)
         if committed.last:
             message = new_message(STORAGE_APPLY, APPLY_THREAD, core.id, 0)
             message.entries = committed
             answer = new_message(STORAGE_APPLY_RESP, core.id, APPLY_THREAD, 0)
             answer.entries = committed
             message.responses = (answer,)
-            self.driver._apply(message)
+            self.driver.apply(message)
         self.answer()
         return True
 
@@ -229,7 +224,7 @@ cdef class Round:
         """Reply to the local callers that wait for a commit, if the commit index has advanced."""
         if self.raftlog.commit_index > self.answered_index:
             self.answered_index = self.raftlog.commit_index
-            self.driver._answer()
+            self.driver.reply_committed()
         return 0
 
     # ---------------------------------------------------------------------------------------------------------- store
@@ -240,7 +235,7 @@ cdef class Round:
         cdef Message answer
         cdef bytes ack = b""
         cdef uint8_t *p
-        write.round = self
+        write.owner = self
         write.last = entries.last
         write.last_term = self.raftlog.last_term
         write.term = self.raft.term
@@ -279,15 +274,15 @@ cdef class Round:
                 if answer.to == self.core.id:
                     self.core.step(answer)
                 else:
-                    driver._send(answer)
+                    driver.send(answer)
             if write.term == self.raft.term:
                 self.raftlog.stable_to(write.last, write.last_term)
                 commit_synced(self.raft)
         except Exception as error:
             driver.fail(error)
-        if acknowledged and self.appends._under_way and not driver._waits_for_disk():
+        if acknowledged and self.appends.in_flight and not driver.waits_for_disk():
             return 0  # more writes will finish soon; the last one, or a tick, applies all their entries
-        driver._do_now()
+        driver.flush()
         return 0
 
     # ------------------------------------------------------------------------------------------------------ replicate
@@ -312,7 +307,7 @@ cdef class Round:
             for message in messages:
                 connection = self.free_connection(message, entries) if count else None
                 if connection is None:
-                    self.driver._send(message)
+                    self.driver.send(message)
                     continue
                 if before is None or before.index != message.index or before.commit != message.commit:
                     frame = self.encode(message, size)
@@ -326,7 +321,7 @@ cdef class Round:
                 whole = PyBytes_GET_SIZE(frame) + size
                 connection.sent_bytes += whole
                 connection.sent_frames += 1
-                written = writev(connection._fd, parts, count + 1) if connection._fd >= 0 else 0  # TLS has none
+                written = writev(connection.fd, parts, count + 1) if connection.fd >= 0 else 0  # TLS has none
                 if written != whole:
                     connection.write_rest([frame, *spans], max(written, 0))
         finally:

@@ -7,7 +7,7 @@ cdef class Appends:
     cdef public object _core
     cdef public object _piece_bytes_max
     cdef public object _entries
-    cdef public Py_ssize_t _under_way
+    cdef public Py_ssize_t in_flight
     cdef public object _writing
     cdef public unsigned long long durable_index
 

@@ -46,7 +46,8 @@ class Appends:
         self._core = core
         self._piece_bytes_max = piece_bytes_max
         self._entries = entries
-        self._under_way = 0
+        self.in_flight = 0
+        """The number of unfinished writes."""
         self._writing: deque[int] = deque()  # the last index of each pending write, lowered by later truncations
         self.durable_index = entries.last_index
         """The last index that is on this node's disk."""
@@ -63,13 +64,13 @@ class Appends:
             must_sync = True
             self.durable_index = min(self.durable_index, snapshot.index)
             self._writing = deque(0 for _ in self._writing)
-        if not must_sync and not self._under_way:
+        if not must_sync and not self.in_flight:
             return None
         if not must_sync and all(answer.type is STORAGE_APPEND_RESP for answer in message.responses):
             # No peer waits for this message. The pending writes will report their own entries as stored.
             message.responses = ()
             return None
-        self._under_way += 1
+        self.in_flight += 1
         if not must_sync:
             return Write((), 0, 0, None, sync=False)
         entries = message.entries
@@ -125,17 +126,17 @@ class Appends:
 
     def begin(self, last: int) -> None:
         """Register a fast-path write of entries up to `last`. The caller has checked `follows`."""
-        self._under_way += 1
+        self.in_flight += 1
         self._writing.append(last)
 
     def end(self) -> None:
         """Record that a write registered with `begin` has finished."""
-        self._under_way -= 1
+        self.in_flight -= 1
         self.durable_index = max(self.durable_index, self._writing.popleft())
 
     def written(self) -> None:
         """Record that the oldest write returned by `take` has finished."""
-        self._under_way -= 1
+        self.in_flight -= 1
 
     def finished(self, message: Message) -> Sequence[Message]:
         """Record that `message` and all earlier ones are on disk; return the responses that may now be sent."""

@@ -10,7 +10,8 @@ from smtpraft.cluster.commands.proposals cimport Proposals
 from smtpraft.cluster.commands.forwarding cimport Proposing
 from smtpraft.cluster.replication.quorum_contact cimport Contact
 from smtpraft.cluster.network.heartbeats cimport Heartbeats
-from smtpraft.cluster.replication.inbound cimport Inbound
+from smtpraft.cluster.replication.leadership cimport Leadership
+from smtpraft.cluster.replication.ticker cimport Ticker
 from smtpraft.cluster.network.acknowledging cimport Acknowledging
 from smtpraft.cluster.network.outbound cimport Outbound
 from smtpraft.cluster.replication.reads cimport Reads
@@ -36,38 +37,33 @@ cdef class Driver:
     cdef public Applier applier
     cdef public Heartbeats heartbeats
     cdef public Contact contact
-    cdef public double leader_since
-    cdef public double stand_aside_until
-    cdef public double loop_lag_s
-    cdef public Appends _appends
-    cdef public Acknowledging _acknowledging
+    cdef public Leadership leadership
+    cdef public Ticker ticker
+    cdef public Appends appends
+    cdef public Acknowledging acknowledging
     cdef public CommitReplies _commit_replies
-    cdef public Inbound _inbound
-    cdef public Outbound _outbound
+    cdef public Outbound outbound
     cdef public Proposing _proposing
     cdef public object _loop
-    cdef public object _round
-    cdef public object _role
+    cdef public object fast_path
     cdef public object _applying
     cdef public object _turned
-    cdef public object _tick_handle
     cdef public bint _running
     cdef public bint _turning
     cdef public bint _turn_wanted
-    cdef public double _next_tick
-    cdef public double _next_judgement
-    cdef public double _next_sweep
 
-    cdef _tell_turned(self)
+    cdef _wake_turn_waiters(self)
     cpdef frames_received(self, object peer, list frames)
+    @cython.locals(core=RawNode, heartbeats=Heartbeats, message=Message)
+    cdef _dispatch(self, object peer, list frames)
     cpdef guard(self, object act)
-    cdef _take_in(self, object act)
-    cpdef _do_now(self)
+    cdef _run_guarded(self, object act)
+    cpdef flush(self)
     cpdef want_turn(self)
     @cython.locals(output=Output, message=Message)
     cpdef _do_ready(self)
-    cpdef bint _waits_for_disk(self) except -1
-    cdef _answer(self)
-    cpdef _apply(self, Message message)
+    cpdef bint waits_for_disk(self) except -1
+    cdef reply_committed(self)
+    cpdef apply(self, Message message)
     cpdef step(self, Message message)
-    cpdef _send(self, Message message)
+    cpdef send(self, Message message)

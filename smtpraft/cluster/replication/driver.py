@@ -4,6 +4,9 @@ The driver runs on one event loop, in *turns*. Whatever arrived in one pass of t
 writes, a tick) becomes one proposal batch, one disk write and one frame per peer. Writing the WAL, applying entries and
 reading from disk run on other threads, and a turn never waits for them.
 
+The fast path (`_fastready.pyx`) does the same work for the common output. It uses the driver only through `step`,
+`store`, `send`, `apply`, `reply_committed`, `flush`, `waits_for_disk`, `fail` and the public attributes.
+
 Times come from `Runtime.now`, read at the moment of use. The loop's own clock can stand still while callbacks run, so a
 process that was stopped between two of them, or suspended, would believe that its lease is still valid.
 
@@ -17,9 +20,9 @@ import logging
 from collections import deque
 from collections.abc import Callable
 from random import Random
-from typing import Final
+from typing import Final, Protocol
 
-from smtpraft import fastlog
+from smtpraft import compiled, fastlog
 from smtpraft.cluster.base.clock import newest_stamp
 from smtpraft.cluster.base.level import known_with, mark
 from smtpraft.cluster.base.machine import StateMachine
@@ -34,12 +37,15 @@ from smtpraft.cluster.network.acknowledging import Acknowledging
 from smtpraft.cluster.network.heartbeats import Heartbeats
 from smtpraft.cluster.network.outbound import Outbound
 from smtpraft.cluster.network.rpc import Handler
+from smtpraft.cluster.network.transport import Transport
+from smtpraft.cluster.network.wire import FRAME_APP, FRAME_DRIVER_FIRST, decode_message
 from smtpraft.cluster.replication.appends import Appends
-from smtpraft.cluster.replication.inbound import Inbound
+from smtpraft.cluster.replication.leadership import Leadership
 from smtpraft.cluster.replication.quorum_contact import Contact
 from smtpraft.cluster.replication.reads import Reads
-from smtpraft.cluster.replication.rounds import Round, compiled_round
+from smtpraft.cluster.replication.ticker import Ticker
 from smtpraft.cluster.snapshot.files import SnapshotFiles
+from smtpraft.cluster.snapshot.format import SNAPSHOT_FRAMES
 from smtpraft.cluster.snapshot.snapshots import Snapshots
 from smtpraft.cluster.state.applier import ApplyResult, Batch
 from smtpraft.cluster.state.log_loss import note_loss, open_machine, where_to_begin
@@ -48,16 +54,29 @@ from smtpraft.cluster.upkeep.disk_health import DiskHealth
 from smtpraft.cluster.upkeep.housekeeping import Housekeeping
 from smtpraft.consensus import InvalidMessage, LocalMessage, MessageType, PeerNotFound, ProposalDropped, Role
 from smtpraft.consensus.messages import APPEND_THREAD, APPLY_THREAD, Message
+from smtpraft.consensus.rawnode import RawNode
 from smtpraft.errors import Removed, Stopped
 from smtpraft.storage import HardState, Identity, Wal
-from smtpraft.types import NO_NODE, NodeId
+from smtpraft.storage.fastwriter import CompiledWalWriter
+from smtpraft.types import NodeId
 
 log = logging.getLogger("smtpraft.cluster.driver")
 
 HEARTBEAT, HEARTBEAT_RESP, SNAP = MessageType.HEARTBEAT, MessageType.HEARTBEAT_RESP, MessageType.SNAP
+APP, PROP, READ_INDEX = MessageType.APP, MessageType.PROP, MessageType.READ_INDEX
 JUDGE_S: Final = 0.02  # interval of disk health checks: several per election timeout
 SWEEP_S: Final = 0.1  # interval of checks on deadlines, leases and housekeeping
 READ_THREADS: Final = 2
+
+
+class FastPath(Protocol):
+    """The driver's compiled fast path (`_fastready.pyx`). The driver does all work that it declines."""
+
+    def take(self, peer: NodeId, kind: int, head: bytes, tail: bytes) -> bool:
+        """Pass an append or an acknowledgement from `peer` to the core. Return False for any other frame."""
+
+    def turn(self) -> bool:
+        """Do the core's pending work and return True, or change nothing and return False if it needs the slow path."""
 
 
 class Driver:
@@ -88,7 +107,6 @@ class Driver:
         self.failed = failed
         self.entries = entries
         self.wal = wal
-        self.elections_started, self.leader_changes, self.loop_lag_s = 0, 0, 0.0
         self.proposals = Proposals(
             self.id,
             max_pending_bytes=options.max_pending_bytes,
@@ -105,12 +123,9 @@ class Driver:
         )
         self.proposals.lane.want_turn = self.want_turn
         self._turned: asyncio.Future[None] | None = None
-        self._round: Round | None = None
+        self.fast_path: FastPath | None = None
         self._applying: deque[Message] = deque()
-        self._role, self._leader, self._term = Role.FOLLOWER, NO_NODE, 0
-        self._tick_handle: asyncio.TimerHandle | None = None
-        self._next_tick = self._next_judgement = self._next_sweep = 0.0
-        self.leader_since = self.stand_aside_until = 0.0
+        self.ticker = Ticker(self._loop, self.now, tick_s=options.tick_ms / 1000, check_s=JUDGE_S, sweep_s=SWEEP_S)
 
         self.reader = runtime.pool(READ_THREADS, "smtpraft-read")
         self.writer = runtime.begin_writing(wal, self._loop, on_failure=self.fail)
@@ -153,15 +168,23 @@ class Driver:
         self.contact = Contact(options, core, beats, self.proposals, clock=self.now)
         self.core.lease_held = self.contact.read_lease_held
         self.disk = DiskHealth(options, self.writer, self.applier, core, beats, self.reader, self._connected, runtime)
-        self._appends = Appends(self.core, entries)
+        self.appends = Appends(self.core, entries)
         self._housekeeping = Housekeeping(
-            *(options, core, entries, wal, machine, self.applier, self.snapshots, self.disk, self.reader),
+            options=options,
+            core=core,
+            entries=entries,
+            wal=wal,
+            machine=machine,
+            applier=self.applier,
+            snapshots=self.snapshots,
+            disk=self.disk,
+            files=self.reader,
             damaged=self.damaged,
             on_failure=self._failed_elsewhere,
             clock=self.now,
         )
         self.transport = runtime.connections(options, identity, self, self.fail)
-        self._acknowledging = Acknowledging(self.transport, self.writer, self._waits_for_disk, self.fail)
+        self.acknowledging = Acknowledging(self.transport, self.writer, self.waits_for_disk, self.fail)
         self.membership = OwnMembership(
             options,
             identity,
@@ -176,28 +199,33 @@ class Driver:
             on_failure=self.fail,
             clock=self.now,
         )
-        self._outbound = Outbound(
+        self.outbound = Outbound(
             self.transport,
             entries,
             read_entries=self.read_entries_blocking,
             reader=self.reader,
             is_current=lambda term: self.core.term == term and self.core.role is Role.LEADER,
             may_wait=self.core.commit_may_wait,
-            unreachable=self._unreachable,
+            unreachable=self.report_unreachable,
             on_failure=self.fail,
         )
         self._proposing = Proposing(
-            core, self.proposals, beats, self._outbound, self._connected, options.contact_window_s, clock=self.now
+            core, self.proposals, beats, self.outbound, self._connected, options.contact_window_s, clock=self.now
         )
-        self._inbound = Inbound(
-            *(core, self.membership, beats, self.snapshots, self._proposing, self._outbound),
-            step=self.step,
-            clock=self.now,
+        self.leadership = Leadership(
+            core,
+            clock=self.clock,
+            contact=self.contact,
+            heartbeats=beats,
+            proposals=self.proposals,
+            reads=self.reads,
+            snapshots=self.snapshots,
+            acknowledging=self.acknowledging,
         )
 
     async def start(self) -> None:
         """Start the transport and the tick timer, and ask for a session."""
-        self._round = self._inbound.round = compiled_round(self, self._outbound, self._acknowledging)
+        self.fast_path = load_fast_path(self)
         self.snapshots.start(self.core, self.transport)
         if (
             self._had_company
@@ -207,20 +235,18 @@ class Driver:
         ):
             await self.transport.start()
         self._running = True
-        self._next_tick = self.now() + self.options.tick_ms / 1000
-        self._tick_handle = self._loop.call_later(self.options.tick_ms / 1000, self._tick)
+        self.ticker.start(self._tick)
         self.guard(self.membership.start)
 
     async def close(self) -> None:
         """Stop the node and fail all waiting callers. Writes and applies in progress are finished first."""
         self._running = False
-        if self._tick_handle is not None:
-            self._tick_handle.cancel()
-        self._nobody_waits()
-        self._tell_turned()
+        self.ticker.stop()
+        self._fail_waiters()
+        self._wake_turn_waiters()
         self.clock.follow()
-        self._outbound.close()
-        self._acknowledging.close()
+        self.outbound.close()
+        self.acknowledging.close()
         await self.snapshots.close()
         self.membership.close()
         await self.transport.close()
@@ -231,20 +257,25 @@ class Driver:
     @property
     def leads(self) -> bool:
         """True if the driver has processed this node's election as leader, and it still leads."""
-        return self._role is Role.LEADER
+        return self.leadership.role is Role.LEADER
 
     @property
     def running(self) -> bool:
         """True if the driver has started, and has neither stopped nor failed."""
         return self._running and not self.failed.done()
 
-    def next_turn(self) -> asyncio.Future[None]:
-        """Return a future that completes after the next turn. While `running`, that is at most one tick away."""
-        if self._turned is None:
-            self._turned = self._loop.create_future()
-        return self._turned
+    async def wait_until(self, condition: Callable[[], bool], timeout_s: float) -> bool:
+        """Check `condition` after every turn, so at least once a tick; return True if it became true in time."""
+        deadline = self.now() + timeout_s
+        while not condition():
+            if self.now() >= deadline or not self.running:
+                return False
+            if self._turned is None:
+                self._turned = self._loop.create_future()
+            await asyncio.shield(self._turned)
+        return True
 
-    def _tell_turned(self) -> None:
+    def _wake_turn_waiters(self) -> None:
         if self._turned is not None:
             self._turned.set_result(None)
             self._turned = None
@@ -254,7 +285,7 @@ class Driver:
     @property
     def durable_index(self) -> int:
         """The last index whose entry is on this node's disk."""
-        return self._appends.durable_index
+        return self.appends.durable_index
 
     def read_entries_blocking(self, first: int, last: int) -> bytes:
         """Read the encoded entries `first` to `last` from disk. Blocks, so never call this on the event loop.
@@ -275,19 +306,50 @@ class Driver:
             return
         last_index = self.entries.last_index
         try:
-            self._inbound.receive(peer, frames)
+            self._dispatch(peer, frames)
         except (fastlog.CorruptFrame, fastlog.CorruptEntry):
             raise
         except Exception as error:
             self.fail(error)
         if self.core.synced_index > self.core.commit_index:
             self.writer.be_quiet(False)
-        if self.entries.last_index == last_index or self._waits_for_disk():
+        if self.entries.last_index == last_index or self.waits_for_disk():
             self.writer.catch_up()  # otherwise the new entries go first, and the next tick collects finished writes
         if self._proposing.has_forwarded and not self._proposing.gathers():
             self.want_turn()
         else:
-            self._do_now()
+            self.flush()
+
+    def _dispatch(self, peer: NodeId, frames: list[tuple[int, bytes, bytes]]) -> None:
+        """Pass each frame (type, head, tail) to the core, or to membership, snapshots or proposal batching."""
+        core, heartbeats, admission = self.core, self.heartbeats, self.membership.admission
+        for kind, head, tail in frames:
+            is_for_core = kind < FRAME_DRIVER_FIRST and admission.taking_part
+            if not (is_for_core or self.membership.receive(peer, kind, head)):
+                continue  # not a Raft message, or this node is not a member yet and must not vote or respond
+            if self.fast_path is not None and self.fast_path.take(peer, kind, head, tail):
+                if kind == FRAME_APP and core.leader_id == peer:
+                    heartbeats.leader_heard(peer, self.now())
+            elif kind == fastlog.FRAME_HEARTBEAT:
+                message, accepted = heartbeats.decode(peer, head)
+                self.step(message)
+                if core.leader_id == peer and core.term == message.term:
+                    accepted(self.now())
+            elif kind == fastlog.FRAME_HEARTBEAT_RESPONSE:
+                term = core.term if core.role is Role.LEADER else 0
+                self.step(heartbeats.decode_response(peer, head, term, self.now()))
+            elif kind in SNAPSHOT_FRAMES:
+                self.snapshots.received(peer, kind, head, tail)
+            else:
+                message = decode_message(kind, head, tail, sender=peer, to=core.id)
+                if message.type is PROP:
+                    self._proposing.forwarded(peer, message.payloads)
+                    continue
+                if message.type is READ_INDEX:
+                    self.outbound.hurry(peer, max(core.commit_index, core.synced_index))
+                self.step(message)
+                if message.type is APP and core.leader_id == peer:
+                    heartbeats.leader_heard(peer, self.now())
 
     def peer_connected(self, peer: NodeId) -> None:
         """Handle a new connection to `peer`. If it is the leader, resend the pending proposals."""
@@ -311,18 +373,18 @@ class Driver:
 
     def guard(self, act: Callable[[], object]) -> None:
         """Call `act`, process the core's output, and schedule a turn. An exception stops the node."""
-        self._take_in(act)
+        self._run_guarded(act)
         self.want_turn()
 
-    def _take_in(self, act: Callable[[], object]) -> None:
+    def _run_guarded(self, act: Callable[[], object]) -> None:
         """Like `guard`, but without scheduling a turn: most responses do not need one."""
         try:
             act()
         except Exception as error:
             self.fail(error)
-        self._do_now()
+        self.flush()
 
-    def _do_now(self) -> None:
+    def flush(self) -> None:
         """Process the core's output now, to save latency. New proposals still wait for the next turn, to be batched."""
         if self._turn_wanted or self._turning or not self.core.has_ready() or not self.running:
             return
@@ -349,7 +411,7 @@ class Driver:
         self._turning = True
         try:
             self.core.stamp = self.clock.now_ms()
-            self._proposing.turn(self.leader_since)
+            self._proposing.turn(self.leadership.since)
             if self.reads.has_some:
                 self.reads.ask_core(self.core, self.now())
             self._do_ready()
@@ -357,19 +419,19 @@ class Driver:
             self.fail(error)
         finally:
             self._turning = False
-            self._tell_turned()
+            self._wake_turn_waiters()
             if self._proposing.has_more:
                 self.want_turn()
 
     def _do_ready(self) -> None:
         """Process all of the core's output: store entries, reply to local callers, apply and send."""
         while self.core.has_ready():
-            if self._round is not None and self._round.turn():
+            if self.fast_path is not None and self.fast_path.turn():
                 continue
             output = self.core.ready()
-            if output.soft_state is not None or self.core.term != self._term:
+            if output.soft_state is not None or self.core.term != self.leadership.term:
                 self._role_changed()
-                self._proposing.turn(self.leader_since)
+                self._proposing.turn(self.leadership.since)
             for state in output.read_states:
                 self.reads.confirmed(state, self.applier.applied_index)
             if self.reads.waiting:
@@ -378,55 +440,59 @@ class Driver:
                 self.applier.hurry()
             for message in output.messages:  # start the disk write first
                 if message.to == APPEND_THREAD:
-                    self._store(message, output.must_sync)
+                    self.store(message, output.must_sync)
                     if not message.entries:
-                        self._answer()  # reply to local clients before telling the peers
+                        self.reply_committed()  # reply to local clients before telling the peers
             for message in output.messages:
                 if message.to == APPLY_THREAD:
-                    self._apply(message)
+                    self.apply(message)
                 elif message.to != APPEND_THREAD:
-                    self._send(message)
-            self._answer()
-        self.entries.evict(self.options.log_cache_bytes, self._appends.durable_index + 1)
+                    self.send(message)
+            self.reply_committed()
+        self.entries.evict(self.options.log_cache_bytes, self.appends.durable_index + 1)
 
-    def _answer(self) -> None:
+    def _role_changed(self) -> None:
+        """Handle a change of this node's role, its leader or its term."""
+        self.leadership.update(self.now())
+
+    def reply_committed(self) -> None:
         """Reply to the local callers that only wait for a commit."""
         self._commit_replies.look(self.entries, self.core.commit_index)
 
-    def _waits_for_disk(self) -> bool:
+    def waits_for_disk(self) -> bool:
         """True if a local caller waits for this node's log to be synced, to get an entry applied or committed."""
         return self.reads.waiting or self.proposals.waiting or self.core.synced_index > self.core.commit_index
 
-    def _store(self, message: Message, must_sync: bool) -> None:
+    def store(self, message: Message, must_sync: bool) -> None:
         """Submit a STORAGE_APPEND to the WAL thread. Its responses are sent once it and all earlier are durable."""
         if message.snapshot is not None:
             self.snapshots.install(message.snapshot)
             self._commit_replies.unseen(message.snapshot.index)
-        write = self._appends.take(message, must_sync)
+        write = self.appends.take(message, must_sync)
         if write is None:
             self._stored(message)
         else:
-            ack = self._acknowledging.frame(message.responses, write.last_index)
-            self._appends.submit(write, self.writer.submit, lambda: self._write_done(message, bool(ack)), ack)
+            ack = self.acknowledging.frame(message.responses, write.last_index)
+            self.appends.submit(write, self.writer.submit, lambda: self._write_done(message, bool(ack)), ack)
 
-    def _write_done(self, message: Message, in_passing: bool) -> None:
-        self._appends.written()
-        if in_passing and self._acknowledging.done:
+    def _write_done(self, message: Message, acked_by_writer: bool) -> None:
+        self.appends.written()
+        if acked_by_writer and self.acknowledging.done:
             message.responses = message.responses[1:]  # the writer thread already sent the first response
         if self._running and not self.failed.done():
-            self._take_in(lambda: self._stored(message))
+            self._run_guarded(lambda: self._stored(message))
 
     def _stored(self, message: Message) -> None:
-        for response in self._appends.finished(message):
+        for response in self.appends.finished(message):
             if response.to == self.id:
                 self.core.step(response)
             else:
-                self._send(response)
+                self.send(response)
 
-    def _apply(self, message: Message) -> None:
+    def apply(self, message: Message) -> None:
         """Hand committed entries that are on this node's disk to the apply thread."""
         first, last = message.entries.first, message.entries.last
-        self._answer()
+        self.reply_committed()
         try:
             spans = self.entries.spans(first, last)
         except fastlog.NotCached:
@@ -438,7 +504,7 @@ class Driver:
     def _applied(self, result: ApplyResult) -> None:
         """Handle a result from the apply thread, and wake the callers that wait for it."""
         if self._running:
-            self._take_in(lambda: self._take_result(result))
+            self._run_guarded(lambda: self._take_result(result))
 
     def _take_result(self, result: ApplyResult) -> None:
         self.clock.heard(result.stamp)
@@ -480,7 +546,8 @@ class Driver:
     def _refused(self, message: Message, error: Exception) -> None:
         log.warning("refused message=%s peer=%s reason=%s", message.type.name, message.sender, error)
 
-    def _send(self, message: Message) -> None:
+    def send(self, message: Message) -> None:
+        """Send one of the core's messages to its peer."""
         kind = message.type
         if kind is HEARTBEAT:
             now = self.now()
@@ -493,12 +560,13 @@ class Driver:
         elif kind is SNAP:
             self.snapshots.send(message)
         else:
-            self._outbound.send(message)
+            self.outbound.send(message)
 
     def _connected(self, peer: NodeId) -> bool:
         return self.transport.connected(peer)
 
-    def _unreachable(self, peer: NodeId) -> None:
+    def report_unreachable(self, peer: NodeId) -> None:
+        """Report to the core, in the next pass of the loop, that a message to `peer` was lost."""
         self._loop.call_soon(self.guard, lambda: self.core.report_unreachable(peer))
 
     # ---- time -------------------------------------------------------------------------------------------------------
@@ -507,22 +575,15 @@ class Driver:
         if not self._running or self.failed.done():
             return
         self.writer.catch_up()
-        now = self.now()
-        self.loop_lag_s = max(0.0, now - self._next_tick)
-        tick_s = self.options.tick_ms / 1000
-        # Do not make up missed ticks after a pause: a burst of them would look like a silent leader.
-        self._next_tick = max(self._next_tick + tick_s, now + tick_s / 2)
-        self._tick_handle = self._loop.call_later(self._next_tick - now, self._tick)
+        now = self.ticker.advance()
         admission = self.membership.admission
-        self._take_in(self.core.tick if admission.taking_part else admission.tick)
+        self._run_guarded(self.core.tick if admission.taking_part else admission.tick)
         if self._turned is not None or self.reads.has_work(now) or self._proposing.has_some:
             self.want_turn()
         self.applier.hurry_old(now)
-        if now >= self._next_judgement:
-            self._next_judgement = now + JUDGE_S
-            self._take_in(lambda: self.disk.judge(now, stand_aside=now < self.stand_aside_until))
-        if now >= self._next_sweep:
-            self._next_sweep = now + SWEEP_S
+        if self.ticker.check_due(now):
+            self._run_guarded(lambda: self.disk.judge(now, stand_aside=now < self.leadership.stand_aside_until))
+        if self.ticker.sweep_due(now):
             self.proposals.sweep(now)
             self.guard(lambda: self.contact.judge_leases(now))
             self.snapshots.sweep(now)
@@ -533,39 +594,6 @@ class Driver:
                 self.clock.steer()
             if self.clock.wants_saving(now):
                 self.reader.submit(self.clock.save)
-
-    def _role_changed(self) -> None:
-        core = self.core
-        now = self.now()
-        if core.role is not self._role:
-            log.info(
-                "role=%s was=%s term=%d leader=%s", core.role.value, self._role.value, core.term, core.leader_id or "-"
-            )
-            self.elections_started += core.role is Role.CANDIDATE
-            if core.role is Role.LEADER:
-                self.clock.begin(lambda: len(core.conf_state.voters) // 2 + 1)
-                core.stamp = self.clock.now_ms()
-                self.contact.leader_started_index = self.entries.last_index
-                self.leader_since = now
-                self.heartbeats.lead(now)
-            elif self._role is Role.LEADER:
-                self.heartbeats.follow()
-                self.clock.follow()
-                self.proposals.forget_downs()
-                self.snapshots.sender.stop()
-            self._role = core.role
-        if (core.leader_id, core.term) != (self._leader, self._term):  # the same leader in a new term is a change too
-            if self._leader != NO_NODE:
-                self.contact.lost(self._leader, self._term, now)
-            self._leader, self._term = core.leader_id, core.term
-            self.clock.leader_changed()
-            self._acknowledging.follow(self._leader if self._leader != self.id else NO_NODE)
-            if self._leader != NO_NODE:
-                self.leader_changes += 1
-                log.info("leader=%s term=%d", self._leader, core.term)
-                self.heartbeats.leader_heard(self._leader, now)
-                self.proposals.retry_all()
-                self.reads.retry_all()
 
     # ---- failing ----------------------------------------------------------------------------------------------------
 
@@ -578,8 +606,8 @@ class Driver:
                 note_loss(error, self.wal, self.core.term)
             self.failed.set_result(error)
             self.heartbeats.holder.give_up()
-            self._nobody_waits()
-            self._tell_turned()
+            self._fail_waiters()
+            self._wake_turn_waiters()
 
     def damaged(self, error: BaseException) -> None:
         """Report log damage, from any thread. The node stops, to repair itself at restart, only if it has peers."""
@@ -590,10 +618,24 @@ class Driver:
         """Like `fail`, but callable from any thread."""
         self._loop.call_soon_threadsafe(self.fail, error)
 
-    def _nobody_waits(self) -> None:
+    def _fail_waiters(self) -> None:
         self.proposals.close()
         self.reads.close(Stopped("the node is stopping"))
 
     def _retain_index(self) -> int:
         """Return the index up to which no reachable member needs the log. A follower gets it from the leader."""
-        return self._housekeeping.retain_index(self.heartbeats, self.durable_index, self.leader_since)
+        return self._housekeeping.retain_index(self.heartbeats, self.durable_index, self.leadership.since)
+
+
+def load_fast_path(driver: Driver) -> FastPath | None:
+    """Return the compiled fast path for `driver`, or None if it is disabled or not built."""
+    watch = getattr(driver.core, "handed_out", None)
+    if type(driver.core) is not RawNode and watch is None:
+        return None  # The fast path would bypass a subclass's own `ready`.
+    module = compiled.load("smtpraft.cluster.replication._fastready", fast_path=True)
+    if module is None:
+        return None
+    create: Callable[..., FastPath] = module.FastReady
+    if isinstance(driver.writer, CompiledWalWriter) and isinstance(driver.transport, Transport):
+        return create(driver, driver.writer, driver.transport.links, watch)
+    return create(driver, None, None, watch)

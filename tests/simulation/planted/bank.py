@@ -356,7 +356,7 @@ BANK: Final = (
     Bug(
         "answers overtake the writes before them",
         "cluster/replication/appends.py",
-        "        if not must_sync and not self._under_way:",
+        "        if not must_sync and not self.in_flight:",
         "        if not must_sync:",
     ),
     Bug(

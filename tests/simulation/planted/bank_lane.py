@@ -128,7 +128,7 @@ LANE: Final = (
         "the round acknowledges before the sync",
         _ROUND,
         "        self.appends.begin(entries.last)\n",
-        "        if answers and answers[0].to != self.core.id:\n            self.driver._send(answers.pop(0))\n"
+        "        if answers and answers[0].to != self.core.id:\n            self.driver.send(answers.pop(0))\n"
         "        self.appends.begin(entries.last)\n",
         quick=True,
     ),
