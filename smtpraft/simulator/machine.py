@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import apsw
 
@@ -21,13 +21,15 @@ from smtpraft.simulator.judges import facts
 from smtpraft.simulator.loop import ENDS, VirtualLoop
 from smtpraft.simulator.parts import Host
 from smtpraft.simulator.timeline import MS
-from smtpraft.spool import ledger
 from smtpraft.spool.machine import SpoolMachine
 from smtpraft.storage import HardState, Wal, WalFull, WalWriter
 from smtpraft.storage.disk import Buffer
 from smtpraft.storage.group import WriteRequest, write_group
 from smtpraft.storage.simdisk import SECTOR_BYTES
 from smtpraft.storage.wal import MARK_BYTES
+
+if TYPE_CHECKING:
+    from smtpraft.spool._fastapply import Run
 
 T = TypeVar("T")
 
@@ -232,7 +234,7 @@ class ObservedMachine(SpoolMachine):
 
     host: Host
 
-    def apply(self, items: Sequence[Item | ledger.Run], notes: bytes) -> Sequence[object]:
+    def apply(self, items: Sequence[Item | Run], notes: bytes) -> Sequence[object]:
         results = super().apply(items, notes)
         if self._ledger is not None:
             self.host.world.lane_used["ledger"] += self._ledger.accepted + self._ledger.delivered

@@ -126,10 +126,10 @@ static int wal_batch_add(wal_batch *batch, const uint8_t *start, size_t size) {
     while (at < size) {
         const uint8_t *record = start + at;
         uint64_t length, index;
-        if (size - at < 36) return 0;
-        length = load_u32(record + 4);
-        index = load_u64(record + 16);
-        if (length < 36 || length > size - at) return 0;
+        if (size - at < ENTRY_HEADER_BYTES) return 0;
+        length = load_u32(record + ENTRY_SIZE_AT);
+        index = load_u64(record + ENTRY_INDEX_AT);
+        if (length < ENTRY_HEADER_BYTES || length > size - at) return 0;
         if (batch->last && index != batch->last + 1) return 0;
         if (batch->entries_bytes + length > 0xFFFFFFFFu) return 0;
         if (batch->ends_count == batch->ends_room) {
@@ -140,7 +140,7 @@ static int wal_batch_add(wal_batch *batch, const uint8_t *start, size_t size) {
             batch->ends_room = room;
         }
         batch->entries_crc = crc32c_best(batch->entries_crc, record, 4);
-        batch->last_term = load_u64(record + 8);
+        batch->last_term = load_u64(record + ENTRY_TERM_AT);
         if (!batch->last) {
             batch->first = index;
             batch->first_term = batch->last_term;

@@ -17,6 +17,7 @@ from cpython.buffer cimport PyBUF_SIMPLE, PyBuffer_Release, PyObject_GetBuffer
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
 from libc.stdint cimport uint8_t, uint64_t
 
+cimport smtpraft._formats as fmt
 from smtpraft.cluster.replication.appends cimport Appends
 from smtpraft.cluster.replication.driver cimport Driver
 from smtpraft.cluster.network.acknowledging cimport Acknowledging
@@ -49,9 +50,6 @@ cdef extern from "<sys/uio.h>" nogil:
 
 cdef enum:
     SPANS_MAX = 16  # limit on the buffers of one turn's entries; beyond it `Driver.send` sends them
-    APP_HEAD = 32
-    APP_RESP_HEAD = 41
-    ENTRY_HEADER = 36
 
 cdef object APP = MessageType.APP
 cdef object APP_RESP = MessageType.APP_RESP
@@ -128,9 +126,9 @@ cdef class FastReady:
         cdef const uint8_t *p = <const uint8_t *>PyBytes_AS_STRING(head)
         cdef Message message
         if kind == FRAME_APP:
-            if PyBytes_GET_SIZE(head) != APP_HEAD or PyBytes_GET_SIZE(tail) < ENTRY_HEADER:
+            if PyBytes_GET_SIZE(head) != fmt.APP_HEAD_BYTES or PyBytes_GET_SIZE(tail) < fmt.ENTRY_HEADER_BYTES:
                 return False
-            if load_u64(<const uint8_t *>PyBytes_AS_STRING(tail) + 16) != load_u64(p + 16) + 1:
+            if load_u64(<const uint8_t *>PyBytes_AS_STRING(tail) + fmt.ENTRY_INDEX_AT) != load_u64(p + 16) + 1:
                 return False
             message = new_message(APP, self.core.id, peer, load_u64(p))
             message.log_term = load_u64(p + 8)
@@ -138,7 +136,7 @@ cdef class FastReady:
             message.commit = load_u64(p + 24)
             message.block = tail
         elif kind == FRAME_APP_RESP:
-            if PyBytes_GET_SIZE(head) != APP_RESP_HEAD or p[40] or PyBytes_GET_SIZE(tail):
+            if PyBytes_GET_SIZE(head) != fmt.APP_RESP_HEAD_BYTES or p[40] or PyBytes_GET_SIZE(tail):
                 return False
             message = new_message(APP_RESP, self.core.id, peer, load_u64(p))
             message.log_term = load_u64(p + 8)
@@ -243,7 +241,7 @@ cdef class FastReady:
         if answers:
             answer = answers[0]
             if answer.to != self.core.id and answer.to == self.acknowledging.leader and answer.index == entries.last:
-                ack = PyBytes_FromStringAndSize(NULL, APP_RESP_HEAD)
+                ack = PyBytes_FromStringAndSize(NULL, fmt.APP_RESP_HEAD_BYTES)
                 p = <uint8_t *>PyBytes_AS_STRING(ack)
                 store_u64(p, answer.term)
                 store_u64(p + 8, 0)
@@ -343,7 +341,7 @@ cdef class FastReady:
         return connection if connection is not None and connection.is_free() else None
 
     cdef bytes encode(self, Message message, Py_ssize_t size):
-        cdef bytes head = PyBytes_FromStringAndSize(NULL, APP_HEAD)
+        cdef bytes head = PyBytes_FromStringAndSize(NULL, fmt.APP_HEAD_BYTES)
         cdef uint8_t *p = <uint8_t *>PyBytes_AS_STRING(head)
         store_u64(p, message.term)
         store_u64(p + 8, message.log_term)
