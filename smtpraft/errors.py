@@ -1,4 +1,4 @@
-"""The family of errors that smtpraft raises: caught by type, carrying facts rather than prose."""
+"""The base errors of smtpraft. Callers distinguish them by type."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ class OutcomeUnknown(SmtpRaftError):
 
 
 class CommandFailed(SmtpRaftError):
-    """The state machine raised an error at this command, on every node alike; its state is as it was before."""
+    """The command raised an error in the state machine, on every node alike. The state is unchanged."""
 
 
 class Stopped(SmtpRaftError):
@@ -24,12 +24,12 @@ class Stopped(SmtpRaftError):
 
 
 class Removed(SmtpRaftError):
-    """This node is no member of its cluster any more, and will not be with this data directory."""
+    """This node was removed from its cluster, and cannot rejoin with this data directory."""
 
 
 class Fatal(SmtpRaftError):
-    """The node must not go on: a failed sync, a diverged state, a broken invariant. A node that stops loses nothing."""
+    """The node must stop to avoid losing data: a sync failed, its state diverged, or an invariant is broken."""
 
 
 class NewerFormat(Fatal):
-    """A newer release wrote what this one was to read. Nothing of it was changed; the node needs upgrading."""
+    """The data was written by a newer release, and was left unchanged. The node must be upgraded."""

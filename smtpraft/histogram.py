@@ -1,4 +1,4 @@
-"""A histogram of plain numbers: cheap to count into, and read by whoever exports metrics."""
+"""A minimal histogram that is cheap to update. The metrics exporter reads it."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ class Histogram:
         self.sum = 0.0
 
     def observe(self, value: float, times: int = 1) -> None:
-        """Count `value` so many times."""
+        """Record `times` observations of `value`."""
         self.counts[bisect_left(self.bounds, value)] += times
         self.sum += value * times
 
     @property
     def count(self) -> int:
-        """How many values there were."""
+        """The total number of observations."""
         return sum(self.counts)

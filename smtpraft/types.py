@@ -1,4 +1,4 @@
-"""Names that every room shares: node ids and their order."""
+"""Node ids and their sort order."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ NodeId = NewType("NodeId", str)
 """The name of a node, `[A-Za-z0-9._-]{1,64}`, unique in the cluster."""
 
 NO_NODE: Final = NodeId("")
-"""Nobody: no leader known, no vote given."""
+"""The absence of a node: no known leader, or no vote."""
 
 _NODE_ID: Final = re.compile(r"[A-Za-z0-9._-]{1,64}")
 _DIGITS: Final = re.compile(r"(\d+)")
@@ -27,7 +27,7 @@ def parse_node_id(text: str) -> NodeId:
     return NodeId(text)
 
 
-@lru_cache(maxsize=1024)  # The names of a cluster's nodes are few, and are put in order often.
+@lru_cache(maxsize=1024)  # A cluster has few ids, and they are sorted often.
 def node_order(node: NodeId) -> tuple[tuple[int, str], ...]:
     """Return the sort key of a node id: digit runs compare as numbers, so `node-10` comes after `node-2`."""
     return tuple((int(part), "") if part.isdigit() else (-1, part) for part in _DIGITS.split(node) if part)

@@ -1,4 +1,7 @@
-"""One member of a cluster: its life, and the face of the library. How it works inside: `driver`. It knows no mail."""
+"""`Node`, the library's public interface: one member of a cluster. It knows nothing about mail.
+
+`replication/driver.py` describes how a node works inside.
+"""
 
 from __future__ import annotations
 
@@ -48,10 +51,10 @@ LEAVE_S: Final = 2.0
 
 
 class Node:
-    """A member of a cluster that replicates `machine`. Use from one event loop.
+    """A member of a cluster that replicates `machine`. Use it from one event loop.
 
-    `start`, then `replicate` and `read_index` as often as you like, then `stop`. If `wait_failed` returns, the node has
-    stopped by itself and says why.
+    Call `start`, then `replicate` and `read_index` as needed, then `stop`. If the node stops by itself, `wait_failed`
+    returns the reason.
     """
 
     def __init__(self, options: NodeOptions, machine: StateMachine) -> None:
@@ -62,12 +65,12 @@ class Node:
         if isinstance(machine, MemoryMachine):
             machine.serve(self.id)
         self.commit_times = Durations(COMMIT_BUCKETS_S)
-        """From a call of `replicate` to its answer; those that failed are counted elsewhere."""
+        """The time from each successful call of `replicate` to its result."""
         self.member_facts = MemberFacts(self.id)
-        """What members answer each for itself."""
+        """The read-only queries that each member answers for itself; see `ask_members`."""
         self._stopping = False
         self._loop: asyncio.AbstractEventLoop
-        self._thread = 0  # of the event loop, from the start on
+        self._thread = 0  # the id of the event loop's thread; 0 before `start`
         self._identity: Identity | None = None
         self._wal: Wal | None = None
         self._driver: Driver
@@ -77,17 +80,17 @@ class Node:
 
     if not TYPE_CHECKING:
 
-        def __getattr__(self, name: str) -> object:  # asked only for what is not there: the parts, before `start`
+        def __getattr__(self, name: str) -> object:  # called only for missing attributes: `_driver` before `start`
             raise Stopped("the node was not started") if name == "_driver" else AttributeError(name)
 
-    # ---- life -------------------------------------------------------------------------------------------------------
+    # ---- lifecycle --------------------------------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Recover what the last run left, open the port, take part.
+        """Recover the node's state from its data directory, open the cluster port, and start to take part.
 
         Raises:
-            SmtpRaftError, OSError, ValueError: the data directory, the port or the state machine cannot be used; each
-                says what to do.
+            SmtpRaftError, OSError, ValueError: the data directory, the port or the state machine cannot be used. The
+                message says what to do.
         """
         if self._thread:
             raise Stopped(f"node {self.id} was started before: make a new Node of the same options and a new machine")
@@ -105,7 +108,7 @@ class Node:
             election=options.election,
             cluster_name=options.cluster_name,
         )
-        # A directory keeps the id of its cluster, whatever the list of peers has become since.
+        # The data directory keeps its cluster id, even if the configured peers have changed since.
         options = self.options = replace(options, cluster_id=self._identity.facts.cluster_id)
         disk = RealDisk()
         files = SnapshotFiles(disk, str(data_dir / "snapshot"))
@@ -158,7 +161,7 @@ class Node:
         self._seeking.add_done_callback(self._sought)
 
     def attach(self, driver: Driver, changes: MembershipChanges) -> None:
-        """Be the face of `driver`, which is put together: that of `start`, or one that the simulator brings."""
+        """Connect this node to a constructed `driver`. Used by `start`, and by the simulator with its own driver."""
         self._driver, self._changes = driver, changes
         self._loop, self._thread, self._failed = asyncio.get_running_loop(), threading.get_ident(), driver.failed
         self.commit_times = driver.proposals.commit_times
@@ -173,9 +176,9 @@ class Node:
             self._driver.fail(error)
 
     async def stop(self) -> None:
-        """Leave in good order: end this node's session so that others take over at once, hand leadership on, close.
+        """Stop gracefully: end the session so that other nodes take over its work, transfer leadership, and close.
 
-        Bounded: about 3 s when nobody answers. Safe to call twice, after a failure, and after a start that failed.
+        Takes at most about 3 s if no peer responds. Safe to call twice, after a failure, and after a failed `start`.
         """
         if self._stopping:
             return
@@ -194,10 +197,10 @@ class Node:
         log.info("stopped node=%s", self.id)
 
     async def wait_failed(self) -> BaseException:
-        """Wait until this node can go on no longer; return why."""
+        """Wait until the node stops because of an error, and return that error."""
         return await asyncio.shield(self._failed)
 
-    # ---- the library's face -----------------------------------------------------------------------------------------
+    # ---- public interface -------------------------------------------------------------------------------------------
 
     async def replicate(
         self,
@@ -208,36 +211,36 @@ class Node:
         foreseen: Callable[[int], object] | None = None,
         committed: Committed | None = None,
     ) -> object:
-        """Put `command` to the log; return what the state machine answered to it on this node.
+        """Append `command` to the log, and return the result of applying it to this node's state machine.
 
-        It is on the disks of a majority by then. Cancelling the caller does not undo the proposal. After `deadline_s`
-        it is withdrawn; after `give_up_after_s` more nobody can say.
+        On return the command is on the disks of a majority. Cancelling the call does not undo the proposal. After
+        `deadline_s` the node tries to withdraw it; if that takes more than `give_up_after_s`, the outcome is unknown.
 
-        `foreseen` returns what the machine is certain to answer, given the index of the entry. Then this returns as
-        soon as the command is committed and certain to be applied; should the machine answer something else, the node
-        stops. Or `committed` is called then, and what the machine answers comes in its time, some 0.1 s later if its
-        disk has room; it is not withdrawn any more.
+        Two callbacks let a caller proceed as soon as the command is committed and certain to be applied. `foreseen`
+        gets the entry's index and must return the result that the machine will give; this call then returns it early,
+        and the node stops if the machine's result differs. Alternatively, `committed` is called at that point, after
+        which the command is no longer withdrawn. The result follows about 0.1 s later, unless the disk is full.
 
         Raises:
-            NotReplicated: it is not applied and never will be.
-            OutcomeUnknown: it may be applied or not.
-            CommandFailed: the machine raised an error at it, and is as it was before.
-            Stopped: nothing was handed to the cluster.
-            TypeError: it is not bytes, or this is not the thread of the node's event loop (`replicate_blocking`).
-            ValueError: it is larger than an entry may be.
+            NotReplicated: the command is not applied and never will be.
+            OutcomeUnknown: the command may or may not be applied.
+            CommandFailed: the command raised an error in the machine, whose state is unchanged.
+            Stopped: the node is not running; nothing was proposed.
+            TypeError: `command` is not bytes, or this is not the event loop's thread (see `replicate_blocking`).
+            ValueError: `command` is too large for an entry.
         """
         self._check_running()
         if math.isnan(deadline_s + give_up_after_s):
             raise ValueError("deadline_s and give_up_after_s are numbers of seconds")
         future: asyncio.Future[object] = asyncio.get_running_loop().create_future()
         self.propose(command, partial(settle, future), deadline_s, give_up_after_s, foreseen, committed)
-        answer = await future  # cancelling it withdraws nothing: `Proposals` goes on, and answers nobody
+        answer = await future  # cancelling this does not withdraw the proposal; its result is then discarded
         if isinstance(answer, CommandFailed):
             raise answer
         return answer
 
     def replicate_blocking(self, command: bytes, *, deadline_s: float = 10.0, give_up_after_s: float = 5.0) -> object:
-        """As `replicate`, from any thread but that of the node's event loop."""
+        """Like `replicate`, but blocking. Call this from any thread except the event loop's."""
         if not self._thread:
             raise Stopped("the node is not running")
         if threading.get_ident() == self._thread:
@@ -254,12 +257,13 @@ class Node:
         foreseen: Callable[[int], object] | None = None,
         committed: Committed | None = None,
     ) -> None:
-        """As `replicate`, for callbacks: no task, no future. `done` is called once, with the answer or the error.
+        """Like `replicate`, but without a task or future: `done` is called once, with the result or the error.
 
-        In the middle of the node's own work: both are quick, raise and propose nothing (`call_soon` what would).
+        The callbacks run in the middle of the driver's work. They must be fast, and must neither raise nor propose; use
+        `call_soon` for that.
 
         Raises:
-            NotReplicated, Stopped, ValueError: as `replicate` would, at once; `done` is not called then.
+            NotReplicated, Stopped, ValueError: as `replicate`, if known at once. `done` is then not called.
         """
         self._check_running()
         if not isinstance(command, bytes):
@@ -279,14 +283,14 @@ class Node:
 
     @property
     def lane(self) -> Lane:
-        """What takes usual commands of compiled code without a Python object for each."""
+        """The fast path for proposals, through which compiled code proposes without a Python object per command."""
         return self._driver.proposals.lane
 
     async def read_index(self, *, deadline_s: float = 10.0) -> int:
-        """Return once this node's state is at least as new as every write that had finished when this was called.
+        """Wait until this node has applied every write that finished before this call (a linearizable read).
 
         Raises:
-            NotReplicated: no majority answered in time; the state here may be old.
+            NotReplicated: no majority responded in time, so the local state may be stale.
         """
         self._check_running()
         future = self._driver.reads.ask(self._loop)
@@ -298,11 +302,11 @@ class Node:
             raise NotReplicated("no majority confirmed the read in time") from None
 
     async def read_entry(self, index: int) -> bytes:
-        """Return the command at `index` as the state machine was given it, from memory or disk, verified.
+        """Return the command at `index`, as the state machine received it. It is read from memory or disk.
 
         Raises:
-            Compacted: the log has forgotten it.
-            Unavailable: the log does not reach so far, or no command stands there.
+            Compacted: the entry has been compacted.
+            Unavailable: the log ends before `index`, or the entry is not a command.
         """
         try:
             payload = self._driver.entries.entries(max(index, 0), max(index, 0))[0][4]
@@ -314,22 +318,22 @@ class Node:
         return self._command_of(index, payload)
 
     def entry_in_memory(self, index: int) -> bytes | None:
-        """As `read_entry`, without waiting; None if no command of that index is in memory."""
+        """Like `read_entry`, but without waiting: return None unless a command with that index is in memory."""
         try:
             return self._command_of(index, self._driver.entries.entries(max(index, 0), max(index, 0))[0][4])
         except LookupError:
             return None
 
     def read_entry_blocking(self, index: int) -> bytes:
-        """As `read_entry`, for threads."""
+        """Like `read_entry`, but blocking. For threads other than the event loop's."""
         return self._command_of(index, fastlog.decode_entries(self._driver.read_entries_blocking(index, index))[0][4])
 
     @asynccontextmanager
     async def snapshot(self) -> AsyncIterator[Copy]:
-        """Make a snapshot of this node's state as of now, in a file that is removed afterwards.
+        """Write a snapshot of this node's current state to a file, which is removed when the context ends.
 
         Raises:
-            SnapshotUnavailable: it cannot be made now.
+            SnapshotUnavailable: a snapshot cannot be made now.
             Stopped: the node is not running.
         """
         self._check_running()
@@ -337,34 +341,34 @@ class Node:
             yield copy
 
     def damaged(self, error: StateDamaged) -> None:
-        """The state machine has read what it did not write: stop, and heal at the next start. From any thread.
+        """Report that the state machine's files are damaged. Thread-safe.
 
-        Without other members the node goes on: stopping would help nobody.
+        A node with peers stops, and repairs itself at the next start. A node without peers keeps running.
         """
         if self._started:
             self._driver.damaged(error)
 
     def jumped_since(self, stamp_ms: int) -> int:
-        """Return how much of the time since an entry's stamp has not passed: a clock jumped, or no node was running."""
+        """Return how many ms of cluster time since `stamp_ms` were skipped, by a clock jump or a full outage."""
         return self._driver.clock.jumped_since(stamp_ms)
 
     def lease_valid(self, margin_s: float = 0.0) -> bool:
-        """Return whether this node may work on what it owns for at least `margin_s` more seconds."""
+        """True if this node may work on what it owns for at least `margin_s` more seconds."""
         return self.lease_expires_in_s() > margin_s
 
     def lease_expires_in_s(self) -> float:
-        """Return how long this node's lease lasts; 0 if it holds none."""
+        """Return the seconds until this node's lease expires, or 0 if it holds none."""
         return self._driver.contact.lease_expires_in_s(self._driver.leads) if self._is_running() else 0.0
 
     def in_contact(self) -> bool:
-        """Return whether a majority was heard within an election timeout: what is done now can be recorded now.
+        """True if this node was in contact with a majority within the last election timeout. Thread-safe.
 
-        Unlike `has_quorum` it does not ask for room on the disk. Any thread may ask.
+        Work that is done now can then probably be recorded. Unlike `has_quorum`, this ignores free disk space.
         """
         return self._is_running() and self._driver.contact.is_fresh()
 
     def has_quorum(self) -> bool:
-        """Return whether a proposal made now would likely commit: a leader, recent contact, room on disk."""
+        """True if a proposal would probably commit now: there is a leader, recent contact, and disk space."""
         driver = self._driver if self._is_running() else None
         return (
             driver is not None
@@ -375,28 +379,28 @@ class Node:
 
     @property
     def short_of_room(self) -> bool:
-        """Whether this node's disk has too little room for new commands of its own; votes and reads go on."""
+        """True if this node's disk has too little space for new local commands. Votes and reads still work."""
         return self._driver.disk.short_of_room and self._is_running()
 
     async def wait_quorum(self, timeout_s: float) -> bool:
-        """Wait until `has_quorum`, at most `timeout_s`; return whether it came."""
+        """Wait at most `timeout_s` for `has_quorum`; return True if it holds."""
         return await self._driver.wait_until(self.has_quorum, timeout_s) and self.has_quorum()
 
     async def transfer_leadership(self, to: NodeId | None = None) -> NodeId | None:
-        """Hand leadership to `to`, or to the furthest peer with a quick disk; return whom, None if nobody took it.
+        """Transfer leadership to `to`, or to the most up-to-date peer with a healthy disk.
 
-        Bounded by a second; proposals made meanwhile wait and are not lost.
+        Returns that node, or None if the transfer did not succeed within a second. Proposals wait meanwhile.
 
         Raises:
-            SmtpRaftError: this node does not lead, or `to` is no other reachable member.
+            SmtpRaftError: this node is not the leader, or `to` is not another reachable voter.
         """
         return await hand_over(self._driver, to)
 
     async def step_down(self, seconds: float) -> NodeId | None:
-        """Hand leadership to the best, and stand in no election for so long; return who leads then, None if unknown.
+        """Transfer leadership to the best peer, and do not campaign for `seconds`. Return that peer.
 
         Raises:
-            SmtpRaftError: this node does not lead, or nobody is there to take over.
+            SmtpRaftError: this node is not the leader, or no peer took over.
         """
         self._check_running()
         self._driver.leadership.stand_aside_until = self._driver.now() + seconds
@@ -410,10 +414,10 @@ class Node:
         return to
 
     def forget_leader(self) -> None:
-        """The leader is known to be gone: let this node vote for another at once (it must not lead itself).
+        """Forget a leader that is known to be down, so that this follower can vote for another node at once.
 
         Raises:
-            SmtpRaftError: reads rest on the leader's lease, which is this node's promise not to do that.
+            SmtpRaftError: `lease_reads` is on, and lease reads rely on followers not doing this.
         """
         self._check_running()
         if self.options.lease_reads:
@@ -421,21 +425,21 @@ class Node:
         self._driver.guard(self._driver.core.forget_leader)
 
     async def change_members(self, operation: str, **arguments: object) -> object:
-        """Have the leader carry out a change of the members; any node may be asked. Returns what it says.
+        """Have the leader carry out a membership operation, and return its result. Works on any node.
 
-        `add` (`members`: "ID=HOST:PORT" each, `learner`: never promote), `promote`, `remove`, `replace` (`node`,
-        `address`), `list`; `force` insists on what is unwise. See `changes.py`.
+        The operations are `add` (`members`: a list of "ID=HOST:PORT"; `learner`: never promote), `promote`, `remove`,
+        `replace` (`node`, `address`) and `list`. `force` overrides the safety checks; see `operations/changes.py`.
 
         Raises:
-            Declined: the text has the reasons.
+            Declined: the leader refused; the message gives the reason.
             NotReplicated: nothing was changed.
-            OutcomeUnknown: look at the members.
+            OutcomeUnknown: the change may or may not happen; list the members to find out.
         """
         self._check_running()
         return await self._changes.request(operation, arguments)
 
     def members(self) -> list[dict[str, object]]:
-        """Return the members as far as this node has applied the log; the leader's `list` knows more of each."""
+        """Return the members according to this node's applied log. The leader's `list` has more detail."""
         state = self._driver.core.conf_state
         members = self._driver.membership.roster.members
         return [
@@ -451,17 +455,17 @@ class Node:
 
     @property
     def has_others(self) -> bool:
-        """Whether this node knows of other members."""
+        """True if this node knows of other members."""
         return self._driver.membership.roster.has_others
 
     @property
     def leader_id(self) -> NodeId:
-        """The leader as this node knows it, `NO_NODE` if none."""
+        """The current leader as far as this node knows, or `NO_NODE`."""
         return self._driver.core.leader_id
 
     @property
     def is_leader(self) -> bool:
-        """Whether this node leads."""
+        """True if this node is the leader."""
         return self._driver.core.role is Role.LEADER
 
     @property
@@ -475,12 +479,12 @@ class Node:
         return self._driver.writer.stats
 
     def wal_usage(self) -> tuple[int, int]:
-        """Return how many files of the log are in use, and their bytes."""
+        """Return the number of live WAL segments and their total size in bytes."""
         return self._driver.wal.usage()
 
     @property
     def heartbeats(self) -> Heartbeats:
-        """The heartbeat side: counters and times for metrics."""
+        """The node's heartbeat state, whose counters and times the metrics use."""
         return self._driver.heartbeats
 
     def snapshot_times(self) -> dict[str, Durations]:
@@ -488,7 +492,7 @@ class Node:
         return self._driver.snapshots.times()
 
     def leader_contact_s(self) -> float:
-        """Return for how long this node has had no contact with its leader; as leader, with a majority."""
+        """Return the seconds since the last contact with the leader or, on the leader, with a majority."""
         now = self._driver.now()
         beats = self._driver.heartbeats
         contact_at = beats.quorum_contact_at(now) if self.is_leader else beats.leader_contact_at
@@ -496,7 +500,7 @@ class Node:
 
     @property
     def proposals_failed(self) -> int:
-        """How many proposals of this node were not applied, or nobody knows, since the start."""
+        """The number of local proposals since the start that were not applied, or whose outcome is unknown."""
         return self._driver.proposals.failed_count
 
     def traffic(self) -> dict[NodeId, PeerStats]:
@@ -505,7 +509,7 @@ class Node:
 
     @property
     def loop_lag_s(self) -> float:
-        """How late the last tick was: what keeps the loop busy delays heartbeats too."""
+        """How late the last tick was. A busy event loop delays heartbeats by as much."""
         return self._driver.ticker.lag_s
 
     @property
@@ -514,7 +518,7 @@ class Node:
         return self._driver.core.term
 
     def status(self) -> NodeStatus:
-        """Return the facts for operators."""
+        """Return the node's current status, for operators."""
         driver = self._driver
         core, entries = driver.core, driver.entries
         lease_expires_in_s, has_quorum = self.lease_expires_in_s(), self.has_quorum()
@@ -580,12 +584,12 @@ class Node:
             )
         return tuple(peers)
 
-    # ---- small things -----------------------------------------------------------------------------------------------
+    # ---- requests between members, and helpers ----------------------------------------------------------------------
 
     async def ask_members(
         self, operation: str, arguments: Arguments, *, timeout_s: float
     ) -> dict[NodeId, object | None]:
-        """Return what each member, this one too, answers to a question of `member_facts`; None: no answer in time."""
+        """Send a `member_facts` query to all members, this one included. A member that is too slow maps to None."""
         self._check_running()
         membership = self._driver.membership
         return await self.member_facts.ask_all(
@@ -599,7 +603,7 @@ class Node:
         return await self._changes.carry_out(operation, arguments)
 
     async def _leave(self) -> None:
-        """End this node's session so that its work moves now, not when its lease runs out; then hand leadership on."""
+        """End this node's session, so that its work moves before its lease expires; then transfer leadership."""
         session = self._driver.proposals.session
         self._driver.heartbeats.holder.give_up()
         self._driver.proposals.close_wanted()

@@ -27,10 +27,10 @@ FRAME_BYTES_MAX: Final = 1 << 24
 
 
 class DirectRound:
-    """The compiled `FastReady` of one simulated process, together with the log writer interface that it uses.
+    """The fast path of one simulated process, together with the log writer interface that it uses.
 
-    `storing` is called with the first index and the entries before a write begins. `written` is called with the round's
-    completion callback when the write has finished.
+    `storing` is called with the first index and the entries before a write begins. `written` is called with the fast
+    path's completion callback when the write has finished.
     """
 
     acknowledged: Final = False
@@ -51,7 +51,7 @@ class DirectRound:
         self._piece_bytes = host.world.plan.piece_bytes
         self._used = host.world.lane_used
         links = {node: SimpleNamespace(outgoing={Channel.BULK: _Wire(host, driver, node)}) for node in host.world.hosts}
-        make = cast(Callable[..., FastPath], type(driver.fast_path))  # The driver's own round is not direct.
+        make = cast(Callable[..., FastPath], type(driver.fast_path))  # The driver's own instance is not direct.
         self.compiled = make(driver, self, links, driver.core.handed_out)
 
     def take(self, peer: NodeId, kind: int, head: bytes, tail: bytes) -> bool:
@@ -92,7 +92,7 @@ class DirectRound:
 
 
 class _Wire(Connection):
-    """A connection to the simulated network. It has no descriptor, so the round passes all bytes to `write_rest`."""
+    """A connection to the simulated network. It has no descriptor, so all bytes are passed to `write_rest`."""
 
     def __init__(self, host: Host, driver: Driver, peer: NodeId) -> None:
         self.fd = -1

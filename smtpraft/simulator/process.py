@@ -1,7 +1,7 @@
-"""One run of a node, from its start to its crash: `cluster.Driver` on a virtual machine.
+"""One run of a simulated node, from its start to its crash: the real `Driver` on a virtual host.
 
-Nothing that the driver does is done here. What is here is how it is put together, as `cluster.node` does it; what the
-judges hear at its steps; and where it may crash.
+This module assembles the driver as `cluster.node` does, reports the driver's steps to the checkers, and adds the points
+at which it may crash. It does not reimplement any of the driver's logic.
 """
 
 from __future__ import annotations
@@ -56,16 +56,16 @@ from smtpraft.storage.identity import check_identity
 from smtpraft.types import NodeId
 
 LEASE_MS: Final = 2000
-SLOW_COPY_US: Final = 400_000  # the members may change between the copy of the state and its checksum
+SLOW_COPY_US: Final = 400_000  # long enough for the members to change between a copy and its checksum
 PENDING_BYTES_MAX: Final = 200_000
 SECRET: Final = b"a node that has none, and knows of no others, listens to nobody"
 HEARS: Final = frozenset({MessageType.APP, MessageType.HEARTBEAT, MessageType.SNAP})
-"""What only a leader says."""
+"""The message types that only a leader sends."""
 
 
 @dataclass(frozen=True)
 class Options(NodeOptions):
-    """A node's options, and what nobody but a simulation sets."""
+    """A node's options, plus those that only the simulator sets."""
 
     inflight_messages: int = 256
 
@@ -75,7 +75,7 @@ class Options(NodeOptions):
 
 
 def options_of(host: Host) -> Options:
-    """Return the options of a node on the day of its world."""
+    """Return the options of the node on `host`, according to the run's plan."""
     world, plan = host.world, host.world.plan
     tick_ms = plan.tick_us // 1000
     others = [other.member for other in world.hosts.values() if other is not host]
@@ -108,13 +108,13 @@ def options_of(host: Host) -> Options:
 
 
 class Process(Driver):
-    """What a node has in memory, and does. `host` is what outlives it."""
+    """The volatile state and behaviour of a simulated node. `host` holds the state that survives a crash."""
 
     def __init__(self, host: Host, loop: VirtualLoop) -> None:
-        """Start from what the disk holds.
+        """Recover from the host's disk.
 
         Raises:
-            Fatal: recovery refuses.
+            Fatal: recovery failed.
         """
         world, plan = host.world, host.world.plan
         self.host, self.world, self.plan, self.loop = host, world, plan, loop
@@ -133,21 +133,21 @@ class Process(Driver):
         check_identity(host.identity.facts, self.log, host.directory)
         hard_state = recovery.hard_state
         if pending is not None:
-            assert isinstance(pending, tuple), pending  # nothing damages the mark of an install here
+            assert isinstance(pending, tuple), pending  # the simulator never damages the mark of an install
             host.resumes(*pending, hard_state)
             hard_state = complete(files, wal, self.log, hard_state, pending, heals)
             world.invariants.completed(host)
         self.seen_commit = self.seen_term = self.led_term = self.ticks = 0
         self.heard_at = -1_000_000
-        """The tick at which this process heard its leader last."""
+        """The tick at which this process last received a message from its leader."""
         self.forgets = False
-        """What becomes of commands that are known to be committed, nobody here will learn."""
+        """True if this process will never learn the results of commands that are known to be committed."""
         self.reading = 0
-        """Reads that are not answered."""
+        """The number of outstanding reads."""
         self._hanging = HangingLeader(self)
         self._mixed: tuple[int, ...] = ()
         self.node = node = Node(options, self.machine)
-        """Its face."""
+        """The public interface of this node."""
         self._puts_off = self._round_has_written = False
         super().__init__(
             options,
@@ -174,7 +174,7 @@ class Process(Driver):
         self.seen_commit, self.seen_term = self.core.commit_index, self.core.term
         host.members_are(self.applier.members.index, self.core.conf_state, self.roster.members)
 
-    # ---- where judges listen, and crashes are aimed -----------------------------------------------------------------
+    # ---- checks and crash points ------------------------------------------------------------------------------------
 
     def flush(self) -> None:
         if self._round_has_written:
@@ -195,7 +195,7 @@ class Process(Driver):
             self.world.mix(self.host.number, *facts)
 
     def look(self) -> None:
-        """Let the judges look at this node as it is now."""
+        """Run the invariant checks on this node's current state."""
         self.world.invariants.after_turn(self)
 
     def store(self, message: Message, must_sync: bool) -> None:
@@ -209,7 +209,7 @@ class Process(Driver):
         super().store(message, must_sync)
 
     def _storing(self, first: int, spans: Sequence[records.Span]) -> None:
-        """Tell the judges of entries that are handed to the log's writer next, by the driver or by the round."""
+        """Report entries to the checkers just before the driver or the fast path submits them to the WAL writer."""
         judge = self.world.invariants
         judge.handed_out(self, LogWrite(None, first, [mark for _, mark in records.marks(spans)]))
         if self.leads:
@@ -222,7 +222,7 @@ class Process(Driver):
         self.look()
 
     def _written(self, done: Callable[[], None]) -> None:
-        """A write of the round is on the disk. `done` may move the commit index, and ends with `flush`."""
+        """Complete a write of the fast path. `done` may advance the commit index, and ends with `flush`."""
         self._round_has_written = True
         done()
 
@@ -289,16 +289,16 @@ class Process(Driver):
             self.host.admitted()
 
     def fail(self, error: BaseException) -> None:
-        """As the driver's; then the process ends, for a reason or against all promises."""
+        """Fail as the driver does. The host then ends the process, and checks that the failure was expected."""
         if not isinstance(error, ENDS):
             self.forgets = True
             super().fail(error)
         self.host.fail(error)
 
-    # ---- what happens to it -----------------------------------------------------------------------------------------
+    # ---- events -----------------------------------------------------------------------------------------------------
 
     def begin(self) -> None:
-        """Take part."""
+        """Start the driver and the node's mail components."""
         self.loop.create_task(self._begin(), name="start")
 
     def _mail_side(self) -> MailSide:
@@ -329,16 +329,16 @@ class Process(Driver):
         )
 
     def hear_removed(self, index: int) -> None:
-        """A member says that this node is none any more."""
+        """Deliver a member's report that the entry at `index` removed this node."""
         if self.transport.on_removed is not None:
             self.transport.on_removed(index)
 
     def describe(self) -> NodeAnswer:
-        """Return what this node says of itself to whoever asks."""
+        """Return this node's answer to an identity query."""
         return describe(self)
 
     def receive(self, peer: NodeId, frame: Frame) -> None:
-        """A frame has come."""
+        """Deliver a frame from `peer`, if the handshake would admit that peer."""
         if self.wires.lets_in(peer, *frame.directories):
             self._puts_off = self._is_lazy()
             expires_at = self.heartbeats.holder.expires_at
@@ -350,22 +350,22 @@ class Process(Driver):
                 self._wait_for_more()
 
     def put_off(self) -> None:
-        """Perhaps do nothing before the next event: a real loop, too, takes in all that has come."""
+        """Randomly defer the turn until the next event, as a real loop does when several events arrive together."""
         if self._is_lazy():
             self._wait_for_more()
 
     def _is_lazy(self) -> bool:
         if self.world.calm:
-            return False  # The next event may be a tick away: no sound machine is so slow.
+            return False  # The next event may be a whole tick away, and a healthy host is never that slow.
         return bool(self.plan.lazy_ppm) and self.world.random.random() * 1_000_000 < self.plan.lazy_ppm
 
     def _wait_for_more(self) -> None:
         self.loop.put_off = True
         if self.core.role is Role.LEADER:
-            self.look()  # It may lead no longer when its turn comes.
+            self.look()  # Check now: it may no longer be the leader by its next turn.
 
     def abandon(self) -> None:
-        """The process is dead: its clients know what they knew."""
+        """Discard this crashed process. Its clients learn nothing more about their commands."""
         self.forgets = True
         if self.world.mail_judge is not None:
             self.world.mail_judge.died(self.loop.number)
@@ -373,15 +373,15 @@ class Process(Driver):
         self.proposals.close()
 
     def transfer(self, to: NodeId) -> None:
-        """Ask for leadership to go to `to`."""
+        """Request a leadership transfer to `to`."""
         self.guard(lambda: self.core.transfer_leader(to))
 
     def campaign(self) -> None:
-        """Stand for election now."""
+        """Start an election now."""
         self.guard(self.core.campaign)
 
     def forget_leader(self) -> None:
-        """Believe no more in the leader."""
+        """Make the core forget its leader."""
         self.guard(self.core.forget_leader)
 
     def unreachable(self, peer: NodeId) -> None:
@@ -389,13 +389,13 @@ class Process(Driver):
         self.guard(lambda: self.core.report_unreachable(peer))
 
     def change_members(self, change: ConfChangeV2) -> None:
-        """Ask for other members."""
+        """Propose a membership change directly to the core."""
         with contextlib.suppress(ProposalDropped):
             self.core.propose_conf_change(change)
         self.want_turn()
 
     def command(self, operation: str, **arguments: object) -> None:
-        """Have a member change as `smtpraft member` does; nobody minds if it is declined."""
+        """Run a membership operation as `smtpraft member` does. It is not an error if the leader declines."""
         self.loop.create_task(self._command(operation, arguments), name=operation)
 
     async def _command(self, operation: str, arguments: Arguments) -> None:
@@ -414,7 +414,7 @@ class Process(Driver):
 
 
 def _runtime(host: Host, loop: VirtualLoop) -> Runtime:
-    """Return the machine as the node on it sees it."""
+    """Return the `Runtime` through which a node uses its simulated host."""
 
     def pool(count: int, name: str) -> Threads:
         if name != "smtpraft-snapshot-out":

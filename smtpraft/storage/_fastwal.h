@@ -1,15 +1,14 @@
-/* The C beneath _fastwal.pyx: one thread that writes and syncs batches of the log without Python.
+/* The C part of _fastwal.pyx: one thread, the pump, that writes and syncs WAL batches without the GIL.
  *
- * Two mutexes. `queue` guards the lists of batches and is never held during I/O: the loop takes it for every
- * submission. `state` guards what the log's end looks like, and is held while a batch is written and synced: whoever is to write to
- * the log by other means holds it meanwhile. Who needs both takes `state` first.
+ * `queue` guards the lists of batches. The event loop takes it for every submission, so it is never held during I/O.
+ * `state` guards the log's tail, and is held while a batch is written and synced. Other code that writes to the log
+ * holds it too. Code that needs both takes `state` first.
  *
- * A batch may carry an acknowledgement: a frame for the leader, which leaves as soon as the batch is durable, on a
- * descriptor that nobody else writes to. `ack` guards that descriptor, and is never held for long: nothing blocks.
+ * A batch may carry an acknowledgement: a frame that is sent to the leader, on a dedicated descriptor, as soon as the
+ * batch is durable. `ack` guards that descriptor, and is never held during a blocking call.
  *
- * A batch that is not plain (it begins a segment, changes term or vote, is a job) is left to the caller in Python, who
- * finds it as `current`. Formats: `batch.py`.
- */
+ * A batch that starts a segment, changes the term or vote, or is a job, is left to the Python caller, which finds it in
+ * `current`. `batch.py` defines the formats. */
 #ifndef SMTPRAFT_FASTWAL_H
 #define SMTPRAFT_FASTWAL_H
 
@@ -26,8 +25,8 @@
 
 #include "../_fastlog.h"
 
-/* glibc 2.34 moved this out of libpthread, and gave it a new version there. The old one is in every glibc, and a module that
- * asks for it loads with any: wheels are to run on systems older than the one they are built on. */
+/* glibc 2.34 moved this function out of libpthread, under a new symbol version. Every glibc has the old version, so ask
+ * for that: wheels must run on systems older than the one they are built on. */
 #if defined(__GLIBC__) && defined(__x86_64__)
 #if __GLIBC_PREREQ(2, 34)
 __asm__(".symver pthread_condattr_setclock,pthread_condattr_setclock@GLIBC_2.3.3");
@@ -46,17 +45,17 @@ typedef struct wal_batch {
     void *owner;
     uint64_t first, last, first_term, last_term, entries_bytes;
     uint32_t entries_crc;
-    uint32_t *ends; /* where each record ends, from the first on */
+    uint32_t *ends; /* the end offset of each record, relative to the start of the first */
     size_t ends_count, ends_room;
-    struct iovec *spans; /* [0] is for the header, and there is room for the padding */
+    struct iovec *spans; /* [0] is reserved for the header, and one more for the padding */
     int span_count, span_room;
     int has_hard_state, vote_length, sync, slow;
     uint64_t term, commit;
     char vote[WAL_VOTE];
     double since_s, took_s, synced_s;
-    uint64_t position, size_bytes; /* in the segment; 0 bytes: not written from here */
+    uint64_t position, size_bytes; /* in the segment; the size is 0 if the pump did not write the batch */
     int ack_bytes, acknowledged;
-    uint64_t ack_line; /* the number of the connection that it is for */
+    uint64_t ack_line; /* the number of the connection that `ack` is for */
     uint8_t ack[WAL_ACK];
 } wal_batch;
 
@@ -68,12 +67,12 @@ typedef struct {
     wal_batch *waiting, *waiting_last, *current, *done, *done_last;
     int closing, idle_told;
     uint64_t pending_bytes;
-    double done_s; /* when the last batch was */
-    int woken; /* the loop will look at what is done */
-    int quiet; /* what is acknowledged is no reason to wake it */
+    double done_s; /* when the last batch finished */
+    int woken; /* the loop has been woken, and has not drained yet */
+    int quiet; /* do not wake the loop for acknowledged batches */
     /* under `state` */
-    int fd; /* -1: nothing may be written from here */
-    int receipt_fd; /* of the promises; -1: there are none */
+    int fd; /* -1: the pump may not write */
+    int receipt_fd; /* the `promises` file, or -1 */
     uint64_t salt, segment_bytes, end_offset, number, durable, floor, first_index, last_index, last_term, term, commit;
     uint64_t reserve_bytes;
     uint32_t crc;
@@ -120,7 +119,7 @@ static void wal_pump_end(wal_pump *pump) {
     pthread_cond_destroy(&pump->given);
 }
 
-/* Walks along the records of one span and adds them to the batch. 0: they are not whole records, or not in order. */
+/* Adds the records of one span to the batch. Returns 1; 0 if they are truncated or out of order; -1 without memory. */
 static int wal_batch_add(wal_batch *batch, const uint8_t *start, size_t size) {
     size_t at = 0;
     while (at < size) {
@@ -190,7 +189,7 @@ static void wal_encode_header(uint8_t *to, const wal_pump *pump, const wal_batch
     store_u32(to + 4, crc32c_best(0, to + 8, WAL_HEADER - 8));
 }
 
-/* As `Promises.receipt`: that batch was synced. It is a second word on what the log says itself, so an error is none. */
+/* Like `Promises.receipt`: records that the last batch was synced. The log records this too, so errors are ignored. */
 static void wal_write_receipt(const wal_pump *pump) {
     uint8_t receipt[WAL_RECEIPT];
     ssize_t written;
@@ -202,7 +201,7 @@ static void wal_write_receipt(const wal_pump *pump) {
     (void)written;
 }
 
-/* As `File.pwritev`: all of it, or an errno. */
+/* Like `File.pwritev`: writes everything and returns 0, or returns an errno. */
 static int wal_write_all(int fd, struct iovec *spans, int count, uint64_t position) {
     while (count) {
         ssize_t written = pwritev(fd, spans, count, (off_t)position);
@@ -225,7 +224,7 @@ static int wal_write_all(int fd, struct iovec *spans, int count, uint64_t positi
     return 0;
 }
 
-/* Is this a batch that follows the last one, in the same segment and under the same promises? Under `state`. */
+/* True if the pump can write the batch: it continues the log in the same segment, term and vote. Needs `state`. */
 static int wal_is_plain(const wal_pump *pump, const wal_batch *batch, uint64_t size_bytes) {
     uint64_t end = batch->last ? batch->last : pump->last_index;
     if (pump->fd < 0 || batch->slow) return 0;
@@ -242,14 +241,14 @@ static int wal_is_plain(const wal_pump *pump, const wal_batch *batch, uint64_t s
     return 1;
 }
 
-/* Write and sync one batch: 0, or what the caller in Python has to see to. */
+/* Writes and syncs one batch. Returns 0, or a RUN_ code for the Python caller to handle. */
 static int wal_write_batch(wal_pump *pump, wal_batch *batch) {
     uint8_t header[WAL_HEADER];
     uint64_t size_bytes = (WAL_HEADER + batch->entries_bytes + WAL_PAGE - 1) / WAL_PAGE * WAL_PAGE;
     struct iovec alone[2], *spans = batch->spans != NULL ? batch->spans : alone;
     int count = batch->span_count ? batch->span_count : 1, result = 0;
     double began;
-    if (!batch->last && !batch->has_hard_state && !batch->sync && !batch->slow) return 0; /* only the order counts */
+    if (!batch->last && !batch->has_hard_state && !batch->sync && !batch->slow) return 0; /* only a barrier */
     pthread_mutex_lock(&pump->state);
     if (!wal_is_plain(pump, batch, size_bytes)) {
         pthread_mutex_unlock(&pump->state);
@@ -293,25 +292,25 @@ static int wal_write_batch(wal_pump *pump, wal_batch *batch) {
     return result;
 }
 
-/* Write a whole frame to the connection for acknowledgements, if that is number `line`; 1 if it was taken. */
+/* Sends a frame on the acknowledgement connection, if its number is `line`. Returns 1 if all of it was sent. */
 static int wal_say(wal_pump *pump, uint64_t line, const uint8_t *frame, size_t size) {
     ssize_t sent = -1;
     pthread_mutex_lock(&pump->ack);
     if (pump->ack_fd >= 0 && pump->ack_line == line) {
         do sent = send(pump->ack_fd, frame, size, MSG_DONTWAIT | MSG_NOSIGNAL);
         while (sent < 0 && errno == EINTR);
-        /* Half a frame: the other side would take what follows for the rest of it. */
+        /* After a partial frame the stream is corrupt, so close it. */
         if (sent > 0 && (size_t)sent < size) shutdown(pump->ack_fd, SHUT_RDWR);
     }
     pthread_mutex_unlock(&pump->ack);
     return sent == (ssize_t)size;
 }
 
-/* `current` is done, and durable if it was to be: say so to the leader, hand it back, and wake the loop. */
+/* Completes `current`: sends its acknowledgement, moves it to the `done` list, and wakes the loop. */
 static void wal_finish(wal_pump *pump) {
     const uint64_t one = 1;
     ssize_t written;
-    wal_batch *batch = pump->current; /* nobody else changes it while there is one */
+    wal_batch *batch = pump->current; /* only this thread changes it */
     int wake;
     if (batch->ack_bytes && batch->sync)
         batch->acknowledged = wal_say(pump, batch->ack_line, batch->ack, (size_t)batch->ack_bytes);
@@ -332,7 +331,7 @@ static void wal_finish(wal_pump *pump) {
     }
 }
 
-/* Write what is given until Python is needed. After `idle_s` with nothing to write that is said, once. */
+/* Writes submitted batches until Python is needed. Returns RUN_IDLE once after `idle_s` without work. */
 static int wal_pump_run(wal_pump *pump, double idle_s) {
     for (;;) {
         wal_batch *batch;

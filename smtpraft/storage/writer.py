@@ -1,12 +1,12 @@
-"""The thread that writes the log, so that the event loop never waits for a disk: group commit.
+"""The WAL writer thread, which does group commit so that the event loop never waits for the disk.
 
-While one sync runs, everything submitted gathers; all of it goes out as the next batch, with one write and one sync.
+Submissions accumulate while a sync runs, and form the next batch, with one write and one sync.
 
     submit A   B  C  D        E                loop thread
            |write A, sync|write BCD, sync|write E, sync|
                          done A          done B, C, D  done E
 
-The thread sees spans of immutable bytes and never the in-memory log, which belongs to the loop.
+The thread gets only spans of immutable bytes. It never touches the in-memory log, which belongs to the event loop.
 """
 
 from __future__ import annotations
@@ -30,13 +30,13 @@ from smtpraft.storage.wal import Wal
 
 log = logging.getLogger(__name__)
 
-BATCH_BYTES_MAX: Final = 4 * 1024 * 1024  # Gather no more than this: at 1 GB/s a sync of 4 MiB takes 4 ms already.
+BATCH_BYTES_MAX: Final = 4 * 1024 * 1024  # At 1 GB/s, a batch of this size already takes 4 ms to sync.
 FULL_RETRY_S: Final = 0.25
-VOUCH_AFTER_S: Final = 0.5  # With nothing to write for so long, note that the last batch was synced.
+VOUCH_AFTER_S: Final = 0.5  # After this much idle time, write a mark that records the last batch as synced.
 
 
 class WriteTimes:
-    """How long the last writes took. Written by one thread, read by others."""
+    """The durations of the last eight writes. One thread updates them, and others may read them."""
 
     def __init__(self, clock: Callable[[], float] = monotonic) -> None:
         self._clock = clock
@@ -44,37 +44,37 @@ class WriteTimes:
         self._at = 0.0
 
     def took(self, seconds: float) -> None:
-        """Note one write, which is done now."""
+        """Record the duration of a write that has just finished."""
         self._seconds = (*self._seconds[1:], seconds)
         self._at = self._clock()
 
     def worst_s(self, within_s: float) -> float:
-        """Return the longest of the last eight; 0 if the last of them was done longer than `within_s` ago."""
+        """Return the longest duration, or 0 if no write has finished within the last `within_s`."""
         return max(self._seconds) if self._clock() - self._at <= within_s else 0.0
 
     def least_s(self, count: int) -> float:
-        """Return the shortest of the last `count`."""
+        """Return the shortest duration of the last `count` writes."""
         return min(self._seconds[-count:])
 
     @property
     def usual_s(self) -> float:
-        """The median of the last three."""
+        """The median duration of the last three writes."""
         return sorted(self._seconds[-3:])[1]
 
     def last_at_least(self, count: int, seconds: float) -> bool:
-        """True if each of the last `count` writes took at least so long."""
+        """True if each of the last `count` writes took at least `seconds`."""
         return all(each >= seconds for each in self._seconds[-count:])
 
     def last_below(self, count: int, seconds: float) -> bool:
-        """True if each of the last `count` writes took less."""
+        """True if each of the last `count` writes took less than `seconds`."""
         return all(each < seconds for each in self._seconds[-count:])
 
 
 class WalWriter:
-    """Writes what is submitted, in order. `submit` is for one thread, the loop's; the facts are for any.
+    """Writes submissions to the WAL in order, on a thread. Only the event loop may submit; any thread may read status.
 
-    `deliver` runs a callable on the loop's thread (`loop.call_soon_threadsafe`): once a write, for all it completed.
-    `on_failure` is run through it too, once, when the log has failed; nothing is answered as done afterwards.
+    `deliver` runs a callable on the event loop (`loop.call_soon_threadsafe`). It is called once per batch, for all its
+    completion callbacks. If the log fails, `on_failure` is delivered once, and no submission completes after that.
     """
 
     def __init__(
@@ -89,17 +89,17 @@ class WalWriter:
         self._clock = clock
         self._deliver = deliver
         self._on_failure = on_failure
-        # No lock: one thread puts at each end and one takes, and waking a thread by a condition costs twenty calls.
-        self._given: SimpleQueue[WriteRequest | None] = SimpleQueue()  # None: look whether it is time to close
-        self._fetched: deque[WriteRequest] = deque()  # of the writer's thread: taken from there, and not done
-        self._unfinished: deque[WriteRequest] = deque()  # given or fetched or being written; for looking at its oldest
+        # No lock: each queue has one producer and one consumer, and waking a thread by a Condition costs twenty calls.
+        self._given: SimpleQueue[WriteRequest | None] = SimpleQueue()  # None wakes the thread for closing
+        self._fetched: deque[WriteRequest] = deque()  # writer thread only: taken from `_given`, not finished
+        self._unfinished: deque[WriteRequest] = deque()  # all unfinished requests, for the age of the oldest
         self._bytes_given = self._bytes_done = 0  # each written by one thread
         self._done_at = 0.0
         self._batch_bytes_max = min(BATCH_BYTES_MAX, wal.batch_bytes_max)
         self._closing = Event()
         self._waiting_for_room = False
         self.read_only = False
-        """Whether it has stopped because the file system is read-only: that too it waits out."""
+        """True while writing is paused because the file system is read-only. It resumes automatically."""
         self.pace = WriteTimes(clock)
         self._thread = Thread(target=self._run, name="wal-writer", daemon=True)
         self._begin()
@@ -115,19 +115,19 @@ class WalWriter:
 
     @property
     def pending_bytes(self) -> int:
-        """Bytes of entries submitted and not done."""
+        """The size of the entries that are submitted but not finished."""
         return self._bytes_given - self._bytes_done
 
     @property
     def waiting_for_room(self) -> bool:
-        """Whether writing has stopped because the disk is full. It goes on by itself when there is room."""
+        """True while writing is paused because the disk is full. It resumes automatically."""
         return self._waiting_for_room
 
     def write_age_s(self) -> float:
-        """Return for how long there has been something to write and nothing got done; 0 when there is nothing.
+        """Return the seconds for which work has been pending without any write finishing; 0 if there is none.
 
-        A leader for which this is more than an election timeout has a disk that cannot lead. For how long the oldest
-        submission has waited says nothing of that: of a hundred long messages the last waits while all others are done.
+        If this exceeds an election timeout, the disk is too slow for a leader. The age of the oldest submission would
+        not show that: the last of a hundred large messages waits long even on a healthy disk.
         """
         try:
             return self._clock() - max(self._unfinished[0].since, self._done_at)
@@ -143,10 +143,10 @@ class WalWriter:
         sync: bool,
         done: Done,
     ) -> None:
-        """Have entries and hard state written, as `Wal.write`; `done` is run when they are, and durable if `sync`.
+        """Queue a `Wal.write`. `done` is called once the data is written, and durable if `sync` is set.
 
-        Everything is done in the order of submission; with neither entries nor hard state nor sync, that is all a
-        submission does. After a failure nothing is done any more.
+        Submissions complete in order, so one without entries, hard state or sync acts as a barrier. After a failure, no
+        submission completes.
 
         Raises:
             Stopped: the writer is closed.
@@ -156,9 +156,9 @@ class WalWriter:
         self._give(WriteRequest(spans, first_index, last_index, size_bytes, hard_state, sync, done, self._clock()))
 
     def submit_job(self, job: Done, done: Done) -> None:
-        """Have `job` run on the writer's thread between what was submitted before and after it, then `done`.
+        """Run `job` on the writer thread, between the earlier and the later submissions, and then call `done`.
 
-        A job that raises `WalFull` is run again when there may be room; anything else that it raises is a failure.
+        A job that raises `WalFull` is retried. Any other exception is a failure of the writer.
 
         Raises:
             Stopped: the writer is closed.
@@ -172,13 +172,16 @@ class WalWriter:
         self._given.put(item)
 
     def be_quiet(self, quiet: bool) -> None:
-        """Let `done` of what it has acknowledged by itself wait for `catch_up`, or a later write that it has not."""
+        """With `quiet`, delay the callbacks of writes that the writer has acknowledged to the leader itself.
+
+        They run at `catch_up`, or with the next unacknowledged write. Only the compiled writer acknowledges.
+        """
 
     def catch_up(self) -> None:
-        """Run `done` of all that waits for this."""
+        """Run the completion callbacks that `be_quiet` has delayed."""
 
     def close(self) -> None:
-        """Write what was submitted, unless the log has failed or is full, and end the thread. The log stays open."""
+        """Finish the submitted writes, unless the log has failed or is full, and end the thread. The log stays open."""
         self._closing.set()
         self._given.put(None)
         self._thread.join()
@@ -193,7 +196,7 @@ class WalWriter:
         except BaseException as error:
             log.exception("the write-ahead log's writer ends")
             failure = error
-            with suppress(RuntimeError):  # The loop is closed: nobody is left to be told.
+            with suppress(RuntimeError):  # The event loop is already closed.
                 self._deliver(lambda: self._on_failure(failure))
 
     def _work(self) -> None:
@@ -204,7 +207,7 @@ class WalWriter:
             self._finish(group)
 
     def _gather(self) -> list[WriteRequest]:
-        """Return what can go out as one batch, waiting for the first of it; nothing when closed."""
+        """Wait for a request, and return the requests that form the next batch; an empty list once closed."""
         timeout_s: float | None = VOUCH_AFTER_S
         while not self._fetched and not self._closing.is_set():
             try:
@@ -217,13 +220,13 @@ class WalWriter:
         return gather(self._fetched, self._batch_bytes_max)
 
     def _fetch(self, timeout_s: float | None) -> None:
-        """Fetch one that was given, waiting for it so long; `Empty` if there is none then."""
+        """Move one request from `_given` to `_fetched`. Raises `Empty` if none arrives within `timeout_s`."""
         item = self._given.get(timeout_s != 0, timeout_s)
         if item is not None:
             self._fetched.append(item)
 
     def _insist(self, write: Done) -> bool:
-        """Do a write, again and again while the disk is full; False if it cannot be done and the writer is closed."""
+        """Call `write`, retrying while the disk is full. Return False if the writer is closed before it succeeds."""
         while True:
             began = self._clock()
             try:

@@ -1,9 +1,9 @@
-"""Where the nodes of a cluster are: `listen` and `peers` of the configuration as values.
+"""Parses the addresses of a cluster's nodes: the `listen`, `advertise` and `peers` settings.
 
     listen = "127.0.0.1:5001"   "[::1]:5001"   "0.0.0.0:5001"
     peers  = ["node-2=127.0.0.1:5002", "node-3=[2001:db8::3]:5000", "node-4:5000"]   # the last: id = host
 
-Nothing is resolved here; a host may be a name.
+A host may be a name. This module does not resolve names.
 """
 
 from __future__ import annotations
@@ -88,10 +88,10 @@ def parse_listen(address: str, setting: str = "cluster.listen") -> tuple[str, in
 
 
 def parse_advertise(address: str) -> tuple[str, int]:
-    """Return (host, port) of `cluster.advertise`: a name or one address, and a port, that others can dial.
+    """Return the (host, port) of `cluster.advertise`, which other nodes must be able to dial.
 
     Raises:
-        ConfigError: it is not HOST:PORT, or nobody could dial it.
+        ConfigError: the address is not HOST:PORT, or the host is a wildcard.
     """
     host, port = parse_listen(address, "cluster.advertise")
     if not port or host in {"", "0.0.0.0", "::", "*"}:  # noqa: S104 -- refused, not listened on
@@ -108,7 +108,7 @@ def format_address(host: str, port: int) -> str:
 
 
 def is_loopback(host: str) -> bool:
-    """Tell whether only this machine can be meant by `host`. No name is looked up: any but `localhost` is elsewhere."""
+    """True if `host` is a loopback address or `localhost`. Other names are not resolved, and count as remote."""
     if host.rstrip(".").lower() == "localhost":
         return True
     try:
@@ -118,16 +118,16 @@ def is_loopback(host: str) -> bool:
 
 
 def source_for(source: str | None, family: int, host: str) -> tuple[str, int] | None:
-    """Return what to bind before dialling `host`, of address family `family`, from `source`; None: any."""
+    """Return the local address to bind for dialling `host` from `source`, or None to let the kernel choose."""
     if source is None or (":" in source) != (family == socket.AF_INET6):
         return None
     if is_loopback(source) and not is_loopback(host):
-        return None  # there is no way from there
+        return None  # a loopback source has no route to a remote host
     return source, 0
 
 
 def is_explicit(host: str) -> bool:
-    """Tell whether `host` is one address rather than a wildcard or a name: fit to be a source address."""
+    """True if `host` is a specific IP address, not a wildcard or a name, so that it can be a source address."""
     try:
         return not ipaddress.ip_address(host.partition("%")[0]).is_unspecified
     except ValueError:
@@ -135,10 +135,10 @@ def is_explicit(host: str) -> bool:
 
 
 def split_address(address: str, where: str) -> tuple[str, int]:
-    """Return (host, port) of HOST:PORT; `where` begins the text of an error.
+    """Split HOST:PORT into (host, port). `where` is the prefix of error messages.
 
     Raises:
-        ConfigError: it is not that.
+        ConfigError: the address is not valid.
     """
     if address.startswith("["):
         host, bracket, port_text = address[1:].partition("]")

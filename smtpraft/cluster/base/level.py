@@ -1,21 +1,21 @@
-"""The level of a cluster: what each of its members knows. It only rises, at one entry of the log.
+"""The cluster's level: the feature version that all members support. It only rises, at one entry of the log.
 
-Releases run side by side while a cluster is upgraded node by node, and all must make the same of the same log. So a new
-kind of entry, a new field in one and a new rule of the state machine are used only from a level on:
+Different releases run side by side during a rolling upgrade, and all must interpret the log alike. So a new kind of
+entry, a new field and a new rule of the state machine are used only from a certain level on:
 
-    if item.level >= …                      in the state machine: the level as of this very entry, the same everywhere
+    if item.level >= …                      in the state machine: the level as of this entry, the same on every node
     if members.known.level.cluster >= …     where `cluster/` writes an entry of its own
-    if version >= …                         in a frame for one peer: what both ends of this connection know
+    if version >= …                         in a frame for one peer: the protocol version of this connection
 
-How it rises: a node says what it knows when it begins a session. The nonce of its OPEN entry carries it, and older
-releases store and hand on a nonce whatever it is. Once every member has an open session that says more than the cluster
-uses, the leader writes a RAISE entry. It brings the cluster to what all members know *at that entry*: if an old node
-came between, it changes nothing. From then on a node that knows less is refused in the handshake, and one that finds
-the entry in its log, or the level in its state, stops: "upgrade this node". There is no way down.
+A node announces the level that it supports in the nonce of its session's OPEN entry, which older releases treat as
+opaque. Once every member has an open session with a higher level than the one in use, the leader writes a RAISE entry.
+That raises the cluster to the level that all members support *as of that entry*, so it changes nothing if an old node
+has returned in between. From then on the handshake refuses a node with a lower level, and such a node stops with
+"upgrade this node" if it finds the level in its log or state. A level is never lowered.
 
-There are two numbers. `cluster` is that of this package, and the version of the protocol between nodes. `machine` is
-that of the state machine, which says in an attribute `level_known` what it knows (none: 0). The mail queue takes the
-number of this package; a machine of somebody else's has numbers of its own.
+A level has two numbers. `cluster` belongs to this package, and is also the protocol version between nodes. `machine`
+belongs to the state machine, which declares it in its attribute `level_known` (default 0). The mail queue uses this
+package's number; other state machines number their own levels.
 """
 
 from __future__ import annotations
@@ -27,28 +27,27 @@ from typing import Final, NamedTuple
 from smtpraft.errors import NewerFormat
 
 LEVEL: Final = 3
-"""What this release knows: one more than the last release, if it brings anything that needs a level.
+"""The level of this release: one above the previous release's, if it adds anything that needs a level.
 
-1   the first release, commit 4d336be
-2   the second release, commit d13857e: a delivery counts that is reported late (`spool/queue.py`); what
-    notifications a sender asks for is kept with a message, and the sender may be told of a delivery or a delay;
-    forwarded mail may have a sender of ours (`spool/commands.py`); records (`spool/records.py`); the frame SYNCED
-    (`network/wire.py`)
-3   0.2.0: no frames in clear text from a node that requires TLS (`network/tls.py`); grants, which are deleted with
-    their user, and a bound in bytes on MTA-STS policies (`spool/records.py`); messages held as poison
-    (`spool/queue.py`)
+ 1   the first release, commit 4d336be
+ 2   the second release, commit d13857e: a delivery that is reported late counts (`spool/queue.py`); a message keeps
+     the notifications that its sender asked for, including those of delivery and delay; forwarded mail may have a
+     rewritten sender (`spool/commands.py`); records (`spool/records.py`); the SYNCED frame (`network/wire.py`)
+ 3   0.2.0: no frames in clear text from a node that requires TLS (`network/tls.py`); grants, which are deleted with
+     their user, and a bound in bytes on MTA-STS policies (`spool/records.py`); messages held as poison
+     (`spool/queue.py`)
 
-A level that was released is closed, for its nodes would not know an addition.
+Nothing may be added to a level that was released, because its nodes would not know the addition.
 """
 
 UPGRADE: Final = "upgrade this node"
 
-_MARK: Final = b"\xffLEVEL"  # a random nonce of the first release begins so once in 2**48 sessions
+_MARK: Final = b"\xffLEVEL"  # a random nonce of the first release starts like this once in 2**48 sessions
 _NONCE: Final = struct.Struct(f">{len(_MARK)}sHH")
 
 
 class Level(NamedTuple):
-    """What is known: by a node, by all members, or in use."""
+    """A level that a node supports, that all members support, or that is in use."""
 
     cluster: int
     machine: int
@@ -58,31 +57,31 @@ FIRST: Final = Level(1, 0)
 
 
 def known_with(machine: object) -> Level:
-    """Return what a node of this release knows that runs `machine`."""
+    """Return the level that a node of this release supports when it runs `machine`."""
     return Level(LEVEL, int(getattr(machine, "level_known", 0)))
 
 
 def mark(known: Level) -> bytes:
-    """Return how the nonces of a node begin that knows so much; the rest is random."""
+    """Return the nonce prefix that announces the level `known`. The rest of a nonce is random."""
     return _NONCE.pack(_MARK, *known)
 
 
 def said_by(nonce: bytes) -> Level:
-    """Return what the node knows that began a session with `nonce`."""
+    """Return the level that a session's `nonce` announces."""
     marked, cluster, machine = _NONCE.unpack_from(nonce)
     return Level(cluster, machine) if marked == _MARK else FIRST
 
 
 def common(levels: Sequence[Level]) -> Level:
-    """Return what all of them know; of nobody, the first level."""
+    """Return the highest level that all of `levels` support, or the first level if there are none."""
     return Level(*map(min, zip(*levels, strict=True))) if levels else FIRST
 
 
 def check(used: Level, known: Level) -> None:
-    """Let a node go on.
+    """Check that a node that supports the level `known` may run in a cluster at the level `used`.
 
     Raises:
-        NewerFormat: the cluster uses what this node does not know.
+        NewerFormat: the cluster's level is higher.
     """
     if used.cluster > known.cluster:
         raise NewerFormat(f"this cluster works at level {used.cluster}, this release knows {known.cluster}: {UPGRADE}")

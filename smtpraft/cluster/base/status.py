@@ -1,4 +1,4 @@
-"""What a node says of itself: facts for operators, all of one moment."""
+"""A node's status at one moment, for operators."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from smtpraft.types import NodeId
 
 @dataclass(frozen=True, slots=True)
 class PeerStatus:
-    """Another node, as this one sees it. What only a leader knows is None on the others."""
+    """A peer as this node sees it. Fields that only a leader knows are None on other nodes."""
 
     id: NodeId
     address: str
@@ -19,18 +19,18 @@ class PeerStatus:
     state: str | None = None
     applied_index: int | None = None
     round_trip_ms: float | None = None
-    """Of the last heartbeat, on the leader; on the others the usual one of the last pings."""
+    """On the leader, the round trip of the last heartbeat; on other nodes, the median of the recent pings."""
     disk_lag_ms: int | None = None
     disk_full: bool | None = None
     snapshot: tuple[int, int] | None = None
-    """Bytes that it has, and bytes there are, of the snapshot that this node is sending to it."""
+    """(bytes received, total bytes) of the snapshot that this node is sending to the peer."""
     encrypted: bool | None = None
     """True if all connections between the two nodes are encrypted; None if there are none."""
 
 
 @dataclass(frozen=True, slots=True)
 class NodeStatus:
-    """One node. Indexes are log positions; `first_index` is the oldest entry that this node still has."""
+    """The status of one node. `first_index` is the oldest entry that its log still has."""
 
     node_id: NodeId
     cluster_id: str
@@ -50,9 +50,9 @@ class NodeStatus:
     disk: str
     """`ok`, `slow`, `full` or `read-only`; see `DiskState`."""
     abstains: bool
-    """Its disk lost part of the log, and it has not got it back yet: it neither votes nor leads."""
+    """True if the node lost part of its log and has not recovered it yet. It neither votes nor leads."""
     snapshot: tuple[int, int] | None
-    """Bytes that are here, and bytes there are, of the snapshot that it is being sent."""
+    """(bytes received, total bytes) of the snapshot that the node is receiving."""
     nodes_up: tuple[NodeId, ...]
     proposals_pending: int
     proposals_pending_bytes: int
@@ -62,8 +62,8 @@ class NodeStatus:
     log_bytes: int
     log_cached_bytes: int
     leader_lost: str = ""
-    """Why the leader before the present one, or the last one, leads no more; "" if this node knew none."""
+    """Why the most recent former leader stopped leading, or "" if this node has known none."""
     level: int = 1
-    """What all members know and the cluster uses; see `level.py`."""
+    """The level that the cluster uses; see `level.py`."""
     level_waits_for: tuple[NodeId, ...] = ()
-    """Members of an older release, or not there, for which the level does not rise to what others know."""
+    """The members that keep the level from rising, because they run an older release or are down."""

@@ -1,1 +1,1 @@
-"""Who is in the cluster: how a node comes in and goes, and what the leader does about it."""
+"""Cluster membership: founding, admission and removal of nodes, and the leader's related duties."""

@@ -1,9 +1,9 @@
-"""Whether this node takes part, and how it comes to: with an empty data directory it neither votes nor campaigns.
+"""Decides when a node starts to take part. With an empty data directory it neither votes nor campaigns.
 
-A fresh node takes part once the cluster is founded with it (`bootstrap.py`), or once a member asks for the very data
-directory that it has: then the cluster has admitted it, and its log will say as what. Either is written to the data
-directory before the first message of Raft is looked at. Until then the node's ports are open and its answers honest,
-and it says every few seconds whom it waits for.
+A fresh node takes part once it has founded the cluster with the others (`bootstrap.py`), or once a member names its
+data directory in a handshake. In that case the cluster has admitted it, and the log will give its role. Either event is
+recorded in the data directory before the first Raft message is processed. Until then the node keeps its ports open,
+reports its true state, and logs every few seconds what it is waiting for.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ SAY_INTERVAL_S: Final = 3.0
 
 
 def first_members(options: NodeOptions, facts: Facts, members: Members) -> tuple[ConfState, dict[NodeId, Member]]:
-    """Return who votes as far as this node knows at its start, and the members that it knows of.
+    """Return the voters and the members that a node knows when it starts.
 
-    The log knows best; before it says anything, the founders' record does; before there is one, the configuration does,
-    if this node voted by it in a former release, or was made from a snapshot. A node that has not taken part knows of
-    nobody who votes.
+    They come from the log if it names any, and otherwise from the founding record. Without one they come from the
+    configuration, if the node used that under an earlier release or was restored from a snapshot. A node that has never
+    taken part knows no voters.
     """
     if members.founded:
         return members.conf_state, dict(members.by_id)
@@ -47,7 +47,10 @@ def first_members(options: NodeOptions, facts: Facts, members: Members) -> tuple
 
 
 class Admission:
-    """Loop thread only. `began` is called with the first voters, or with none, when this node begins to take part."""
+    """Tracks whether this node takes part. Event loop thread only.
+
+    `began` is called when the node starts to take part, with the founding voters, or with none if it was admitted.
+    """
 
     def __init__(
         self,
@@ -73,7 +76,7 @@ class Admission:
 
     @property
     def incarnation(self) -> int:
-        """Of this node's data directory."""
+        """The incarnation of this node's data directory."""
         return self._identity.facts.incarnation
 
     @property
@@ -82,13 +85,13 @@ class Admission:
         return self._founding.founders
 
     def start(self) -> None:
-        """Alone, a node waits for nobody."""
+        """Found a single-node cluster, if this node is fresh and has no peers."""
         if not self.taking_part and not self._options.peers and not self._options.join:
             self._founding.found_alone()
             self._found()
 
     def tick(self) -> None:
-        """While fresh: tell the others, and the log, that this node is waiting."""
+        """Called on each tick while the node is fresh: resend the founding message, and log what is missing."""
         now = self._clock()
         if now >= self._next_word and not self._options.join:
             self._next_word = now + WORD_INTERVAL_S
@@ -98,10 +101,10 @@ class Admission:
             log.warning("%s", self.waits_for())
 
     def hear(self, peer: NodeId, head: bytes) -> None:
-        """`peer` speaks of the founding.
+        """Process a founding message from `peer`.
 
         Raises:
-            CorruptFrame: it does not.
+            CorruptFrame: the message cannot be decoded.
         """
         if self._options.join:
             return
@@ -113,22 +116,22 @@ class Admission:
             self._tell(peer)
 
     def lost(self, peer: NodeId) -> None:
-        """`peer` cannot be reached."""
+        """Forget the founding message of `peer`, because the connection was lost."""
         self._founding.lost(peer)
 
     def admitted_by(self, peer: NodeId) -> bool:
-        """`peer` sends a message of Raft: return whether to take it. A member that knows this very directory may."""
+        """True if a message from `peer` may be processed. A peer that names our data directory admits this node."""
         if not self.taking_part and self._transport.knows_us(peer):
             log.info("admitted by=%s incarnation=%016x", peer, self.incarnation)
             self._begin(Standing.ADMITTED, ConfState())
         return self.taking_part
 
     def removed(self) -> None:
-        """The cluster has let this node go: it must never take part again with this data directory."""
+        """Durably record this node's removal, so that it never takes part again with this data directory."""
         self._identity.record(Standing.REMOVED)
 
     def waits_for(self) -> str:
-        """Return one line: whom this node waits for, why, and what to do."""
+        """Return a log line that says what this node is waiting for, and what the operator can do."""
         if self._options.join:
             at = self._transport.address or "HOST:PORT"
             return (

@@ -1,21 +1,21 @@
-"""How a cluster begins: every founding node is there, none has ever taken part, and all of them know it of each other.
+"""Founds a cluster, once all founding nodes have confirmed to each other that none of them has ever taken part.
 
-A node with an empty data directory cannot know whether its cluster has a history. If it voted as though there was
-none, mail that the others had acknowledged with its predecessor's vote would be lost. So each fresh node tells every
-other, again and again, that it is fresh, and whom it sees: the incarnation of every founding node's data directory. A
-node is a founder once all have said that they are fresh and see exactly what it sees. It writes that down, durably, and
-only then votes; the others' incarnations are the only ones that it will ever deal with under these names, until the log
-says otherwise.
+A node with an empty data directory (a *fresh* node) cannot know whether its cluster has a history. If it voted as
+though there were none, mail that was committed with the help of its lost disk could be lost. So each fresh node
+repeatedly sends the others its view: that it is fresh, and the directory incarnation of every fresh founding node that
+it sees. A node becomes a founder once all others report that they are fresh and have the same view. It records the view
+durably, and only then votes. It accepts no other incarnations under these ids until the log says so.
 
-Why that is safe: say a cluster lives; a majority of it, E, has elected a leader. Each of E was a founder by then. Now a
-member loses its disk and comes back with another incarnation, m. For any set with m in it to be founded, all its nodes
-must say that they are fresh *and that they see m*: so after m was born, and therefore after E had ceased to be fresh.
-So every node of E has lost its disk too. No clock is needed for that, nor that messages arrive in order or at all.
+Why this is safe: suppose that a cluster exists, and a majority E has elected a leader. All of E were founders by then.
+Now a member loses its disk and returns with a new incarnation m. To found a set that includes m, all nodes must report
+that they are fresh *and that they see m*. They can only do so after m was created, and thus after E stopped being
+fresh. So every node of E must have lost its disk too. The argument needs no clock, and no ordered or reliable delivery.
 
-A founder answers those of its founding set that are still fresh with the set: who is in it under its own incarnation
-has promised nothing yet and may take its place. That is what a crash in the middle needs, and a node that was slow.
+A founder responds with the founding set to nodes of that set that are still fresh. A node that finds its own
+incarnation in the set has promised nothing yet, and may adopt it. This covers slow nodes, and crashes during the
+founding.
 
-No I/O and no clock here.
+This module does no I/O and reads no clock.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from smtpraft.fastlog import CorruptFrame, encode_frame
 from smtpraft.types import NodeId
 
 FRAME_FOUNDING: Final = 32
-"""One of the driver's own: `(incarnation, fresh, {node: incarnation})` as MessagePack, on the control connection."""
+"""A driver frame on the control connection: `(incarnation, fresh, {node: incarnation})` as MessagePack."""
 
 
 class _Word(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
@@ -39,10 +39,10 @@ class _Word(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
 
 
 class Founding:
-    """What one node knows of the founding. `founders` is empty while it is fresh."""
+    """One node's state in the founding protocol. `founders` is empty while the node is fresh."""
 
     def __init__(self, me: NodeId, incarnation: int, nodes: Iterable[NodeId], founders: Mapping[NodeId, int]) -> None:
-        """`nodes`: all that found the cluster, this one among them or not."""
+        """`nodes` are the founding nodes, with or without this one."""
         self._me = me
         self._incarnation = incarnation
         self._nodes = frozenset(nodes) | {me}
@@ -51,7 +51,7 @@ class Founding:
 
     @property
     def missing(self) -> list[NodeId]:
-        """Return the founding nodes that have not been heard of as fresh, or that lack something."""
+        """The founding nodes that have not yet reported that they are fresh and have the same view as this node."""
         seen = self._seen()
         return sorted(
             node
@@ -64,22 +64,22 @@ class Founding:
         return node in self._heard
 
     def word(self) -> bytes:
-        """Return the frame that tells the others."""
+        """Return this node's founding message, as a frame."""
         word = _Word(self._incarnation, not self.founders, dict(self.founders or self._seen()))  # type: ignore[arg-type]
         return encode_frame(FRAME_FOUNDING, msgspec.msgpack.encode(word))
 
     def lost(self, node: NodeId) -> None:
-        """`node` cannot be reached: what it said before may be old."""
+        """Forget the last message of `node`: the connection was lost, so it may be out of date."""
         self._heard.pop(node, None)
 
     def hear(self, node: NodeId, head: bytes) -> bool:
-        """Take in what `node` says; return whether it should be told our word at once.
+        """Process a founding message from `node`; return True if this node should respond at once.
 
-        `founders` is set once this node may write them down: they all agree, or one of them has told of the set that
-        this very incarnation belongs to.
+        Sets `founders` when all nodes agree, or when a founder reports a set that includes this node's incarnation. The
+        caller must then record them.
 
         Raises:
-            CorruptFrame: that is no such word.
+            CorruptFrame: the message cannot be decoded.
         """
         try:
             word = msgspec.msgpack.decode(head, type=_Word)
@@ -103,7 +103,7 @@ class Founding:
         return before != word
 
     def found_alone(self) -> None:
-        """There is nobody else to ask."""
+        """Found a cluster whose only node is this one."""
         assert self._nodes == {self._me}
         self.founders = self._seen()
 

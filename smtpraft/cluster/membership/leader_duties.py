@@ -1,6 +1,4 @@
-"""What a leader does about the members by itself: it writes the first ones into the log, promotes learners, and raises
-the level of the cluster as soon as all of them know more than it uses.
-"""
+"""The leader's automatic membership work: recording the founders, promoting learners and raising the level."""
 
 from __future__ import annotations
 
@@ -24,19 +22,19 @@ from smtpraft.types import NodeId
 
 log = logging.getLogger("smtpraft.cluster.steward")
 
-RETRY_S: Final = 1.0  # a proposal that was lost with a leadership is made again by whoever leads then
+RETRY_S: Final = 1.0  # the interval between attempts; a proposal can be lost when the leader changes
 STEADY_S: Final = 1.0
-"""So long a learner must have kept up before it gets a vote: longer than a burst that a disk's cache takes."""
+"""How long a learner must keep up before its promotion: longer than a burst that a disk's cache can absorb."""
 LAG_ENTRIES_MAX: Final = 1000
 LAG_BYTES_MAX: Final = 4 * 1024 * 1024
 
 
 class LeaderDuties:
-    """Loop thread only; times are seconds, monotonic.
+    """Proposes the membership entries that need no operator. Event loop thread only; times are monotonic seconds.
 
-    A learner has caught up when its disk has what the leader's log had one election timeout ago (so that to wait for it
-    costs a commit no more than an election would, cf. thesis §4.2.1), lags by few entries and bytes, its disk does not
-    hang, and all this has been so for `STEADY_S`.
+    A learner has caught up when all of the following have held for `STEADY_S`. Its disk has what the leader's log had
+    one election timeout ago, so waiting for it delays a commit no more than an election would (cf. thesis §4.2.1). It
+    lags by few entries and bytes. Its disk does not hang.
     """
 
     def __init__(
@@ -63,14 +61,14 @@ class LeaderDuties:
         self._admission = admission
         self._election_timeout_s = election_timeout_s
         self.known = known
-        """What the cluster uses, and what its members know."""
+        """The level in use, and the level that all members support."""
         self._propose_at = 0.0
         self._lengths: deque[tuple[float, int]] = deque()
-        """When the log was how long, for the last election timeout."""
+        """Samples of (time, last index) of the log, covering the last election timeout."""
         self._steady_since: dict[NodeId, float] = {}
 
     def sweep(self, now: float) -> None:
-        """Do what is due, as leader; called several times a second."""
+        """As leader, propose whatever is due. Call this several times a second."""
         if self._core.role is not Role.LEADER:
             self._lengths.clear()
             self._steady_since.clear()
@@ -99,7 +97,7 @@ class LeaderDuties:
             self._promote(now)
 
     def waits_for(self, node: NodeId) -> str:
-        """Return why the learner `node` has no vote yet; empty if nothing but its turn is missing."""
+        """Return why the learner `node` cannot be promoted yet, or "" if it can."""
         now = self._clock()
         reason = self.lags(node, now)
         if not reason and now - self._steady_since.get(node, now) < STEADY_S:
@@ -107,7 +105,7 @@ class LeaderDuties:
         return reason
 
     def lags(self, node: NodeId, now: float) -> str:
-        """Return what a learner lacks for its vote, or a voter for leadership; empty if nothing."""
+        """Return why `node` is too far behind to be promoted or to take over as leader, or "" if it is not."""
         row = self._core.progress(node)
         if row is None or not self._transport.connected(node):
             return "it cannot be reached"
@@ -128,10 +126,10 @@ class LeaderDuties:
         return ""
 
     def _may_raise(self) -> bool:
-        """True if all members know more than the cluster uses.
+        """True if all members support a higher level than the one in use.
 
-        The log decides that. But a node may have begun anew with an older release, and the log does not know yet: the
-        connections do.
+        The log decides this, but a node may have restarted with an older release before the log shows it. So the
+        protocol versions of the connections are checked too.
         """
         level, common = self.known.level, self.known.common
         if common.cluster <= level.cluster and common.machine <= level.machine:
@@ -140,7 +138,7 @@ class LeaderDuties:
         return all(who is not None and who.version >= common.cluster for who in others)
 
     def _promote(self, now: float) -> None:
-        """Give a vote to the learner that waits longest for it."""
+        """Promote the learner that has been caught up for the longest."""
         due = [
             node
             for node, since in self._steady_since.items()
@@ -155,7 +153,7 @@ class LeaderDuties:
             self._core.propose_conf_change(ConfChangeV2((ChangeSingle(ChangeType.ADD_NODE, node),)))
 
     def _found(self) -> None:
-        """Write the first members into the log, if the data directory of each is known by now."""
+        """Propose the FOUND entry with the first members, once the data directory of each is known."""
         members = []
         for node in self._core.conf_state.voters:
             known = self._roster.members[node]
@@ -167,8 +165,8 @@ class LeaderDuties:
             elif self._admission.founders:
                 members.append(Member(node, self._admission.founders[node], known.host, known.port))
             else:
-                # Before, this cluster ran a release without incarnations. Once all nodes have one it is written down; a
-                # node that has lost its disk meanwhile is replaced later.
+                # The cluster was upgraded from a release without incarnations. Record them once all nodes have one. A
+                # node that has lost its disk in the meantime must be replaced later.
                 who = self._transport.who(node)
                 if who is None or not who.directory:
                     return

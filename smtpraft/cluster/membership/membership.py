@@ -1,4 +1,4 @@
-"""This node among the others: who they are, whether it takes part, what it may be asked. Puts those parts together."""
+"""Connects the parts of a node that deal with membership: roster, admission, leader duties and placement."""
 
 from __future__ import annotations
 
@@ -28,7 +28,10 @@ log = logging.getLogger("smtpraft.cluster.enrolment")
 
 
 class OwnMembership:
-    """Loop thread only. `members` are those that `first_members` found; `applied` is what the log said of them."""
+    """One node's membership components. Event loop thread only.
+
+    `members` is the result of `first_members`, and `applied` is the membership in the applied log.
+    """
 
     def __init__(
         self,
@@ -46,8 +49,9 @@ class OwnMembership:
         on_failure: Callable[[BaseException], None],
         clock: Callable[[], float] = passed_s,
     ) -> None:
-        """`carry_out` answers questions of others. `on_joined` hears that this node is a member, `on_failure` that it
-        is none any more (`Removed`).
+        """`carry_out` serves requests from peers.
+
+        `on_joined` is called when this node becomes a member, and `on_failure` with `Removed` when it is removed.
         """
         me = options.node_id
         self._me = me
@@ -91,14 +95,14 @@ class OwnMembership:
         transport.need(applied.known.level.cluster)
 
     def start(self) -> None:
-        """Begin to take part, if this node waits for nobody."""
+        """Start to take part, unless this node must wait for the founding or its admission."""
         if self.roster.is_member:
             self._on_joined()
         self.admission.start()
         self.roster.campaign_if_alone()
 
     def change(self, changed: Changed | KnownMembers) -> None:
-        """The state machine has switched to other members, see `Roster.change`; or they know something else."""
+        """Handle an applied change of the members (see `Roster.change`), or of the levels that they support."""
         if isinstance(changed, KnownMembers):
             self.leader_duties.known = changed
             self._transport.need(changed.level.cluster)
@@ -107,10 +111,10 @@ class OwnMembership:
         self._identity.note_company(self.roster.has_others)
 
     def receive(self, peer: NodeId, kind: int, head: bytes) -> bool:
-        """Take in what is ours of a frame; return whether it is a message of Raft that this node may look at.
+        """Process a founding or request frame. Return True for any other frame that this node may process.
 
         Raises:
-            CorruptFrame: it cannot be what a node sent.
+            CorruptFrame: the frame cannot be decoded.
         """
         if kind == FRAME_FOUNDING:
             self.admission.hear(peer, head)
@@ -121,18 +125,18 @@ class OwnMembership:
         return False
 
     def sweep(self, now: float) -> None:
-        """Do what is due by the clock; to be called several times a second."""
+        """Run the periodic work that is due. Call this several times a second."""
         self.leader_duties.sweep(now)
         self.distances.sweep(now)
         self.placement.sweep(now)
 
     def close(self) -> None:
-        """Ask and answer nothing more."""
+        """Cancel surveys, and the requests that are being served."""
         self.placement.close()
         self.requests.close()
 
     def lost(self, peer: NodeId) -> None:
-        """`peer` cannot be reached."""
+        """Handle the loss of a connection to `peer`."""
         self.admission.lost(peer)
         self.requests.lost(peer)
 
@@ -142,7 +146,7 @@ class OwnMembership:
         return await self._carry_out(operation, arguments)
 
     def _was_removed(self, index: int) -> None:
-        """This node is no member any more: never to take part again."""
+        """Record that the entry at `index` removed this node, and stop the node."""
         if not self._removed:
             self._removed = True
             self.admission.removed()

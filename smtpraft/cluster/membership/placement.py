@@ -1,17 +1,18 @@
-"""Where the leader belongs: at a voter that reaches every member, and from which a commit takes the least time.
+"""Moves leadership to the voter that reaches the most members and commits fastest.
 
-Raft keeps a leader while a majority hears it, even if a member is cut off from it, or if all others are far from it.
-So the leader surveys the voters: each pings all members, and reports who answered, and how soon.
+Raft keeps a leader as long as it reaches a majority, even if one member is cut off from it or all others are far away.
+So the leader surveys the voters: each pings all members, and reports the round-trip times.
 
     leader ── "reach" ──▶ voter ── "ping" ──▶ each member
            ◀── round trips, priority ──
 
-The leader hands over when `SURVEYS` surveys in a row agree:
+The leader transfers leadership when `SURVEYS` consecutive surveys agree:
 
-- to a voter that reaches all whom the leader reaches, and more; any `election_priority` above 0 will do;
-- else to a voter of no lower priority, if clients would wait clearly less (`GAIN`, `GAIN_S_MIN`).
+- to a voter that reaches every member that the leader reaches, and more, if its `election_priority` is above 0;
+- otherwise to a voter of at least the same priority, if clients would wait clearly less (`GAIN`, `GAIN_S_MIN`).
 
-A hand-over is Raft's own transfer: a wrong choice costs time, never safety. Loop thread only; times are seconds.
+This is Raft's ordinary leadership transfer, so a wrong choice costs time but never safety. Event loop thread only;
+times are in seconds.
 """
 
 from __future__ import annotations
@@ -43,30 +44,30 @@ PLACEMENT_QUESTIONS: Final = (REACH, PING)
 
 SURVEYS: Final = 3
 SURVEY_EVERY_S: Final = 5.0
-URGENT_EVERY_S: Final = 0.5  # while a member is missed: three surveys outlast the longest pause before a new dial
+URGENT_EVERY_S: Final = 0.5  # while a member is unreachable; three surveys outlast the longest redial back-off
 MISSED_S_MIN: Final = 0.25
-GAIN: Final = 0.25  # of the clients' wait: two sites that are about as good must not take turns
-GAIN_S_MIN: Final = 0.010  # more than busy machines at one site differ by
+GAIN: Final = 0.25  # the required share of the clients' wait, so that two similar sites do not take turns
+GAIN_S_MIN: Final = 0.010  # more than the difference between busy machines at one site
 
 
 class Reach(msgspec.Struct, frozen=True):
-    """What one voter reports. `priority` is 0 while it must not lead, say because its disk is slow."""
+    """One voter's report. `priority` is 0 while the voter must not lead, for example with a slow disk."""
 
     priority: int
     round_trips_s: dict[NodeId, float]
 
 
 class Move(NamedTuple):
-    """A hand-over, and its reason for the log."""
+    """A proposed leadership transfer, with its reason for the log."""
 
     to: NodeId
     reason: str
     urgent: bool
-    """True if a member is cut off from the leader until then."""
+    """True if a member is cut off from the current leader."""
 
 
 Survey = Mapping[NodeId, Reach]
-"""The reports of one moment, the leader's own among them."""
+"""The voters' reports from one round, including the leader's own."""
 
 
 def choose(leader: NodeId, voters: Collection[NodeId], surveys: Sequence[Survey]) -> list[Move]:
@@ -98,7 +99,7 @@ def _wait_s(leader: NodeId, voters: Collection[NodeId], members: set[NodeId], su
 
 
 def _round_trip_s(one: NodeId, other: NodeId, surveys: Sequence[Survey]) -> float:
-    """Return the shortest round trip that either end has measured: load lengthens some, distance all."""
+    """Return the shortest round trip that either end has measured, which is the least affected by load."""
     if one == other:
         return 0.0
     ways = ((one, other), (other, one))
@@ -106,7 +107,10 @@ def _round_trip_s(one: NodeId, other: NodeId, surveys: Sequence[Survey]) -> floa
 
 
 class Placement:
-    """Surveys while this node leads, and answers the surveys of others. `lags` says why a voter is behind, if it is."""
+    """Runs surveys while this node leads, and responds to those of others.
+
+    `lags` returns the reason why a voter is too far behind to lead, or "".
+    """
 
     def __init__(
         self,
@@ -129,7 +133,7 @@ class Placement:
         self._missed_s = max(MISSED_S_MIN, options.heartbeat_interval_ms / 1000 + self._ping_s / 2)
         self._surveys: deque[Survey] = deque(maxlen=SURVEYS)
         self._spaced: deque[Survey] = deque(maxlen=SURVEYS)
-        """Those that are `SURVEY_EVERY_S` apart: urgent ones follow too closely to tell distance from a busy moment."""
+        """Surveys at least `SURVEY_EVERY_S` apart. Urgent ones are too close to tell distance from a busy moment."""
         self._task: asyncio.Task[Survey] | None = None
         self._surveyed: list[NodeId] = []
         """The members that have answered heartbeats during all of `_surveys`."""
@@ -137,7 +141,7 @@ class Placement:
         self._surveyed_at = self._spaced_at = 0.0
 
     def sweep(self, now: float) -> None:
-        """Begin a survey or judge one, if that is due; to be called several times a second."""
+        """Start or evaluate a survey, if that is due. Call this several times a second."""
         core = self._core
         if core.role is not Role.LEADER or self._options.election != ELECTION_RAFT:
             return
@@ -145,7 +149,7 @@ class Placement:
             self.close()
             self._term, self._surveyed_at, self._spaced_at = core.term, now, now
         heard = self._heard(now)
-        if heard != self._surveyed:  # A member has come or gone: the last surveys were about another outage.
+        if heard != self._surveyed:  # The reachable members changed, so the last surveys are out of date.
             self._surveyed = heard
             self._forget_last()
         if self._task is not None and self._task.done():
@@ -158,7 +162,7 @@ class Placement:
             self._task = asyncio.get_running_loop().create_task(self._survey(heard), name="placement-survey")
 
     def close(self) -> None:
-        """Forget all surveys, and end the one that is under way."""
+        """Discard all surveys, and cancel the one in progress."""
         self._spaced.clear()
         self._forget_last()
 
@@ -173,7 +177,7 @@ class Placement:
         return await self._measure(self._peers()) if question == REACH else None
 
     async def missed_by(self, node: NodeId) -> list[NodeId]:
-        """As leader: return the members that hear this node and that `node` reports to be out of its reach."""
+        """As leader: return the members that this node reaches, but that `node` reports as unreachable."""
         report = await self._report_of(node)
         if report is None:
             return []
@@ -208,7 +212,7 @@ class Placement:
         round_trip_s, least_s = self._heartbeats.round_trip_s, self._distances.least_s
         own = {node: min(round_trip_s.get(node, inf), least_s(node)) for node in heard}
         voters = [node for node in heard if node in self._core.conf_state.voters]
-        # A member that answers pings and no heartbeats is not cut off: every other leader would miss it too.
+        # A member that answers pings but not heartbeats is not cut off; another leader would do no better.
         missed = [node for node in self._peers() if node not in heard]
         pinged, reports = await asyncio.gather(self._measure(missed), asyncio.gather(*map(self._report_of, voters)))
         own |= pinged.round_trips_s
@@ -231,7 +235,7 @@ class Placement:
         try:
             await self._requests.ask(node, PING, {}, self._ping_s)
         except Declined:
-            pass  # an older release does not know the question: that is an answer too
+            pass  # an older release declines the ping, which measures the round trip just as well
         except (NotReplicated, OutcomeUnknown):
             return None
         return min(self._clock() - began, self._distances.least_s(node))

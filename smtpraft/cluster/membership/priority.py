@@ -1,14 +1,14 @@
-"""A follower that is preferred to its leader asks it to hand over: `election_priority` moves a sitting leader, too.
+"""Lets a follower with a higher `election_priority` than its leader's ask for leadership.
 
-Elections prefer by waiting longer, so after a restart somebody else leads for good, though nothing speaks for it any
-more. A node whose priority is higher asks for leadership, and gets it by transfer: tens of milliseconds, no election.
+In an election, priority only affects the timeouts. After the preferred node restarts, another node would therefore lead
+indefinitely. So the preferred node requests a leadership transfer, which takes tens of milliseconds.
 
-    follower                                       leader
-    well for STEADY_S ── prefer(me, priority) ──▶  led for STEADY_S, mine is lower, it has caught up: transfer
-                      ◀── my own priority     ───  else no, and why
+    follower                                          leader
+    healthy for STEADY_S ── prefer(me, priority) ──▶  transfers if it has led for STEADY_S, its priority is lower,
+                         ◀── its own priority    ───  and the follower has caught up; otherwise declines
 
-Leadership must not wander: both must have been so for `STEADY_S`, who was refused waits `AGAIN_S`, and a leader whose
-priority is not lower is not asked again. Who stands aside, or has a slow or full disk, does not ask.
+To keep leadership stable, a follower that was declined waits for `AGAIN_S`, and a leader whose priority is not lower is
+not asked again. A node that has stepped down on request, or whose disk is slow or full, does not ask.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from smtpraft.types import NO_NODE, NodeId
 
 log = logging.getLogger("smtpraft.cluster.preference")
 
-STEADY_S: Final = 10.0  # longer than what moves a leader for good reason takes to show: a slow disk, a rolling restart
+STEADY_S: Final = 10.0  # long enough for a real reason to move leadership to show: a slow disk, a rolling restart
 AGAIN_S: Final = 30.0
 LOOK_EVERY_S: Final = 1.0
 OPERATION: Final = "prefer"
@@ -32,7 +32,7 @@ Ask = Callable[[str, dict[str, object]], Awaitable[object]]
 
 
 class LeaderPriority:
-    """For one node with one priority. Times are seconds, monotonic. `ask` puts a question to the leader."""
+    """Decides when a follower asks for leadership. `ask` sends a request to the leader. Times are monotonic seconds."""
 
     def __init__(self, me: NodeId, priority: int, ask: Ask) -> None:
         self._me = me
@@ -43,7 +43,7 @@ class LeaderPriority:
         self._ask_at = 0.0
 
     def due(self, now: float, leader: NodeId, *, well: bool) -> bool:
-        """True if it is time to ask `leader`. `well`: this node votes, follows it closely, and its disk could lead."""
+        """True if it is time to ask `leader`. `well` means that this node is a caught-up voter with a healthy disk."""
         if leader != self._leader:
             self._leader, self._ask_at, self._well_since = leader, 0.0, None
         if leader in (NO_NODE, self._me) or not well or not self._priority:
@@ -54,7 +54,7 @@ class LeaderPriority:
         return now - self._well_since >= STEADY_S and now >= self._ask_at
 
     async def ask(self, now: float) -> None:
-        """Ask the leader for leadership; its answer says whether to ask again while it leads."""
+        """Ask the leader for leadership. If its priority is not lower, do not ask this leader again."""
         leader, self._ask_at = self._leader, now + AGAIN_S
         try:
             answer = await self._ask(OPERATION, {"node": self._me, "priority": self._priority})
@@ -66,10 +66,10 @@ class LeaderPriority:
 
 
 def weigh(arguments: dict[str, object], own_priority: int, led_for_s: float, lags: str) -> int | NodeId:
-    """As the leader: return the node to hand over to, or this leader's own priority if that is no lower.
+    """As leader, decide on a request: return the node to transfer to, or our own priority if it is not lower.
 
     Raises:
-        Declined: it is lower, but it is not the time.
+        Declined: the request is malformed, leadership has moved too recently, or the node has not caught up.
     """
     node, priority = arguments.get("node"), arguments.get("priority")
     if not isinstance(node, str) or not isinstance(priority, int):

@@ -1,4 +1,4 @@
-"""The members as the loop knows them, and who must hear when they change: core, heartbeats, transport."""
+"""The event loop's view of the members. It passes each change on to the core, the heartbeats and the transport."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ log = logging.getLogger("smtpraft.cluster.roster")
 
 
 class Roster:
-    """Loop thread only. `members` has this node too, if it is one."""
+    """The current members, including this node if it is one. Event loop thread only."""
 
     def __init__(
         self,
@@ -31,10 +31,10 @@ class Roster:
         on_joined: Callable[[], None],
         on_removed: Callable[[int], None],
     ) -> None:
-        """`founded`: the log knows the members; else the founders' record or the configuration does.
+        """`founded` is True if `members` comes from the log, and not from the founding record or the configuration.
 
-        `on_joined`: the log says that this node, with this data directory, is a member. `on_removed`: that it is none
-        any more since the entry at an index.
+        `on_joined` is called when this node becomes a member with its current data directory. `on_removed` is called
+        with the index of the entry that removes it.
         """
         self._me = me
         self._incarnation = incarnation
@@ -59,7 +59,7 @@ class Roster:
         return own is not None and own.incarnation in (0, self._incarnation) and bool(self._core.conf_state.voters)
 
     def begin(self, voters: ConfState) -> None:
-        """From now on this node takes part; `voters` are the first ones, nobody if the log will say."""
+        """Start to take part. `voters` are the founding voters, or empty if the log will supply them."""
         self._core.found(voters)
         self._heartbeats.set_voters(self._core.conf_state)
         if self.is_member:
@@ -67,12 +67,12 @@ class Roster:
         self.campaign_if_alone()
 
     def campaign_if_alone(self) -> None:
-        """There may be nobody to wait for."""
+        """Start an election at once if this node is the only voter."""
         if self._core.conf_state.voters == (self._me,):
             self._core.campaign()
 
     def change(self, changed: Changed) -> None:
-        """The state machine has switched to other members; now, before that is reported as applied, all else does."""
+        """Adopt a membership that the state machine has applied. Call this before reporting the entry as applied."""
         self.founded = True
         was_member = self.is_member
         if changed.change is None:
@@ -104,5 +104,5 @@ class Roster:
                 self._transport.set_peer(member.peer, member.incarnation)
         self.members = members
         own = members.get(self._me)
-        # A directory that was lost was a member under this name: its vote is not ours to use.
+        # If the member with our id has another data directory, which was lost, we must not use its vote.
         self._core.stranger = own is not None and own.incarnation not in (0, self._incarnation)

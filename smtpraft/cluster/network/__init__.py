@@ -1,1 +1,1 @@
-"""Connections between nodes: who is at the other end, frames, questions with one answer."""
+"""Connections between nodes: authentication, frames, and requests with responses."""

@@ -1,4 +1,4 @@
-# The types of acknowledging.py for the compiled half; the plain one does not read this.
+# Cython types for acknowledging.py. The pure-Python implementation does not use this file.
 
 cdef class Acknowledging:
     cdef public object _in_a_hurry

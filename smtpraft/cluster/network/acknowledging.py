@@ -1,11 +1,11 @@
-"""Acknowledgements that the thread which syncs the log sends by itself: nobody is woken for them.
+"""Lets a follower's WAL writer thread send acknowledgements itself, without waking the event loop.
 
-    loop            entries of the leader ──▶ log's writer, with the frame "stored up to 4711"
-    writer's thread                           write, sync ──▶ the frame leaves, on a connection of its own
+    event loop      the leader's entries ──▶ WAL writer, with the frame "stored up to 4711"
+    writer thread                            write, sync ──▶ sends the frame on a dedicated connection
 
-The loop dials that connection to whoever leads, and lends it to the writer. Without it (there is none yet, it is full
-or lost, the leader's release has no such channel) acknowledgements go through the loop. So they do with TLS, which the
-writer's thread cannot speak.
+The event loop dials that connection to the current leader and lends it to the writer. Acknowledgements go through the
+loop instead if the connection is not up yet, full or lost, if the leader's release has no such channel, or with TLS,
+which the writer thread does not support.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ from smtpraft.types import NO_NODE, NodeId
 log = logging.getLogger("smtpraft.cluster.connection")
 
 VERSION_MIN: Final = 2
-"""Of the protocol: the first release has no such channel."""
+"""The first protocol version that has the acknowledgement channel."""
 RETRY_S: Final = 1.0
 
 
 class ChannelOpener(Protocol):
-    """What is needed of the transport."""
+    """The part of `Transport` that this module uses."""
 
     def who(self, peer: NodeId) -> Established | None: ...
 
@@ -42,7 +42,7 @@ class ChannelOpener(Protocol):
 
 
 class Acknowledging:
-    """The connection for acknowledgements of one node, if its log's writer can use one. Loop thread only."""
+    """Manages the acknowledgement connection, if the node's WAL writer can use one. Event loop thread only."""
 
     def __init__(
         self,
@@ -51,7 +51,7 @@ class Acknowledging:
         in_a_hurry: Callable[[], bool],
         on_failure: Callable[[BaseException], None],
     ) -> None:
-        """`in_a_hurry` returns True if somebody at this node waits for what follows a sync."""
+        """`in_a_hurry` returns True if a local caller waits for the log to be synced."""
         self._in_a_hurry = in_a_hurry
         self._transport = transport
         self._writer = writer if isinstance(writer, CompiledWalWriter) and compiled.FAST_PATH else None
@@ -60,10 +60,10 @@ class Acknowledging:
         self._wanted = NO_NODE
         self._line = 0
         self.leader = NO_NODE
-        """Whom the writer can tell now; "" if nobody."""
+        """The leader to which the writer can send acknowledgements now, or ""."""
 
     def follow(self, leader: NodeId) -> None:
-        """Have a connection to `leader` from now on, and to nobody else; "": to nobody."""
+        """Keep a connection to `leader` from now on, and close any other. With "", keep none."""
         if leader == self._wanted or self._writer is None:
             return
         self.close()
@@ -73,7 +73,7 @@ class Acknowledging:
             self._task.add_done_callback(self._ended)
 
     def close(self) -> None:
-        """Take the connection back, and close it."""
+        """Take the connection back from the writer, and close it."""
         if self._task is not None:
             self._task.cancel()
             self._task = None
@@ -82,13 +82,13 @@ class Acknowledging:
 
     @property
     def done(self) -> bool:
-        """True if the writer has sent what stands for the answers to the write that it reports at this moment."""
+        """True if the writer itself acknowledged the write whose completion callback is running."""
         return self._writer is not None and self._writer.acknowledged
 
     def frame(self, answers: tuple[Message, ...], last_index: int) -> bytes:
-        """Return what the writer is to send when the log is stored up to `last_index`; empty: the loop sends it.
+        """Return the frame that the writer sends once `last_index` is durable, or b"" if the loop must send it.
 
-        It stands for the first of the `answers`, which may leave when that is so.
+        The frame replaces the first of `answers`, the responses that wait for this write.
         """
         if not answers or self.leader == NO_NODE:
             return b""
@@ -102,7 +102,7 @@ class Acknowledging:
         return fastlog.encode_frame(kind, head)
 
     def hush(self) -> None:
-        """Have the writer wake nobody for what it acknowledges, unless somebody waits for what follows."""
+        """Tell the writer not to wake the loop for writes that it acknowledges, unless a local caller waits."""
         if self._writer is not None:
             self._writer.be_quiet(not self._in_a_hurry())
 
@@ -120,10 +120,10 @@ class Acknowledging:
 
     async def _lend(self, leader: NodeId, connection: Connection) -> None:
         if connection.fd < 0 or self._writer is None:
-            await connection.closed.wait()  # only the loop can write to it
+            await connection.closed.wait()  # only the event loop can write to it
             return
         try:
-            # One of its own: the transport may close the other at any time, and its number be another file's by then.
+            # The transport may close its descriptor at any time, and another file may then reuse the number.
             fd = os.dup(connection.fd)
         except OSError as error:
             log.warning("the log's writer cannot acknowledge leader=%s error=%s", leader, error)

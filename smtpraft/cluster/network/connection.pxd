@@ -1,4 +1,4 @@
-# The types of connection.py for the compiled half; the plain one does not read this.
+# Cython types for connection.py. The pure-Python implementation does not use this file.
 
 import cython
 

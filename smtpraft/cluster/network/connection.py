@@ -1,20 +1,20 @@
-"""One TCP connection between two nodes: handshake, then frames one way, and a way to notice that it is dead.
+"""One TCP connection between two nodes: a handshake, then frames in one direction, with dead-peer detection.
 
-The node that dialled sends; the node that accepted receives. Back flow only pongs and a reason for closing. Frames that
-belong to the connection itself (the head is all there is, big endian):
+The node that dialled sends, and the node that accepted receives. Only pongs and a reason for closing travel back. These
+frames belong to the connection itself (head only, big endian):
 
-    240 PING    nothing         from the dialler, one at a time
-    241 PONG    nothing         the answer
-    242 CLOSE   text (UTF-8)    either side, before it closes for a reason of its own while its process lives on
-    243 ANSWER  see `identify.py` to a dialler that wants to know who is here, and then the connection is closed
-    244 REMOVED index u64       to a dialler that is a member no more since that entry, likewise
+    240 PING    nothing           from the dialler, one at a time
+    241 PONG    nothing           the response
+    242 CLOSE   text (UTF-8)      from either side, before it closes the connection while its process keeps running
+    243 ANSWER  see `identify.py` to a dialler that asked for this node's identity; the connection is then closed
+    244 REMOVED index u64         to a dialler that this entry removed from the cluster; the connection is then closed
 
-With TLS (`tls.py`) the handshake and all frames are inside it, and `fd` is -1: nothing can be written past it.
+With TLS (`tls.py`) the handshake and all frames are encrypted, and `fd` is -1 so that nothing can bypass TLS.
 
-A kernel that answers is no proof of a process that works, and a silent path tells nobody anything. So a connection
-counts as dead when, for `silence_limit_s`, neither a byte came back nor, while bulk still waits in front of our ping,
-the other kernel acknowledged any. TCP_USER_TIMEOUT says the same to our own kernel. A bulk connection whose bytes are
-taken, but not by the peer, has more time as long as the peer answers on the control connection.
+A responsive kernel does not prove that the process works, and a broken path reports no error. So a connection counts as
+dead after `silence_limit_s` in which no byte came back and the peer's kernel acknowledged none of the bulk data ahead
+of our ping. TCP_USER_TIMEOUT gives our own kernel the same limit. A bulk connection whose data is acknowledged but has
+not reached the peer, as behind a proxy, gets more time while the peer responds on the control connection.
 """
 
 from __future__ import annotations
@@ -57,21 +57,20 @@ FRAME_REMOVED: Final = 244
 
 CONTROL_FRAME_BYTES_MAX: Final = 16 * 1024
 CONTROL_BUFFER_BYTES_MAX: Final = 64 * 1024
-"""A peer that has not taken this much of heartbeats will not be helped by more of them."""
+"""Limit on unsent control frames. A peer that is this far behind does not need more heartbeats."""
 
 HELD_LIMIT_S: Final = 60.0
-"""So long something on the way may hold bulk back: megabytes in its buffers, before a slow link."""
+"""How long a proxy or tunnel may delay bulk data, for example by buffering megabytes ahead of a slow link."""
 
 UNPROVEN_BYTES_MAX: Final = 8 * 1024
 """What a dialler may send over TLS before it has proven the secret. A node sends less than 1 KiB."""
 
 LAST_WORDS_TIMEOUT_S: Final = 1.0
-ROUND_TRIPS_KEPT: Final = 8  # four seconds' worth: a machine is rarely busy for so long without a break
+ROUND_TRIPS_KEPT: Final = 8  # covers four seconds; a machine is rarely busy for that long without a break
 
 BULK_READ_BYTES: Final = 64 * 1024
 ROUND_BYTES_MAX: Final = 1024 * 1024
-"""What one round of the loop reads of a connection that brings more and more: 2 ms of work, where a loop that reads as
-long as something comes does 8 MiB."""
+"""Limit on the bytes read from one connection in one pass of the loop: 2 ms of work. Without it, 8 MiB are read."""
 
 _PING: Final = encode_frame(FRAME_PING, b"")
 _PONG: Final = encode_frame(FRAME_PONG, b"")
@@ -84,26 +83,29 @@ class Owner(Protocol):
     """The callbacks of a connection. No frames come before `established`, and nothing after `lost`."""
 
     def queue_handshake(self, connection: Connection) -> None:
-        """TLS data of an unproven dialler has arrived: call `continue_handshake` when the loop has time for it."""
+        """TLS data has arrived from an unauthenticated dialler. Call `continue_handshake` when the loop has time."""
 
     def established(self, connection: Connection, who: Established) -> bool:
-        """The handshake is done. False: not wanted after all; the connection is gone already."""
+        """The handshake succeeded. Return False if the owner rejects the connection and has closed it."""
 
     def frames_received(self, connection: Connection, frames: list[tuple[int, bytes, bytes]]) -> None:
-        """All frames of one read, none of them the connection's own."""
+        """Process the frames of one read. The connection's own frames have been removed."""
 
     def lost(self, connection: Connection) -> None:
         """The connection is down; `failure`, `by_peer` and `refusal` say why."""
 
     def told_removed(self, connection: Connection, index: int) -> None:
-        """The other side, which is a member, says that this node is none since the entry at `index`."""
+        """The peer, a member, reports that the entry at `index` removed this node from the cluster."""
 
     def failed(self, error: Exception) -> None:
-        """A bug, ours or the receiver's: the node must not go on as if nothing had happened."""
+        """An unexpected exception occurred in the connection or its receiver. The node must stop."""
 
 
 class Connection:
-    """Either end, according to `handshake`. An `asyncio.Protocol` by its methods only, so that it can be compiled."""
+    """The dialling or accepting end of a connection, depending on the type of `handshake`.
+
+    Implements `asyncio.Protocol` without inheriting from it, so that it can be compiled.
+    """
 
     def __init__(
         self,
@@ -123,12 +125,12 @@ class Connection:
         self.address = "?"
         self.host = "?"
         self.failure = ""
-        """Why it went down, for the log; empty while it is up."""
+        """The reason for closing, for the log; empty while the connection is up."""
         self.by_peer = False
-        """It went down because the other side's kernel said so: its process closed it, or ended."""
+        """True if the peer's kernel closed or reset the connection, because its process closed it or exited."""
         self.refusal: HandshakeRefused | None = None
         self.settled = asyncio.Event()
-        """The handshake is over, one way or the other: `who` is set, or `failure`."""
+        """Set when the handshake has ended: `who` is set on success, and `failure` otherwise."""
         self.closed = asyncio.Event()
         self.established_at = 0.0
         self.sent_bytes = 0
@@ -136,9 +138,9 @@ class Connection:
         self.received_bytes = 0
         self.received_frames = 0
         self._round_bytes = 0
-        """Of large reads in this round of the loop."""
+        """The bytes received by large reads in this pass of the loop."""
         self.round_trips_s: deque[float] = deque(maxlen=ROUND_TRIPS_KEPT)
-        """Of the last pings."""
+        """The round-trip times of the most recent pings."""
         self._owner = owner
         self._handshake: Dialler | Acceptor | None = handshake
         self.dialled = isinstance(handshake, Dialler)
@@ -154,7 +156,7 @@ class Connection:
         self._tls = tls
         self._tls_key = tls_key
         self._tls_fd = -1
-        """For TLS records."""
+        """The socket's descriptor with TLS, for writing TLS records."""
         self._queued = b""
         """TLS data that waits for `continue_handshake`."""
         self._deadline: asyncio.TimerHandle | None = None
@@ -163,17 +165,17 @@ class Connection:
         self._pinged_at = 0.0
         self._ping_at = 0.0
         self._ping_end = 0
-        """Where in our stream the ping ends that has no answer yet; 0 = there is none."""
+        """The stream offset at which the unanswered ping ends, or 0 if no ping is outstanding."""
         self._acknowledged = 0
         self._lent: Callable[[bytes], object] | None = None
 
     # --- sending -------------------------------------------------------------------------------------------------
 
     def send(self, type: int, head: bytes, spans: Sequence[bytes | memoryview]) -> bool:
-        """Send one frame; False (and nothing sent) when it would not fit into the buffer, or the connection is down.
+        """Send one frame. Return False, and send nothing, if the buffer is full or the connection is down.
 
         Raises:
-            ValueError: the frame is larger than any peer would take.
+            ValueError: the frame is larger than any peer would accept.
         """
         transport = self._transport
         if transport is None or self.failure:
@@ -196,7 +198,7 @@ class Connection:
         return True
 
     def send_frame(self, frame: bytes) -> bool:
-        """Send one frame that is complete already, under the same conditions."""
+        """Like `send`, for a frame that is already encoded."""
         transport = self._transport
         if transport is None or self.failure:
             return False
@@ -216,7 +218,7 @@ class Connection:
         return transport.get_write_buffer_size() + size <= self._buffered_bytes_max
 
     def _write_encrypted(self, frames: bytes) -> None:
-        """Write frames whose own size is in `sent_bytes` already."""
+        """Encrypt and write frames. The caller has already added their unencrypted size to `sent_bytes`."""
         assert self._tls is not None
         assert self._transport is not None
         records = self._tls.encrypt(frames)
@@ -237,7 +239,7 @@ class Connection:
         return not transport.get_write_buffer_size()
 
     def write_rest(self, parts: Sequence[bytes | memoryview], written: int) -> None:
-        """Write all of a frame but the first `written` bytes, which the kernel has taken from the caller."""
+        """Write a frame, except for its first `written` bytes, which the caller has written to `fd`."""
         if self._transport is None:
             return
         if self._tls is not None:
@@ -247,7 +249,7 @@ class Connection:
             self._transport.write(b"".join(parts)[written:])
 
     def lend(self, write: Callable[[bytes], object]) -> None:
-        """Leave writing to `write`, which takes whole frames: from now on nothing is written here but through it."""
+        """From now on, write only through `write`, which takes whole frames. For a socket that a thread shares."""
         assert self._tls is None
         self._lent = write
 
@@ -263,18 +265,18 @@ class Connection:
 
     @property
     def direction(self) -> str:
-        """For the log."""
+        """Either "out" (dialled) or "in" (accepted), for the log."""
         return "out" if self.dialled else "in"
 
     # --- closing -------------------------------------------------------------------------------------------------
 
     def abort(self, failure: str, *, tell: bool = True) -> None:
-        """Close at once; what is buffered is lost. `tell`: say why to the other side, if it still takes anything."""
+        """Close at once and discard buffered data. With `tell`, send the reason if the buffer is empty."""
         if self.failure:
             return
         self.failure = failure
         if self._transport is None:
-            return  # `connection_made` sees to it, if it is still to come
+            return  # if `connection_made` is still to come, it closes the transport
         if tell and self.who is not None and self._lent is None and not self._transport.get_write_buffer_size():
             text = failure.encode("utf-8", "backslashreplace")[:_CLOSE_TEXT_BYTES_MAX]
             self._close_after(self._for_wire(encode_frame(FRAME_CLOSE, text)))
@@ -282,13 +284,13 @@ class Connection:
             self._transport.abort()
 
     def dismiss(self, last_words: bytes, failure: str) -> None:
-        """Send one last frame to whoever dialled, and close."""
+        """Send one last frame to the dialler, and close."""
         if not self.failure:
             self.failure = failure
             self._close_after(self._for_wire(last_words))
 
     def finish(self) -> None:
-        """Send what is buffered, then close. The caller waits for `closed`, not for ever, and aborts."""
+        """Send the buffered data, then close. The caller waits for `closed` with a timeout, then calls `give_up`."""
         if self.failure or self._transport is None:
             return
         self.failure = "closed here"
@@ -307,14 +309,14 @@ class Connection:
         self._deadline = self._loop.call_later(LAST_WORDS_TIMEOUT_S, self.give_up)
 
     def give_up(self) -> None:
-        """End a `finish` or an `abort` that the other side holds up."""
+        """Force the connection closed if the peer delays a `finish` or an `abort`."""
         if self._transport is not None:
             self._transport.abort()
 
     # --- asyncio.Protocol ----------------------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        transport = cast("asyncio.Transport", transport)  # uvloop's only looks like one
+        transport = cast("asyncio.Transport", transport)  # uvloop's transport is no subclass of it
         self._transport = transport
         self._socket = transport.get_extra_info("socket")
         self.fd = sockets.descriptor(transport)
@@ -323,7 +325,7 @@ class Connection:
             self.host = peer_name[0]
             self.address = format_address(peer_name[0], peer_name[1])
         if peer_name is not None and peer_name == transport.get_extra_info("sockname"):
-            # Dialling a port of the ephemeral range that nobody listens on can hit the very port we dial from.
+            # Dialling an unused port in the ephemeral range can connect the socket to itself.
             self.abort("connected to itself")
             return
         transport.set_write_buffer_limits(high=self._buffered_bytes_max)
@@ -379,7 +381,7 @@ class Connection:
             return b""
 
     def _read_bulk(self, count: int) -> None:
-        """Leave the rest for the next round of the loop when much has come in this one: timers run once a round."""
+        """Pause reading until the next pass of the loop if this one has read a lot, so that timers can run."""
         if not self._round_bytes:
             self._loop.call_soon(self._next_round)
         before, self._round_bytes = self._round_bytes, self._round_bytes + count
@@ -392,10 +394,10 @@ class Connection:
             self._transport.resume_reading()
 
     def pause_writing(self) -> None:
-        """Nothing to do: `send` looks at the transport's buffer itself."""
+        """Do nothing: `send` checks the transport's buffer itself."""
 
     def resume_writing(self) -> None:
-        """As `pause_writing`."""
+        """Do nothing; see `pause_writing`."""
 
     def eof_received(self) -> bool:
         if not self.failure:
@@ -453,7 +455,7 @@ class Connection:
         self._close_after(refused.answer)
 
     def _shake_hands(self, data: bytes) -> bytes:
-        """Feed the handshake; return the bytes of frames that follow it."""
+        """Pass `data` to the handshake; return any frame bytes that follow its end."""
         handshake = self._handshake
         assert handshake is not None
         assert self._transport is not None
@@ -511,7 +513,7 @@ class Connection:
         if self._transport is None:
             return
         if type == FRAME_PING and not head and not self.dialled:
-            # Pings come one at a time, each after the answer to the last; a peer that floods us does not get a buffer.
+            # A correct peer has one ping outstanding at most. Do not buffer pongs for one that floods us.
             if self._transport.get_write_buffer_size() < CONTROL_BUFFER_BYTES_MAX:
                 self._transport.write(self._for_wire(_PONG))
         elif type == FRAME_PONG and not head and self._ping_end:
@@ -528,14 +530,14 @@ class Connection:
     # --- liveness ------------------------------------------------------------------------------------------------
 
     def answers(self, now: float) -> bool:
-        """Return whether the other side was heard on this connection within `silence_limit_s`."""
+        """True if the peer has shown a sign of life on this connection within `silence_limit_s`."""
         return now - self._alive_at < self._silence_limit_s
 
     def watch(self, now: float, *, was_asleep: bool, in_touch: bool = False) -> None:
-        """Look after the connection, a few times within `silence_limit_s`: ping, or give it up.
+        """Send a ping, or close the connection if it is dead. Call this several times per `silence_limit_s`.
 
-        `was_asleep`: this process did not run for a while, so silence may have been ours; the count begins anew.
-        `in_touch`: the peer answers on another connection.
+        `was_asleep`: this process was paused and may have caused the silence, so the timeout restarts. `in_touch`: the
+        peer responds on another connection.
         """
         if self.who is None or self.failure or self._transport is None:
             return
@@ -549,11 +551,11 @@ class Connection:
             if acknowledged > self._acknowledged and acknowledged < self._ping_end:
                 self._alive_at = now  # slow, but moving; our ping is still behind bulk
             elif in_touch and acknowledged >= self._ping_end and now - self._ping_at < HELD_LIMIT_S:
-                # The kernel there has it, and the peer does not: a tunnel or a proxy has bulk in front of it.
+                # The ping was acknowledged but not answered: a tunnel or proxy has buffered bulk data ahead of it.
                 self._alive_at = now
             self._acknowledged = acknowledged
             if not self._ping_end:
-                # Not the loop's clock: uvloop's counts whole milliseconds, and stands still within a turn.
+                # Not the loop's clock: uvloop's counts whole milliseconds, and does not advance within a pass.
                 self._pinged_at = time.monotonic()
                 self._ping_at = now
                 ping = self._for_wire(_PING)
@@ -561,7 +563,7 @@ class Connection:
                 self.sent_bytes += len(ping)
                 self._ping_end = self.sent_bytes
         silence_s = now - self._alive_at
-        # The receiving side only tidies up, and leaves the decision to the sender for as long as it can.
+        # The accepting side waits longer: it only cleans up, and leaves the decision to the dialler.
         if silence_s >= self._silence_limit_s * (1 if self.dialled else 3):
             self.abort(f"no sign of life for {silence_s:.1f} s", tell=False)
 
@@ -585,13 +587,13 @@ class Connection:
         self._set_option(socket.IPPROTO_TCP, "TCP_USER_TIMEOUT", round(self._silence_limit_s * 1000))
 
     def _prefer(self) -> None:
-        """Let heartbeats pass bulk in this machine's queues too."""
+        """Give heartbeats priority over bulk data in this host's network queues too."""
         self._set_option(socket.SOL_SOCKET, "SO_PRIORITY", _NO_DELAY_PRIORITY)
 
     def _set_option(self, level: int, name: str, value: int) -> None:
         option = getattr(socket, name, None)
         if option is not None and self._socket is not None:
-            with contextlib.suppress(OSError):  # e.g. a transport that is no TCP socket
+            with contextlib.suppress(OSError):  # e.g. the transport is not a TCP socket
                 self._socket.setsockopt(level, option, value)
 
     def _facts(self) -> str:

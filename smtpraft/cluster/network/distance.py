@@ -1,11 +1,12 @@
-"""Whether the election timeout suits the network: how far away each peer is, and what to do if it is too far.
+"""Warns if a peer's round-trip time is too long for the election timeout.
 
-A candidate needs two round trips, of the pre-vote and of the vote, before anybody else's timer ends, or nobody wins
-(Raft §5.6: broadcastTime << electionTimeout); networks vary, so ten round trips are wanted, as of a disk ten writes.
+A candidate must finish two round trips, pre-vote and vote, before another node's timer expires (Raft §5.6:
+broadcastTime << electionTimeout). Because networks vary, the timeout should be at least ten round trips.
 
-What counts are the pings of the control connection. They need no leader: without one the timeout may be why. One slow
-sample is no network but a busy machine, so all of the last ones must be slow before it is said, once for each peer; and
-half of them quick before it is well again. A machine that is busy for seconds is as bad as a network: either elects.
+The samples are the pings on the control connection, which work without a leader; a short timeout may be the reason that
+there is none. One slow sample only indicates a busy machine. So the warning, once per peer, needs all recent samples to
+be slow, and it ends when half of them are fast. A machine that is busy for seconds causes elections just as a slow
+network does.
 """
 
 from __future__ import annotations
@@ -23,13 +24,13 @@ from smtpraft.types import NodeId
 log = logging.getLogger("smtpraft.cluster.distance")
 
 TIMEOUT_ROUND_TRIPS: Final = 10
-ADVISED_ROUND_TRIPS: Final = 12  # or the next change of the network would be spoken of again
+ADVISED_ROUND_TRIPS: Final = 12  # a margin, so that a small change in latency does not repeat the warning
 LOOK_EVERY_S: Final = 1.0
 _ADVISED_STEP_MS: Final = 100
 
 
 class Distances:
-    """The peers of one node, as far away as their pings say. Loop thread; times in seconds."""
+    """Monitors the round-trip times to one node's peers. Event loop thread only; times are in seconds."""
 
     def __init__(self, election_timeout_ms: int, traffic: Callable[[], Mapping[NodeId, PeerStats]]) -> None:
         self._election_timeout_ms = election_timeout_ms
@@ -38,17 +39,17 @@ class Distances:
         self._look_at = 0.0
 
     def usual_s(self, peer: NodeId) -> float | None:
-        """Return the median of the last round trips; None if there was none on the connection that is up."""
+        """Return the median of the recent round trips, or None if the current connection has no samples."""
         stats = self._traffic().get(peer)
         return median(stats.round_trips_s) if stats is not None and stats.round_trips_s else None
 
     def least_s(self, peer: NodeId) -> float:
-        """Return the shortest of the last round trips, the one with the least waiting in it; infinite without any."""
+        """Return the shortest recent round trip, which has the least queueing delay; infinity without samples."""
         stats = self._traffic().get(peer)
         return min(stats.round_trips_s if stats is not None else (), default=inf)
 
     def sweep(self, now: float) -> None:
-        """Look at all peers, now and then."""
+        """Check all peers, at most once every `LOOK_EVERY_S`."""
         if now >= self._look_at:
             self._look_at = now + LOOK_EVERY_S
             traffic = self._traffic()
@@ -84,7 +85,7 @@ class Distances:
 
 
 def is_far(round_trips_s: Sequence[float], election_timeout_ms: int) -> bool | None:
-    """Return whether a peer is too far away; None if that cannot be told yet, or some are quick and most are slow."""
+    """Return whether the round trips are too long; None if there are too few, or most but not all are slow."""
     if len(round_trips_s) < ROUND_TRIPS_KEPT:
         return None
     limit_s = election_timeout_ms / 1000 / TIMEOUT_ROUND_TRIPS
@@ -94,5 +95,5 @@ def is_far(round_trips_s: Sequence[float], election_timeout_ms: int) -> bool | N
 
 
 def advised_timeout_ms(round_trip_ms: float) -> int:
-    """Return the election timeout that suits such a round trip, in full tenths of a second."""
+    """Return the recommended election timeout for this round-trip time, rounded up to 100 ms."""
     return int(-(-round_trip_ms * ADVISED_ROUND_TRIPS // _ADVISED_STEP_MS) * _ADVISED_STEP_MS)

@@ -1,38 +1,30 @@
-"""Who is at the other end of a connection: the first messages on it, before any frame.
+"""The handshake that authenticates both ends of a connection before any frame is sent.
 
 Bytes, big endian. Each message: `magic 8 = "SMTPRAFT" | kind u8 | size u16 | body`, size at most 512.
 
-    dialler                                   acceptor
-    1 HELLO      ────────────────────────────▶  version_min u16 | version_max u16 | channel u8 | auth u8 | cluster_id 16
-                                                | incarnation u64 | nonce 32 | own id | id of the node it wants
-                                                | directory | wanted directory u64 | own address | dialled address
-      ◀──────────────────────────── 2 CHALLENGE  version u16 | auth u8 | incarnation u64 | nonce 32 | own id | directory
-    3 PROOF      ────────────────────────────▶  HMAC-SHA256(secret, "…dialler…" | binding | HELLO | CHALLENGE)
-      ◀──────────────────────────── 4 ACCEPT     HMAC-SHA256(secret, "…acceptor…" | binding | HELLO | CHALLENGE | PROOF)
-    frames       ════════════════════════════▶
-    either side, instead: 5 REFUSE               reason u8 | text (UTF-8), and the connection is closed
+An id is `length u8 | ASCII`; so is an address, which is empty if unknown. Bytes after the last known field of HELLO and
+CHALLENGE are ignored, but the proofs cover them. A release without directory ids sends nothing after the node ids.
 
-An id is `length u8 | ASCII`; so is an address, empty if it is not known. Bytes after the last known field of HELLO and
-CHALLENGE are ignored, but proven too. A node of a release without directories sends nothing after the ids.
+`incarnation` identifies the process, and `directory` (`incarnation u64 | takes part u8`) its data directory. A node
+that has lost its disk is a different member, even under the same id. So each side refuses a peer whose directory
+differs from the recorded one. A `wanted directory` of 0 accepts any.
 
-`incarnation` is the process's, `directory` (`incarnation u64 | takes part u8`) that of its data directory: whoever has
-lost its disk is somebody else, whatever it calls itself. Each side refuses another directory than the one that it knows
-the node by. `wanted directory` 0: the dialler takes any.
+Channel 255 asks for the acceptor's identity and cluster. A dialler that knows the secret gets them in one frame (see
+`identify.py`).
 
-Channel 255 asks who is there, and of which cluster: whoever knows the secret is told, in one frame (see `identify.py`).
-
-- The secret never travels. Each side proves it over both nonces and everything said before, so an answer recorded
-  earlier is worth nothing, nor can a version, a channel or an id be changed on the way. The labels differ by direction,
-  so a node's own proof cannot be reflected to it.
-- The dialler proves first: who merely reaches our port gets nothing that a guess at the secret could be checked with.
-- `auth` 0 = no secret (all addresses are loopback, see `secret.py`), 1 = HMAC. Both sides must want the same: no way
-  down.
+- The secret is never sent. Each proof covers both nonces and all earlier messages, so it cannot be replayed, and no
+  version, channel or id can be altered in transit. The labels differ by direction, so a node's proof cannot be
+  reflected back to it.
+- The dialler proves first, so a stranger who connects gets nothing to test guesses of the secret against.
+- `auth` is 0 for no secret (all addresses are loopback, see `secret.py`) and 1 for HMAC. Both sides must use the same;
+  there is no downgrade.
 - Inside TLS (`tls.py`), `binding` is "tls-server-end-point:" and the SHA-256 of the acceptor's certificate. In clear
   text it is empty. A proof is therefore valid only on a connection to the holder of that certificate.
-- A node that requires TLS refuses clear text from version 3 on, whatever level it knows the cluster to have. The
-  versions are proven, so only a real older release can get a clear-text connection, and only until level 3 is in use.
+- A node that requires TLS refuses clear text from version 3 on, whatever the cluster's level. The proofs cover the
+  versions, so only a real older release can get a clear-text connection, and only until level 3 is in use.
 
-No I/O and no clock here: `receive(bytes)` returns the bytes to send. The caller keeps the deadline and the connection.
+This module does no I/O and reads no clock: `receive(bytes)` returns the bytes to send. The caller owns the connection
+and the deadline.
 """
 
 from __future__ import annotations
@@ -51,16 +43,15 @@ from smtpraft.types import NodeId, parse_node_id
 
 VERSION_MIN: Final = 1
 VERSION_MAX: Final = LEVEL
-"""The protocol versions that this release speaks: frames and messages as in `wire.py`. What a cluster uses, each of its
-members must speak: see `level.py`."""
+"""The newest protocol version of this release; see `wire.py`. Every member must support the cluster's level."""
 
 TLS_VERSION_MIN: Final = 3
 """Every node that speaks this protocol version speaks TLS."""
 
 ASK: Final = 255
-"""Instead of a channel: the dialler wants no connection but an answer, from whoever it is."""
+"""A channel number with which the dialler only asks for the acceptor's identity."""
 
-HANDSHAKE_TIMEOUT_S: Final = 5.0  # two round trips; anything slower is not a peer that could take part in an election
+HANDSHAKE_TIMEOUT_S: Final = 5.0  # two round trips; a slower peer could not take part in an election anyway
 
 _MAGIC: Final = b"SMTPRAFT"
 _HEADER: Final = struct.Struct(">8sBH")
@@ -69,7 +60,7 @@ _HELLO: Final = struct.Struct(">HHBB16sQ32s")
 _CHALLENGE: Final = struct.Struct(">HBQ32s")
 _DIRECTORY: Final = struct.Struct(">QB")
 _U64: Final = struct.Struct(">Q")
-_ADDRESS_BYTES_MAX: Final = 100  # so that a HELLO stays below the limit; a longer one is not told
+_ADDRESS_BYTES_MAX: Final = 100  # keeps a HELLO below the size limit; a longer address is omitted
 _NONCE_BYTES: Final = 32
 _PROOF_BYTES: Final = 32
 _REFUSAL_TEXT_BYTES_MAX: Final = 240
@@ -85,16 +76,16 @@ _AUTH_HMAC: Final = 1
 
 
 class Channel(enum.IntEnum):
-    """What a connection is for. A node keeps one of the first two to each peer."""
+    """The purpose of a connection. A node keeps a CONTROL and a BULK connection to each peer."""
 
     CONTROL = 0
     """Heartbeats and other small frames that must never wait behind bulk."""
     BULK = 1
     """Everything else."""
     SNAPSHOT = 2
-    """One snapshot; dialled for it, and closed after it."""
+    """The transfer of one snapshot. The connection is closed afterwards."""
     ACKNOWLEDGEMENT = 3
-    """What a follower has stored, to its leader; from version 2 on. See `acknowledging.py`."""
+    """A follower's acknowledgements to its leader; from version 2 on. See `acknowledging.py`."""
 
 
 KEPT_CHANNELS: Final = (Channel.CONTROL, Channel.BULK)
@@ -126,11 +117,11 @@ class Reason(enum.IntEnum):
     TLS_DECLINED = 11
     """Not a fault: the dialler tries again in clear text."""
     UNSPECIFIED = 255
-    """A reason of a later version."""
+    """Any other reason, including those that only a later version knows."""
 
 
 class HandshakeRefused(SmtpRaftError):
-    """The handshake failed. `by_peer`: the other side says so; otherwise `answer` tells it why before we close."""
+    """The handshake failed. If `by_peer`, the peer refused; otherwise send it `answer` before closing."""
 
     def __init__(self, reason: Reason, text: str, *, by_peer: bool = False, answer: bytes = b"") -> None:
         super().__init__(text)
@@ -142,7 +133,7 @@ class HandshakeRefused(SmtpRaftError):
 
 @dataclass(frozen=True, slots=True)
 class NodeIdentity:
-    """What a node says of itself, and what it demands of others."""
+    """The identity that a node presents in a handshake, and its requirements for peers."""
 
     node: NodeId
     cluster_id: bytes
@@ -151,11 +142,11 @@ class NodeIdentity:
     version_min: int = VERSION_MIN
     version_max: int = VERSION_MAX
     directory: int = 0
-    """The incarnation of its data directory; 0 before directories had one."""
+    """The incarnation of the node's data directory; 0 in releases that have none."""
     takes_part: bool = False
     """True if the node has founded or joined a cluster, and may vote."""
     address: str = ""
-    """Where others reach it, HOST:PORT, as far as it knows."""
+    """The HOST:PORT at which peers reach the node, or "" if it does not know."""
     version_needed: int = VERSION_MIN
     """A peer that speaks only older versions is told to upgrade."""
     requires_tls: bool = False
@@ -176,7 +167,7 @@ class NodeIdentity:
 
 @dataclass(frozen=True, slots=True)
 class Established:
-    """What both sides agreed on. `rest` came after the handshake in the same read: the first bytes of frames."""
+    """The result of a successful handshake. `rest` holds any frame bytes that arrived in the same read."""
 
     peer: NodeId
     incarnation: int
@@ -184,19 +175,19 @@ class Established:
     channel: Channel
     rest: bytes
     directory: int = 0
-    """Of the peer's data directory; 0: it did not say."""
+    """The incarnation of the peer's data directory, or 0 if it sent none."""
     takes_part: bool = False
     """True if the peer had founded or joined a cluster when it connected."""
     wanted: int = 0
-    """Accepted: the directory that the peer wants, 0 if it takes any. Else ours is the one by which it knows us."""
+    """Acceptor only: the data directory that the peer expects this node to have, or 0 for any."""
     address: str = ""
-    """Accepted: where the peer is reached, as it says."""
+    """Acceptor only: the address that the peer advertises."""
     dialled: str = ""
-    """Accepted: where the peer reaches us."""
+    """Acceptor only: the address at which the peer reached this node."""
     asks: bool = False
-    """Accepted: the peer only wants to know who is here."""
+    """Acceptor only: True if the peer only asks for this node's identity."""
     removed_index: int = 0
-    """Accepted: the peer was removed from the cluster by this entry, and need only be told so."""
+    """Acceptor only: the index of the entry that removed the peer from the cluster, or 0. The peer is only told so."""
     encrypted: bool = False
     """True if the connection is inside TLS."""
 
@@ -214,7 +205,7 @@ class Dialler:
         dialled: str = "",
         random_bytes: Callable[[int], bytes] = secrets.token_bytes,
     ) -> None:
-        """`wanted`: the data directory by which we know the peer, 0 for any; `dialled`: the address we used."""
+        """`wanted` is the peer's expected data directory, or 0 for any. `dialled` is the address that was dialled."""
         self.established: Established | None = None
         self._identity = identity
         self._peer = peer
@@ -256,10 +247,10 @@ class Dialler:
         return self._hello
 
     def receive(self, data: bytes) -> bytes:
-        """Return the answer to `data`, perhaps nothing. Once the peer has accepted us, `established` is set.
+        """Process `data` and return the bytes to send, if any. Sets `established` once the peer has accepted.
 
         Raises:
-            HandshakeRefused: we refuse, or the peer does.
+            HandshakeRefused: either side refused the connection.
         """
         assert self.established is None
         self._buffer += data
@@ -329,7 +320,7 @@ class Dialler:
 
 
 class Asker(Dialler):
-    """A dialler that does not know whom it will find, nor in which cluster; `established.peer` says."""
+    """A dialler that accepts any node of any cluster, to ask for its identity. `established.peer` is its id."""
 
     def __init__(self, identity: NodeIdentity, *, random_bytes: Callable[[int], bytes] = secrets.token_bytes) -> None:
         super().__init__(identity, identity.node, ASK, random_bytes=random_bytes)
@@ -341,10 +332,10 @@ class Asker(Dialler):
 class Acceptor:
     """The side that was dialled and will receive.
 
-    `peers` are the nodes that may connect, with the incarnation of the data directory that each must have (0: any).
-    Others, and those with another directory, may if they want the very directory that this node has: a log told them of
-    it, and that is longer than the one that told this node. `removed` are nodes that
-    were members with that directory, and the index of the entry that removed each: they are to be told.
+    `peers` maps the nodes that may connect to their expected data directories (0 for any). An unknown node, or one with
+    another directory, may connect if it names this node's directory. It can only have learned that from a log that is
+    newer than ours. `removed` maps the (node, directory) of former members to the index of the entry that removed them;
+    they are accepted only to be told so.
     """
 
     def __init__(
@@ -357,7 +348,7 @@ class Acceptor:
     ) -> None:
         self.established: Established | None = None
         self.claimed: NodeId | None = None
-        """Who the other side says it is, for the log; proven only once `established`."""
+        """The id that the peer claims, for the log. It is not authenticated until `established` is set."""
         self._identity = identity
         self._peers = peers
         self._removed = removed or {}
@@ -381,14 +372,14 @@ class Acceptor:
         self._binding = _BINDING_LABEL + certificate_hash
 
     def start(self) -> bytes:
-        """Return the bytes to send first: none, the dialler begins."""
+        """Return b"", because the dialler sends first."""
         return b""
 
     def receive(self, data: bytes) -> bytes:
-        """Return what to send in answer to `data`, perhaps nothing. Once the peer is proven, `established` is set.
+        """Process `data` and return the bytes to send, if any. Sets `established` once the peer is authenticated.
 
         Raises:
-            HandshakeRefused: we refuse, or the peer does.
+            HandshakeRefused: either side refused the connection.
         """
         assert self.established is None
         self._buffer += data
@@ -500,7 +491,7 @@ class Acceptor:
 
 
 def _check_directory(node: NodeId, directory: int, wanted: int) -> None:
-    """Refuse a node whose data directory is not the one that it is known by: its votes and its log are others."""
+    """Refuse a node that has another data directory than expected: it lacks that member's votes and log."""
     if wanted and directory != wanted:
         raise refusal(
             Reason.DIRECTORY,
@@ -510,7 +501,7 @@ def _check_directory(node: NodeId, directory: int, wanted: int) -> None:
 
 
 def _check_level(own: NodeIdentity, version: int, node: NodeId) -> None:
-    """Refuse a node that does not know what the cluster uses. An old release prints these words as they are."""
+    """Refuse a node whose version is below the cluster's level. An old release prints the text verbatim."""
     if version < own.version_needed:
         raise refusal(Reason.VERSION, too_old(node, version, own.version_needed))
 
@@ -530,7 +521,7 @@ def _check_encryption(own: NodeIdentity, version: int, node: NodeId, *, encrypte
 
 
 def too_old(node: NodeId, version: int, needed: int) -> str:
-    """Return what is told to `node`, whose release is too old for this cluster."""
+    """Return the refusal text for `node`, whose release is too old for this cluster."""
     return f"{node} runs a release that is too old for this cluster (level {version}, {needed} is in use): {UPGRADE}"
 
 
@@ -547,9 +538,9 @@ def _message(kind: HandshakeKind, body: bytes) -> bytes:
 
 
 def _split(buffer: bytes, expected: HandshakeKind) -> tuple[bytes | None, bytes]:
-    """Return the whole first message in `buffer` (None: not all of it is here yet) and what follows it.
+    """Split `buffer` into its first message, or None if that is incomplete, and the remaining bytes.
 
-    Refuses as soon as a byte is wrong, and a size before waiting for that much.
+    A wrong magic or size is refused at once, without waiting for the rest of the message.
     """
     if buffer[: len(_MAGIC)] != _MAGIC[: len(buffer)]:
         raise refusal(Reason.GARBAGE, f"not a smtpraft node: {buffer[:16]!r}")
@@ -584,7 +575,7 @@ def _refusal_from(body: bytes) -> HandshakeRefused:
 
 
 def _prove(secret: bytes | None, label: bytes, *transcript: bytes) -> bytes:
-    # The binding has a fixed size and each message says its own, so the concatenation can be read in one way only.
+    # The concatenation is unambiguous: the binding has a fixed size, and each message includes its own size.
     return hmac.digest(secret or b"", label + b"".join(transcript), "sha256")
 
 
@@ -598,7 +589,7 @@ def _pack_directory(identity: NodeIdentity) -> bytes:
 
 
 def _unpack_directory(body: bytes, offset: int) -> tuple[int, bool, int]:
-    """Return the incarnation, whether its node takes part, and where that ends; (0, False, …) if nothing is there."""
+    """Return (directory incarnation, takes part, end offset), or (0, False, `offset`) if the field is absent."""
     if len(body) < offset + _DIRECTORY.size:
         return 0, False, offset
     directory, takes_part = _DIRECTORY.unpack_from(body, offset)

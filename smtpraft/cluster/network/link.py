@@ -1,6 +1,6 @@
-"""All there is between this node and one peer: connections each way, tasks that dial, counters; and quiet logging.
+"""The transport's state for one peer: connections in both directions, dialling tasks and counters.
 
-Bookkeeping for `transport`, which makes and ends what is kept here.
+`Transport` creates and closes these. This module also has the rate limiter for its log lines.
 """
 
 from __future__ import annotations
@@ -23,53 +23,53 @@ _LOG_KEYS_MAX: Final = 256
 
 
 class Receiver(Protocol):
-    """The driver's side. Called on the loop's thread; must not block.
+    """The transport's callbacks, implemented by the driver. They run on the event loop and must not block.
 
-    A CorruptFrame or CorruptEntry that `frames_received` raises ends that connection; any other exception is a bug and
-    goes to `on_failure`.
+    If `frames_received` raises CorruptFrame or CorruptEntry, that connection is closed. Any other exception is a bug,
+    and is passed to `on_failure`.
     """
 
     def frames_received(self, peer: NodeId, frames: list[tuple[int, bytes, bytes]]) -> None:
-        """All frames of one read, in order: (type, head, tail)."""
+        """Process the frames of one read, in order. Each is (type, head, tail)."""
 
     def peer_connected(self, peer: NodeId) -> None:
-        """Both of our connections to `peer` are up now, and were not both before."""
+        """Called when both outgoing connections to `peer` have come up."""
 
     def peer_lost(self, peer: NodeId, reset: bool) -> None:
-        """One connection to or from `peer` went down; once for each.
+        """Called for each connection to or from `peer` that goes down.
 
-        `reset`: the other side's kernel said so, that is, its process closed it or died. Otherwise it fell silent, or
-        we closed it.
+        `reset` is True if the peer's kernel closed it, because its process closed it or died. Otherwise the connection
+        timed out, or this node closed it.
         """
 
     def peer_gone(self, peer: NodeId) -> None:
-        """No connection to or from `peer` is left, and its machine refused a new one; once for each such attempt."""
+        """Called each time the host of `peer` refuses a new connection while no other connection is left."""
 
 
 @dataclass(frozen=True, slots=True)
 class PeerStats:
-    """Counters since the start, of all connections to and from one peer. Times are the loop's, in seconds."""
+    """Counters for all connections to and from one peer, since the start. Times are seconds on the loop's clock."""
 
     connected: bool
     connected_since: float | None
     incoming: int
-    """How many connections the peer has to us now; 2 when all is well."""
+    """The number of control and bulk connections from the peer; normally 2."""
     incarnation: int | None
-    """Of the peer's process as it told us last."""
+    """The incarnation of the peer's process, as of the last handshake."""
     sent_bytes: int
     sent_frames: int
     received_bytes: int
     received_frames: int
     unsent_frames: int
-    """Frames for which `send` or `send_control` said False."""
+    """Frames for which `send` or `send_control` returned False."""
     buffered_bytes: int
-    """Waiting here to be taken by the kernel."""
+    """Bytes in our buffers that the kernel has not taken yet."""
     failures: int
     """Attempts to connect that failed."""
     reconnects: int
     """Connections to the peer after the first one of each channel."""
     round_trips_s: tuple[float, ...]
-    """Of the last pings, `ROUND_TRIPS_KEPT` at most, on the control connection that is up; the oldest first."""
+    """The last `ROUND_TRIPS_KEPT` ping times on the current control connection, oldest first."""
     last_error: str
     encrypted: bool | None
     """True if all connections to and from the peer are inside TLS; None if there are none."""
@@ -77,7 +77,7 @@ class PeerStats:
 
 @dataclass(slots=True)
 class Link:
-    """All there is between us and one peer."""
+    """The connections, dialling tasks and counters of one peer."""
 
     peer: Peer
     outgoing: dict[Channel, Connection] = field(default_factory=dict)
@@ -91,7 +91,7 @@ class Link:
     directory: int = 0
     """The incarnation of the data directory that the peer must have; 0: any."""
     ahead: bool = False
-    """The peer came with that directory itself, and the log of this node has not told of it yet."""
+    """True if `directory` came from the peer's handshake, and this node's log does not record it yet."""
     incarnation: int | None = None
     connected_since: float | None = None
     established_count: int = 0
@@ -114,7 +114,7 @@ class Link:
         return bulk.buffered_bytes if bulk is not None else 0
 
     async def resolve(self) -> list[tuple[int, str]]:
-        """Return (family, address) of the peer in the resolver's order; the last known while the resolver fails."""
+        """Return the peer's (family, address) pairs in the resolver's order, or the last known ones if it fails."""
         host = self.peer.host
         try:
             version = ipaddress.ip_address(host.partition("%")[0]).version
@@ -133,21 +133,21 @@ class Link:
         return self.addresses
 
     def send_on(self, connection: Connection) -> None:
-        """Send on `connection`, which was dialled, what its channel is for."""
+        """Make the dialled `connection` the outgoing connection of its channel."""
         who = connection.who
         assert who is not None
         older = self.outgoing.get(who.channel)
         assert older is None or who.channel not in KEPT_CHANNELS
         self.outgoing[who.channel] = connection
         if older is not None:
-            older.abort("replaced by a newer connection", tell=False)  # It was given up, and is not gone yet.
+            older.abort("replaced by a newer connection", tell=False)  # It was abandoned but has not closed yet.
 
     def takes(self, connection: Connection, own_directory: int) -> bool:
-        """True if `connection`, which is authenticated, may belong to this link.
+        """True if the authenticated `connection` may belong to this link.
 
-        Who lost its disk was replaced while this node was away, or in entries that it has yet to apply. Such a peer
-        knows this node's directory, and only a log can have told it: it is believed, or this node would never hear of
-        what it misses. Whoever has no log cannot know it, and whether a replaced node may vote is that node's to know.
+        A peer may have been replaced, with a new data directory, in entries that we have not applied. Accept it if it
+        knows our directory id, which it can only have from the log; otherwise we might never receive those entries. The
+        replaced node itself keeps track of whether it may vote.
         """
         who = connection.who
         assert who is not None
@@ -161,21 +161,21 @@ class Link:
         return True
 
     def told(self, directory: int, removed: Container[tuple[NodeId, int]]) -> bool:
-        """The log of this node says that the peer has `directory`, 0: that it is no member. False: that is the past."""
+        """Note that our log gives the peer `directory` (0: not a member). Return False if that is already outdated."""
         if self.ahead and directory != self.directory and (self.peer.id, self.directory) not in removed:
             return False
         self.ahead = False
         return True
 
     def let_go_below(self, version: int) -> None:
-        """Close connections on which an older version was agreed: the peer is told why, now and when it comes back."""
+        """Close connections with a protocol version below `version`, and send the peer the reason."""
         for connection in self.connections():
             assert connection.who is not None
             if connection.who.version < version:
                 connection.abort(too_old(self.peer.id, connection.who.version, version))
 
     def watch(self, now: float, was_asleep: bool) -> None:
-        """Look after all connections, a few times within their limit of silence."""
+        """Check the liveness of all connections; see `Connection.watch`."""
         control = self.outgoing.get(Channel.CONTROL)
         in_touch = control is not None and control.answers(now)
         for connection in self.connections():
@@ -185,7 +185,7 @@ class Link:
         return [*self.outgoing.values(), *self.incoming.values()]
 
     def add_counters(self, connection: Connection) -> None:
-        """Keep what a connection counted, after its end."""
+        """Add the counters of a closed connection to the totals."""
         self.sent_bytes += connection.sent_bytes
         self.sent_frames += connection.sent_frames
         self.received_bytes += connection.received_bytes
@@ -214,7 +214,7 @@ class Link:
 
 
 class Quiet:
-    """Lets the first of equal log lines pass, then one every LOG_INTERVAL_S; keeps a bounded memory of them."""
+    """Limits log lines to one per key every `LOG_INTERVAL_S`. Remembers a bounded number of keys."""
 
     def __init__(self) -> None:
         self._logged_at: dict[tuple[object, ...], float] = {}

@@ -1,7 +1,7 @@
-"""Questions that every member answers for itself: what a page about the whole cluster is made of.
+"""Read-only queries that each member answers for itself, such as those behind the cluster-wide status page.
 
-They travel as `requests` do, beside Raft's own messages, and change nothing. A member that is gone, too slow or too old
-to know the question costs its own answer and no other.
+They are sent as requests (`rpc.py`), outside Raft. If a member is down, too slow, or too old to know the query, only
+its own answer is missing.
 """
 
 from __future__ import annotations
@@ -18,20 +18,20 @@ Answering = Callable[[Arguments], Awaitable[object]]
 
 
 class Requester(Protocol):
-    """What is needed of `Requests`."""
+    """The part of `Requests` that this module uses."""
 
     async def ask(self, peer: NodeId, operation: str, arguments: Arguments, timeout_s: float) -> object: ...
 
 
 class MemberFacts:
-    """What one node can be asked, and how it asks all. Loop thread only."""
+    """The registry of queries that a node answers, and the means to ask all members. Event loop thread only."""
 
     def __init__(self, me: NodeId) -> None:
         self._me = me
         self._answering: dict[str, Answering] = {}
 
     def answer(self, operation: str, answering: Answering) -> None:
-        """Have `answering` called when anybody asks `operation`; its value goes as MessagePack, in 12 KiB."""
+        """Register the handler of `operation`. Its result is sent as MessagePack, and must fit in 12 KiB."""
         assert operation not in self._answering, operation
         self._answering[operation] = answering
 
@@ -46,7 +46,7 @@ class MemberFacts:
     async def ask_all(
         self, requests: Requester, members: Iterable[NodeId], operation: str, arguments: Arguments, timeout_s: float
     ) -> dict[NodeId, object | None]:
-        """Return what each of `members` answers within `timeout_s`; None for those that do not."""
+        """Return the answer of each of `members`, or None for those that do not answer within `timeout_s`."""
 
         async def ask(node: NodeId) -> object | None:
             try:

@@ -1,4 +1,4 @@
-# The types of outbound.py for the compiled half; the plain one does not read this.
+# Cython types for outbound.py. The pure-Python implementation does not use this file.
 
 from smtpraft.consensus.messages cimport Message
 

@@ -1,8 +1,8 @@
-"""Messages on their way out: a message of the core becomes a frame on the right connection.
+"""Encodes the core's outgoing messages as frames, and sends each on the right connection.
 
-An APP names entries by range. What is in memory leaves at once, without a copy; what is not is read from the WAL on a
-thread, and until it has been read everything else for that peer waits behind it, so that appends keep their order. A
-read that outlives its leadership is thrown away: the range may mean other entries by then.
+An APP refers to a range of entries. Entries in memory are sent at once, without a copy. Others are read from the WAL on
+a thread, and later appends for that peer wait behind the read, to keep their order. If leadership ends during a read,
+its result is discarded, because the range may hold other entries by then.
 """
 
 from __future__ import annotations
@@ -32,15 +32,15 @@ URGENT: Final = frozenset(
         MessageType.READ_INDEX_RESP,
     }
 )
-"""Small and never to wait behind bulk: an election, a read."""
+"""Small election and read messages, which use the control connection so that they never wait behind bulk data."""
 
 BACKLOG_BYTES_MAX: Final = 4 * 1024 * 1024
-"""Of frames that the kernel has not taken yet: a node forwards no proposals to a peer that has more to take."""
-QUEUED_MAX: Final = 256  # appends that wait behind a read from disk, a peer; past it the peer counts as unreachable
+"""A node forwards no proposals to a peer while this many bytes for it are still buffered."""
+QUEUED_MAX: Final = 256  # appends per peer that may wait behind a disk read; beyond that the peer counts as unreachable
 
 
 class Sender(Protocol):
-    """What is needed of the transport."""
+    """The part of `Transport` that this module uses."""
 
     def send(self, peer: NodeId, type: int, head: bytes, spans: Sequence[bytes | memoryview] = ()) -> bool: ...
 
@@ -52,10 +52,11 @@ class Sender(Protocol):
 
 
 class Outbound:
-    """Sends for one node. `is_current(term)` says whether it still leads in `term`, `may_wait(peer)` whether the news
-    of a commit index may wait a while; `unreachable` tells the core.
+    """Sends the messages of one node's core.
 
-    `on_failure` hears of a log that cannot be read: to go on would leave a follower behind for ever, without a word.
+    `is_current(term)` returns True if the node still leads in `term`, and `may_wait(peer)` if a new commit index may be
+    delayed. `unreachable(peer)` reports a lost message to the core. `on_failure` is called if the log cannot be read,
+    because continuing would silently leave a follower behind for ever.
     """
 
     def __init__(
@@ -79,19 +80,19 @@ class Outbound:
         self._unreachable = unreachable
         self._on_failure = on_failure
         self._tasks: set[asyncio.Task[None]] = set()
-        # For the round as well, which sends by itself what was appended just now. By peer:
+        # State by peer. It is public because the fast path sends new entries itself.
         self.waiting: dict[NodeId, deque[Message]] = {}
-        """What waits behind a read from disk."""
+        """The messages that wait behind a disk read."""
         self.held: dict[NodeId, Message] = {}
-        """An append that brings only the news of a commit index, which may wait."""
+        """A delayed append that carries only a new commit index."""
         self.awaited: dict[NodeId, int] = {}
-        """Somebody there waits until so much is committed."""
+        """The index whose commit a client of the peer waits for."""
         self.commit_said: dict[NodeId, int] = {}
         """The commit index in the last append that was sent, or held."""
 
     def send(self, message: Message) -> None:
-        """Send `message` (no heartbeat, no answer to one) to its recipient, or tell the core that it is lost."""
-        # A TIMEOUT_NOW keeps its place behind the appends before it: its recipient campaigns with what they bring.
+        """Send any message but a heartbeat or its response. If that fails, report the peer as unreachable."""
+        # A TIMEOUT_NOW must not overtake earlier appends: its recipient needs their entries to win the election.
         if message.type is not APP and message.type is not TIMEOUT_NOW:
             self._send_small(message)
             return
@@ -108,8 +109,9 @@ class Outbound:
         if not message.entries:
             news = message.commit > self.commit_said.get(message.to, 0)
             if news and message.to not in self.awaited and self._may_wait(message.to):
-                # It tells a new commit index and nothing else, and nobody there waits for that: the next append will
-                # tell it, or the next heartbeat. The answer to it is saved too. (One without news is a probe.)
+                # It carries only a new commit index, which no client of the peer waits for. The next append or
+                # heartbeat will carry it, which saves the response too. (An empty append with an old commit index is a
+                # probe.)
                 self.held[message.to] = message
                 self.commit_said[message.to] = message.commit
             else:
@@ -124,7 +126,7 @@ class Outbound:
         self._send_append(message, spans)
 
     def has_room(self, peer: NodeId) -> bool:
-        """Return whether `peer` keeps up with what is sent to it: what is not sent can be taken back."""
+        """True if the backlog for `peer` is small. Otherwise proposals stay here, where they can be withdrawn."""
         return self._transport.backlog_bytes(peer) < BACKLOG_BYTES_MAX
 
     def knows_synced(self, peer: NodeId) -> bool:
@@ -133,14 +135,14 @@ class Outbound:
         return who is not None and who.version >= wire.SYNCED_VERSION_MIN
 
     def hurry(self, peer: NodeId, index: int) -> None:
-        """Somebody at `peer` waits until `index` is committed: tell it that much without delay."""
+        """Note that a client of `peer` waits for `index` to commit, so commit indexes up to it are not delayed."""
         self.awaited[peer] = max(index, self.awaited.get(peer, 0))
         message = self.held.pop(peer, None)
         if message is not None and self._is_current(message.term):
             self._send_append(message, [])
 
     def close(self) -> None:
-        """Stop reading for peers."""
+        """Cancel the disk reads for peers."""
         for task in self._tasks:
             task.cancel()
 
@@ -153,7 +155,7 @@ class Outbound:
         if not sent:
             self._unreachable(message.to)
 
-    # Reading for peers: a thread, and a task that waits for it. The simulator has another way to wait.
+    # Disk reads for peers: each runs on a thread, and a task waits for it.
 
     def _read_for(self, peer: NodeId) -> None:
         task = asyncio.get_running_loop().create_task(self._drain(peer), name=f"read-for-{peer}")
@@ -161,7 +163,7 @@ class Outbound:
         task.add_done_callback(self._drained)
 
     async def _drain(self, peer: NodeId) -> None:
-        """Send what waits for `peer`, in order, reading from disk what is not in memory."""
+        """Send the queued messages for `peer` in order, reading from disk the entries that are not in memory."""
         loop = asyncio.get_running_loop()
         try:
             while (message := self._next_to_read(peer)) is not None:
@@ -173,7 +175,7 @@ class Outbound:
             del self.waiting[peer]
 
     def _next_to_read(self, peer: NodeId) -> Message | None:
-        """Send what waits for `peer` up to the first append whose entries are not in memory; return that."""
+        """Send queued messages until an append needs a disk read; return that append, or None if none does."""
         queue = self.waiting[peer]
         while queue:
             message = queue.popleft()
@@ -195,7 +197,7 @@ class Outbound:
         return None
 
     def _was_read(self, message: Message, block: bytes, last_term: int) -> None:
-        """Send the entries that were read for `message`, if they are still those that it means."""
+        """Send the entries that were read for `message`, unless they have been replaced since."""
         if not self._is_current(message.term):
             return
         last = message.entries.last
@@ -214,7 +216,7 @@ class Outbound:
 
     def _send_append(self, message: Message, spans: Sequence[bytes | memoryview]) -> None:
         self.commit_said[message.to] = message.commit
-        self.held.pop(message.to, None)  # this one tells the same commit index, or a later one
+        self.held.pop(message.to, None)  # this append carries the same commit index or a later one
         if self.awaited and message.commit >= self.awaited.get(message.to, message.commit + 1):
             del self.awaited[message.to]
         kind, head, _ = wire.encode_message(message)

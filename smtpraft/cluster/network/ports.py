@@ -7,20 +7,19 @@ import random
 import socket
 from typing import Final
 
-# Below what the kernel gives to outgoing connections (Linux: from 32768 on), which could take one at any moment.
+# Below the ephemeral range (from 32768 on Linux), whose ports an outgoing connection could take at any moment.
 _PORTS: Final = range(20_000, 32_000)
 _TRIES: Final = 100
 _given: Final[set[tuple[str, int]]] = set()
 
 
 def free_port(host: str = "127.0.0.1") -> int:
-    """Return a TCP port that nobody listens on now, and that this process was not given before.
+    """Return a TCP port that is free now, and that this function has not returned before in this process.
 
-    So the ports of a cluster are distinct, though each is free until its node listens. Another program may take one
-    before you do.
+    The ports of a cluster are thus distinct, even before its nodes listen. Another program may still take one first.
 
     Raises:
-        OSError: there is none.
+        OSError: no port is free.
     """
     ours = random.SystemRandom().sample(_PORTS, min(_TRIES, len(_PORTS)))
     for port in [*ours, *[0] * _TRIES]:  # 0: the kernel chooses
@@ -39,9 +38,9 @@ def free_port(host: str = "127.0.0.1") -> int:
 
 
 def free_ports(count: int, host: str = "127.0.0.1") -> list[int]:
-    """Return `count` such ports.
+    """Return `count` distinct free ports; see `free_port`.
 
     Raises:
-        OSError: there are not so many.
+        OSError: not enough ports are free.
     """
     return [free_port(host) for _ in range(count)]

@@ -1,11 +1,11 @@
-"""Questions from node to node, each with one answer: how any node can be asked what only the leader can do.
+"""Requests and responses between nodes, with which any node can have the leader carry out an operation.
 
-Frames on the control connection, of the driver's own types; both hold MessagePack:
+They use two of the driver's frame types on the control connection. Both hold MessagePack:
 
     33 ASK     (number, operation, arguments)
     34 ANSWER  (number, error or "", value)
 
-Nothing is repeated: a question that meets silence ends in `OutcomeUnknown`, and may have been carried out.
+A request is never resent. Without a response it ends in `OutcomeUnknown`, and may have been carried out.
 """
 
 from __future__ import annotations
@@ -28,15 +28,15 @@ log = logging.getLogger("smtpraft.cluster.requests")
 FRAME_ASK: Final = 33
 FRAME_ANSWER: Final = 34
 FRAMES: Final = (FRAME_ASK, FRAME_ANSWER)
-ASKED_MAX: Final = 64  # questions that are being carried out for others
-ANSWER_BYTES_MAX: Final = 12 * 1024  # what the control connection carries, less a margin
+ASKED_MAX: Final = 64  # limit on the requests that are served concurrently
+ANSWER_BYTES_MAX: Final = 12 * 1024  # the frame limit of the control connection, less a margin
 
 Arguments = dict[str, Any]
 Handler = Callable[[str, Arguments], Awaitable[object]]
 
 
 class Declined(SmtpRaftError):
-    """The node that was asked says no; the text says why."""
+    """The node refused the request. The message gives the reason."""
 
 
 class _Ask(msgspec.Struct, array_like=True):
@@ -52,7 +52,7 @@ class _Answer(msgspec.Struct, array_like=True):
 
 
 class Requests:
-    """The questions of one node, and those that it is asked. Loop thread only."""
+    """Sends one node's requests, and serves those of its peers. Event loop thread only."""
 
     def __init__(self, transport: Transport, carry_out: Handler) -> None:
         self._transport = transport
@@ -62,12 +62,12 @@ class Requests:
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def ask(self, peer: NodeId, operation: str, arguments: Arguments, timeout_s: float) -> object:
-        """Return what `peer` answers.
+        """Send a request to `peer`, and return the value of its response.
 
         Raises:
-            Declined: it says no.
-            NotReplicated: it cannot be reached.
-            OutcomeUnknown: it did not answer in time.
+            Declined: the peer refused the request.
+            NotReplicated: the peer is unreachable, and nothing was sent.
+            OutcomeUnknown: the peer did not respond in time.
         """
         number = next(self._numbers)
         future: asyncio.Future[object] = asyncio.get_running_loop().create_future()
@@ -84,10 +84,10 @@ class Requests:
             del self._waiting[number]
 
     def receive(self, peer: NodeId, kind: int, head: bytes) -> None:
-        """Take in a question or an answer of `peer`.
+        """Process a request or a response from `peer`.
 
         Raises:
-            CorruptFrame: it is neither.
+            CorruptFrame: the frame cannot be decoded.
         """
         try:
             if kind == FRAME_ANSWER:
@@ -104,13 +104,13 @@ class Requests:
         task.add_done_callback(self._tasks.discard)
 
     def lost(self, peer: NodeId) -> None:
-        """`peer` cannot be reached: what it was asked stays unanswered."""
+        """Fail the outstanding requests to `peer` with `OutcomeUnknown`, because the connection was lost."""
         for asked, future in self._waiting.values():
             if asked == peer and not future.done():
                 future.set_exception(OutcomeUnknown(f"the connection to {peer} was lost; look before you ask again"))
 
     def close(self) -> None:
-        """Carry nothing out any more."""
+        """Cancel the requests that are being served."""
         for task in self._tasks:
             task.cancel()
 

@@ -1,4 +1,4 @@
-"""The secret that the nodes of a cluster share: when one is needed, and how it is read. Its use: `handshake.py`."""
+"""Reads the cluster's shared secret, and checks whether one is required. `handshake.py` uses it."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from smtpraft.config import ConfigError
 
 log = logging.getLogger("smtpraft.cluster.secret")
 
-SECRET_BYTES_MIN: Final = 16  # 128 bits: a captured handshake cannot be searched through
+SECRET_BYTES_MIN: Final = 16  # 128 bits, too many for a brute-force search against a captured handshake
 SECRET_BYTES_MAX: Final = 4096  # a larger file is surely the wrong one
 
 
 def check_secret_policy(secret: bytes | None, listen: tuple[str, int], peers: Sequence[Peer]) -> None:
-    """Refuse a cluster without a secret on anything but loopback.
+    """Require a secret unless all addresses are loopback.
 
     Raises:
-        ConfigError: there is no secret, and another machine could reach this node or be reached by it.
+        ConfigError: the secret is too short, or it is missing and an address is not loopback.
     """
     if secret is not None:
         if len(secret) < SECRET_BYTES_MIN:

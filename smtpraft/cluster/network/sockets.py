@@ -1,8 +1,8 @@
-"""Writing to a socket at once, and not when the event loop gets round to it.
+"""Writes to a socket immediately, bypassing the event loop's write buffering.
 
-uvloop collects what is written and writes at the end of a turn: after everything else that the turn does. Each message
-waits for three such writes in a row (leader to follower, follower to leader, leader to client), and for what else the
-three turns have to do. What the kernel does not take is left to the transport, which keeps the order.
+uvloop collects writes and flushes them at the end of a pass. Each mail message waits for three such writes in a row
+(leader to follower, follower to leader, leader to client), so it would also wait for all other work in those three
+passes. Bytes that the kernel does not take go to the transport, which keeps the order.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ import os
 from collections.abc import Sequence
 from typing import Final
 
-_PARTS_MAX: Final = 512  # of one call, half of what Linux takes (IOV_MAX); beyond, the transport gets them
+_PARTS_MAX: Final = 512  # buffers per call, half of Linux's IOV_MAX; longer lists go to the transport
 
 
 def descriptor(transport: asyncio.BaseTransport) -> int:
-    """Return the descriptor to write to; -1: only the transport may write (TLS, or no socket at all)."""
+    """Return the transport's descriptor, or -1 if direct writes are not possible (TLS, or not a socket)."""
     if transport.get_extra_info("ssl_object") is not None or transport.get_extra_info("sslcontext") is not None:
         return -1
     try:
@@ -26,14 +26,17 @@ def descriptor(transport: asyncio.BaseTransport) -> int:
 
 
 def write(transport: asyncio.Transport, fd: int, data: bytes) -> None:
-    """Write `data` to `fd`, the descriptor of `transport`; -1: leave it to the transport. Nothing if that closes."""
+    """Write `data` to `fd`, the descriptor of `transport`, or through the transport if `fd` is -1.
+
+    Does nothing if the transport is closing.
+    """
     if transport.is_closing():
-        return  # it has given the descriptor back: by now it may be another connection's
+        return  # the descriptor is closed, and another connection may have reused its number
     if fd >= 0 and not transport.get_write_buffer_size():
         try:
             count = os.write(fd, data)
         except OSError:
-            count = 0  # full, or broken: the transport finds that out, and tells its protocol
+            count = 0  # full or broken: the transport finds out, and notifies its protocol
         if count == len(data):
             return
         data = data[count:]
@@ -41,7 +44,7 @@ def write(transport: asyncio.Transport, fd: int, data: bytes) -> None:
 
 
 def write_parts(transport: asyncio.Transport, fd: int, parts: Sequence[bytes | memoryview], size: int) -> None:
-    """As `write`, the `parts` one after the other, `size` bytes in all."""
+    """Like `write`, for the concatenation of `parts`, which have `size` bytes in total."""
     if transport.is_closing():
         return
     if fd >= 0 and len(parts) <= _PARTS_MAX and not transport.get_write_buffer_size():

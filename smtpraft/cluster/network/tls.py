@@ -50,7 +50,7 @@ def is_tls(first_bytes: bytes) -> bool:
 
 
 def encrypted_size(size_bytes: int) -> int:
-    """Return how many bytes `TlsStream.encrypt` makes of `size_bytes`."""
+    """Return the size of the records that `TlsStream.encrypt` produces for `size_bytes` of plaintext."""
     return size_bytes + -(-size_bytes // _RECORD_TEXT_BYTES_MAX) * _RECORD_OVERHEAD_BYTES
 
 
@@ -91,7 +91,7 @@ class TlsStream:
             except HandshakeRefused as refused:
                 refused.answer = self.encrypt(refused.answer)
                 raise
-        except OSError as error:  # ssl.SSLError is one
+        except OSError as error:  # includes ssl.SSLError
             alert = self._outgoing.read()
             raise HandshakeRefused(Reason.GARBAGE, describe_error(error), answer=alert) from None
 
@@ -111,7 +111,7 @@ class TlsStream:
         return True
 
     def encrypt(self, text: bytes) -> bytes:
-        """Return the records for `text`. The caller must send all records, in this order."""
+        """Encrypt `text` and return its records. The caller must send all records, in order."""
         self._write(text)
         return self._outgoing.read()
 
@@ -121,7 +121,7 @@ class TlsStream:
             written += self._ssl.write(memoryview(text)[written:])
 
     def decrypt(self, records: bytes) -> bytes:
-        """Return the text of all records that are complete now.
+        """Add `records` to the input, and return the plaintext of all complete records.
 
         Raises:
             ssl.SSLError: a record is forged or damaged, or the peer ended TLS. The stream cannot be used any more.
@@ -154,7 +154,7 @@ def dial(*, required: bool) -> TlsStream:
 
 
 class TlsKey:
-    """The key and certificate with which this process accepts connections. Making one blocks for up to 0.1 s."""
+    """The key and certificate with which this process accepts connections. Creation blocks for up to 0.1 s."""
 
     def __init__(self, *, required: bool) -> None:
         """`required`: this node has `tls = "on"`."""
@@ -209,9 +209,9 @@ def _make_certificate(password: bytes) -> tuple[bytes, bytes]:
 
 
 def _load(context: ssl.SSLContext, pem: bytes, password: bytes) -> None:
-    """Load certificate and key. `ssl` reads them only from a path: a file in memory if possible, else a temporary one.
+    """Load the certificate and key. `ssl` needs a path, so use an in-memory file, or else a temporary one.
 
-    The password never leaves memory, so a temporary file gives nothing away.
+    The key is encrypted and the password never leaves memory, so a temporary file reveals nothing.
     """
     if hasattr(os, "memfd_create"):
         with contextlib.suppress(OSError), os.fdopen(os.memfd_create("smtpraft-tls"), "wb", buffering=0) as memory:

@@ -1,16 +1,17 @@
-"""TCP between the nodes of a cluster: keeps two connections to every peer, and hands on what peers send.
+"""The TCP transport between nodes. It keeps two connections to every peer, and passes on the frames it receives.
 
-    node-1  ── control ─▶  node-2    Each node dials every peer twice and sends on what it dialled; it receives on what
-            ── bulk ────▶            it accepted. Control carries heartbeats and other small frames, so that they never
-            ◀─ control ──            wait behind bulk, in our buffers or in the kernel's.
-            ◀──── bulk ──         A snapshot gets a connection of its own, for as long as it takes, and so does what a
-                                  follower acknowledges (`open_channel`).
+    node-1  ── control ─▶  node-2    Each node dials every peer twice. It sends on the connections that it dialled,
+            ── bulk ────▶            and receives on those that it accepted. Control carries heartbeats and other
+            ◀─ control ──            small frames, so that they never wait behind bulk data in any buffer.
+            ◀──── bulk ──            A snapshot transfer and a follower's acknowledgements get connections of their
+                                     own (`open_channel`).
 
 With a secret, connections are encrypted (`tls.py`).
 
-Refuses: strangers (see `handshake.py`), more than a few connections that have not proven who they are, frames above a
-size, and to buffer without bound: `send` says False instead, and nothing was sent. Frames may be lost when a connection
-goes down and are never repeated or reordered on one channel; Raft lives with that. Knows nothing of what frames mean.
+The transport refuses unauthenticated peers (`handshake.py`) and oversized frames, and limits the connections that are
+still in their handshake. Its buffers are bounded: when one is full, `send` returns False and sends nothing. Frames can
+be lost when a connection goes down, which Raft tolerates, but one channel never duplicates or reorders them. The
+transport does not interpret frames.
 """
 
 from __future__ import annotations
@@ -48,19 +49,19 @@ log = logging.getLogger("smtpraft.cluster.transport")
 
 FRAME_BYTES_MAX: Final = 8 * 1024 * 1024
 BUFFERED_BYTES_MAX: Final = 64 * 1024 * 1024
-SILENCE_LIMIT_S: Final = 3.0  # many elections long: only for connections that nothing else ends
+SILENCE_LIMIT_S: Final = 3.0  # many election timeouts; a last resort for connections that fail without an error
 CONNECT_TIMEOUT_S: Final = 2.0  # the kernel repeats a lost SYN after 1 s
 STALE_ATTEMPT_S: Final = 0.1  # longer than any round trip over which an election would work
 RETRY_FIRST_S: Final = 0.02
 RETRY_LAST_S: Final = 1.0
-STEADY_S: Final = 1.0  # a connection that lived this long starts the back-off anew
+STEADY_S: Final = 1.0  # a connection that lasted this long resets the back-off
 UNPROVEN_MAX: Final = 64
 CLOSE_TIMEOUT_S: Final = 1.0
 _WATCHES_PER_LIMIT: Final = 6
 
 
 class Transport:
-    """All connections of one node. One event loop, one thread."""
+    """All connections of one node. Event loop thread only."""
 
     def __init__(
         self,
@@ -103,7 +104,7 @@ class Transport:
         self._handshake_timeout_s = handshake_timeout_s
         self._on_failure = on_failure
         self._jitter = jitter if jitter is not None else random.Random()
-        # A fixed source address makes "node A" and "what comes from A's address" the same thing to a firewall.
+        # Dial from the listening address, so that a firewall can identify a node by its source address.
         explicit = is_explicit(listen[0])
         self._source = listen[0] if explicit and bind_source is not False else None
         self.links = {peer.id: Link(peer) for peer in peers}
@@ -112,24 +113,24 @@ class Transport:
         self._unproven = Unproven()
         self._tls_key: tls.TlsKey | None = None
         self.removed: Mapping[tuple[NodeId, int], int] = {}
-        """Nodes, with their data directory, that are members no more: told so when they connect."""
+        """Maps the (node, data directory) of former members to the index of their removal, which they are sent."""
         self.describe: Callable[[], bytes] | None = None
-        """Returns the frame for whoever asks who is here."""
+        """Returns the ANSWER frame for a dialler that asks for this node's identity."""
         self.on_removed: Callable[[int], None] | None = None
-        """Told that a member says that this node is a member no more since the entry at an index."""
+        """Called with the entry's index when a member reports that this node was removed."""
         self._server: asyncio.Server | None = None
         self._watch_timer: asyncio.TimerHandle | None = None
         self._watched_at = 0.0
         self._stopping = False
         self._quiet = Quiet()
 
-    # --- life ----------------------------------------------------------------------------------------------------
+    # --- lifecycle -----------------------------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Listen, and begin to dial every peer; returns without waiting for any of them.
+        """Start listening and dialling. Returns without waiting for any peer.
 
         Raises:
-            OSError: the address cannot be listened on.
+            OSError: the listening address cannot be bound.
         """
         self._loop = asyncio.get_running_loop()
         if self._identity.secret is not None:
@@ -144,7 +145,7 @@ class Transport:
         log.info("listening for nodes address=%s peers=%d", format_address(*self.listening), len(self.links))
 
     async def close(self) -> None:
-        """Send what is buffered, for a second at most, and close everything. The receiver hears no more."""
+        """Flush buffers for at most a second, and close all connections. The receiver gets no further calls."""
         self._stopping = True
         if self._watch_timer is not None:
             self._watch_timer.cancel()
@@ -177,15 +178,15 @@ class Transport:
 
     @property
     def listening(self) -> tuple[str, int]:
-        """The address that is really listened on (a port of 0 has become one)."""
+        """The bound address, with the actual port if port 0 was requested."""
         assert self._server is not None
         host, port = self._server.sockets[0].getsockname()[:2]
         return host, port
 
-    # --- who the peers are ---------------------------------------------------------------------------------------
+    # --- peers ---------------------------------------------------------------------------------------------------
 
     def set_peer(self, peer: Peer, directory: int = 0) -> None:
-        """Keep connections to `peer`, which must have this data directory (0: any) at this address."""
+        """Add or update `peer`, and keep connections to it. It must have this data `directory` (0 for any)."""
         assert peer.id != self._identity.node
         link = self.links.get(peer.id)
         if link is None:
@@ -209,7 +210,7 @@ class Transport:
             wake.set()
 
     def drop_peer(self, node: NodeId) -> None:
-        """Let `node` go: no connections to it or from it any more."""
+        """Remove `node` from the peers, and close all connections to and from it."""
         link = self.links.get(node)
         if link is None or not link.told(0, self.removed):
             return
@@ -221,11 +222,11 @@ class Transport:
         self._receiver.peer_lost(node, False)
 
     def take_part(self) -> None:
-        """Tell whoever connects from now on that this node is more than fresh."""
+        """Announce in future handshakes that this node has founded or joined a cluster."""
         self._identity = replace(self._identity, takes_part=True)
 
     def knows_us(self, peer: NodeId) -> bool:
-        """True if `peer` has asked for the very data directory that this node has."""
+        """True if `peer` named this node's data directory in its handshake."""
         link = self.links.get(peer)
         return link is not None and any(
             connection.who is not None and 0 != connection.who.wanted == self._identity.directory
@@ -233,19 +234,19 @@ class Transport:
         )
 
     def need(self, version: int) -> None:
-        """Talk to nobody any more who speaks no such version."""
+        """Require at least protocol `version` from now on, and close connections that use an older one."""
         self._identity = replace(self._identity, version_needed=version)
         for link in self.links.values():
             link.let_go_below(version)
 
     def who(self, peer: NodeId) -> Established | None:
-        """Return what was agreed with a peer when it connected; None if it is not there."""
+        """Return the handshake result of a connection with `peer`, or None if there is no connection."""
         link = self.links.get(peer)
         return next((each.who for each in link.connections()), None) if link is not None else None
 
     @property
     def identity(self) -> NodeIdentity:
-        """What this node says of itself."""
+        """The identity that this node presents in handshakes."""
         return self._identity
 
     @property
@@ -255,7 +256,7 @@ class Transport:
 
     @property
     def address(self) -> str:
-        """Where others reach this node, as far as it knows; empty if it does not."""
+        """The HOST:PORT at which peers reach this node, or "" if it is unknown."""
         return self._identity.address
 
     def _begin_to_dial(self, link: Link) -> None:
@@ -269,12 +270,12 @@ class Transport:
     # --- sending -------------------------------------------------------------------------------------------------
 
     def send(self, peer: NodeId, type: int, head: bytes, spans: Sequence[bytes | memoryview] = ()) -> bool:
-        """Send a frame on the bulk connection: its head and, as tail, `spans` (of bytes; not to be changed any more).
+        """Send a frame on the bulk connection. `spans` form its tail, and must not be modified afterwards.
 
-        False: not connected, or what waits for this peer would pass `max_buffered_bytes`; nothing was sent.
+        Returns False, and sends nothing, if the peer is not connected or its buffer would exceed `max_buffered_bytes`.
 
         Raises:
-            ValueError: the frame is above `max_frame_bytes`, which no peer would take.
+            ValueError: the frame exceeds `max_frame_bytes`, so no peer would accept it.
         """
         link = self.links.get(peer)
         if link is None:
@@ -286,9 +287,9 @@ class Transport:
         return False
 
     def send_control(self, peer: NodeId, frame: bytes) -> bool:
-        """Send a complete small frame (as `fastlog.encode_heartbeat` returns) on the control connection.
+        """Send a small encoded frame, such as a heartbeat, on the control connection.
 
-        False: not connected, or the peer does not take what was sent before; nothing was sent.
+        Returns False, and sends nothing, if the peer is not connected or its buffer is full.
         """
         link = self.links.get(peer)
         if link is None:
@@ -300,11 +301,11 @@ class Transport:
         return False
 
     def backlog_bytes(self, peer: NodeId) -> int:
-        """Return how many bytes wait here for the bulk connection to `peer`."""
+        """Return the number of bytes buffered for the bulk connection to `peer`."""
         return self.links[peer].backlog_bytes if peer in self.links else 0
 
     async def open_channel(self, peer: NodeId, channel: Channel) -> Connection | None:
-        """Dial `peer` for a connection that is not kept: the caller's, who closes it. None if that fails now."""
+        """Dial an extra connection to `peer`; return None on failure. The caller closes it, and it is not redialled."""
         link = self.links.get(peer)
         return await self._dial(link, channel) if link is not None and not self._stopping else None
 
@@ -338,11 +339,11 @@ class Transport:
                 if self._loop.time() - connection.established_at >= STEADY_S:
                     wait_s = RETRY_FIRST_S
                     if connection.by_peer:
-                        continue  # at once: a refusal tells that the peer's process has ended
-                # What has woken us meanwhile is no news, and nothing may make two nodes spin on a connection that
+                        continue  # redial at once: a refusal shows that the peer's process has exited
+                # Ignore wake-ups from before the connection closed. Otherwise two nodes could spin on a connection that
                 # always fails right after its handshake.
                 wake.clear()
-            # Jitter, so that nodes which lost each other at one moment do not find each other in lockstep.
+            # Add jitter, so that nodes that lost each other at the same moment do not redial in lockstep.
             pause_s = wait_s * self._jitter.uniform(0.5, 1.0)
             wait_s = min(wait_s * 2, RETRY_LAST_S)
             if connection is not None:
@@ -354,7 +355,7 @@ class Transport:
                 await asyncio.sleep(RETRY_FIRST_S * self._jitter.random())
 
     async def _dial(self, link: Link, channel: Channel) -> Connection | None:
-        """Try all addresses of the peer once; return the connection when its handshake is done."""
+        """Try each of the peer's addresses once; return the first connection that completes its handshake, or None."""
         try:
             addresses = await link.resolve()
         except OSError as error:
@@ -450,7 +451,7 @@ class Transport:
             tls_key=self._tls_key if isinstance(handshake, Acceptor) else None,
         )
 
-    # --- what connections tell (connection.Owner) ----------------------------------------------------------------
+    # --- connection callbacks (connection.Owner) -----------------------------------------------------------------
 
     def queue_handshake(self, connection: Connection) -> None:
         """See `connection.Owner`."""
@@ -504,7 +505,7 @@ class Transport:
         older = link.incoming.get(who.channel)
         link.incoming[who.channel] = connection
         if older is not None:
-            # The peer gave that one up, or its process ended without our hearing of it.
+            # The peer abandoned the older connection, or its process exited without our noticing.
             assert older.who is not None
             if older.who.incarnation != who.incarnation and self._quiet.may_log((who.peer, "twice"), self._loop.time()):
                 log.warning(
@@ -516,7 +517,7 @@ class Transport:
                     who.incarnation,
                 )
             older.abort("replaced by a newer connection")
-        # It is there: do not wait for the end of our back-off, nor for the kernel to repeat a SYN that went nowhere.
+        # The peer is up, so redial now: skip the back-off, and do not wait for the kernel to resend a lost SYN.
         for wake in link.wake.values():
             wake.set()
         now = self._loop.time()
@@ -540,10 +541,10 @@ class Transport:
             if not connection.dialled and connection.refusal is not None and not connection.tls_declined:
                 self._log_refusal(connection)
             return
-        self._unproven.discard(connection)  # if it was not wanted after all
+        self._unproven.discard(connection)  # in case `established` rejected it
         link = self.links.get(who.peer)
         if link is None or who.asks or who.removed_index:
-            return  # let go meanwhile, or never kept
+            return  # the peer was dropped meanwhile, or the connection never joined a link
         link.add_counters(connection)
         if link.outgoing.get(who.channel) is connection:
             del link.outgoing[who.channel]
@@ -566,9 +567,10 @@ class Transport:
             self._receiver.peer_lost(who.peer, connection.by_peer)
 
     def _visitor(self, connection: Connection, who: Established) -> Link | None:
-        """Somebody unknown who knows the secret, the cluster and this directory: a member of whom the log will tell.
+        """Create a link for an unknown peer that knows the secret, the cluster id and this node's data directory.
 
-        A node that was away while members came and went could not hear its leader otherwise.
+        It must have been added in entries that we lack. Without this, a node that was down during membership changes
+        could not receive from its leader.
         """
         if connection.dialled or not who.wanted or who.wanted != self._identity.directory:
             return None
@@ -594,7 +596,7 @@ class Transport:
     def _log_refusal(self, connection: Connection) -> None:
         refusal = connection.refusal
         assert refusal is not None
-        # Keyed by the address, not by what a stranger says: it could say something new each time.
+        # Key on the host and reason code, not on the text, which a stranger could vary each time.
         key = (connection.host, refusal.reason)
         if self._quiet.may_log(key, self._loop.time()):
             log.warning("connection refused address=%s reason=%r", connection.address, connection.failure)
@@ -605,7 +607,7 @@ class Transport:
                 raise error
             self.failed(error)
 
-    # --- watching ------------------------------------------------------------------------------------------------
+    # --- liveness ------------------------------------------------------------------------------------------------
 
     def _watch(self) -> None:
         now = self._loop.time()

@@ -22,7 +22,7 @@ from collections.abc import Awaitable, Callable, Generator
 from typing import Any, Final, TypeVar
 
 TURN_S: Final = 0.001
-PASS_S: Final = 0.01  # a heartbeat and its answer take a few passes, and an election begins after 0.15 s
+PASS_S: Final = 0.01  # a heartbeat and its response take a few passes, and an election begins after 0.15 s
 
 _T = TypeVar("_T")
 
@@ -39,14 +39,14 @@ class LoopBudget:
         self._loop: asyncio.AbstractEventLoop
         self._began = 0.0
         self._spent_s = 0.0
-        self._promised_s = 0.0  # to tasks that were woken in this pass and run in the next
+        self._promised_s = 0.0  # time reserved for tasks that were woken in this pass and run in the next
         self._is_scheduled = False
         # New input, and connections that used a whole turn. The two are served alternately, so a client with one short
         # command does not queue behind a thousand that flood.
         self._queues: tuple[deque[Callable[[], object]], ...] = (deque(), deque())
 
     def start(self, loop: asyncio.AbstractEventLoop, clock: Callable[[], float] | None = None) -> None:
-        """Measure from now on: by `clock`, or else by the time of `loop`, which keeps a simulation deterministic."""
+        """Start measuring, with `clock` or else with the time of `loop`, which keeps a simulation deterministic."""
         self._loop = loop
         is_cached = any(kind.__module__.startswith("uvloop") for kind in type(loop).__mro__)  # read once per pass
         self._clock = clock or (time.monotonic if is_cached else loop.time)
@@ -69,15 +69,15 @@ class LoopBudget:
             self._schedule()
 
     def wait(self, go_on: Callable[[], object], had_turn: bool = False) -> None:
-        """Call `go_on` when its turn has come, never before this returns. `is_spent` is False at that call."""
+        """Queue the callback `go_on` for a later turn. It is never called synchronously, nor while `is_spent`."""
         self._queues[had_turn].append(go_on)
         self._schedule()
 
     @types.coroutine
     def metered(self, work: Awaitable[_T]) -> Generator[Any, None, _T]:
-        """Await `work`, with each stretch between two of its suspensions as one turn.
+        """Await `work`, and count each stretch between two of its suspensions as one turn.
 
-        It gives up a turn that `is_over` with `await asyncio.sleep(0)`. Its start and its cancellation do not wait.
+        `work` yields with `await asyncio.sleep(0)` when its turn `is_over`. Its start and cancellation are not delayed.
         """
         steps = work.__await__()
         error: BaseException | None = None
@@ -98,7 +98,7 @@ class LoopBudget:
                 error = raised
 
     def next_turn(self, *, had_turn: bool = False) -> asyncio.Future[None]:
-        """As `wait`, for a task."""
+        """Like `wait`, but return a future that completes when the turn comes."""
         turn = self._loop.create_future()
 
         def wake() -> None:

@@ -1,8 +1,8 @@
-"""Accepted connections that have not proven the secret yet: how many may wait, and whose TLS handshake runs next.
+"""Limits and schedules the accepted connections that have not proven the cluster's secret yet.
 
-Anybody who reaches the port can open them, and a step of a TLS handshake takes up to a millisecond. So one round of the
-event loop runs one step, and timers and peers are served in between. Hosts with few connections are served first and
-dropped last: a flood from one host does not keep a member out.
+Anyone who can reach the port can open such connections, and one step of a TLS handshake takes up to a millisecond. So
+each pass of the event loop runs one step, and timers and peers are served in between. Hosts with few connections are
+served first and dropped last, so a flood from one host cannot keep a member out.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from smtpraft.cluster.network.connection import Connection
 
 
 class Unproven:
-    """The unproven connections of one node, oldest first. Loop thread only."""
+    """The unauthenticated connections of one node, oldest first. Event loop thread only."""
 
     def __init__(self) -> None:
         self._connections: dict[Connection, None] = {}
@@ -29,11 +29,11 @@ class Unproven:
         return iter(self._connections)
 
     def add(self, connection: Connection) -> None:
-        """Count a new connection."""
+        """Track a new connection."""
         self._connections[connection] = None
 
     def discard(self, connection: Connection) -> None:
-        """Forget a connection that is proven or closed."""
+        """Stop tracking a connection that is authenticated or closed."""
         self._connections.pop(connection, None)
         self._queued.pop(connection, None)
 
@@ -43,7 +43,7 @@ class Unproven:
         return max(self._connections, key=lambda connection: counts[connection.host])
 
     def queue(self, connection: Connection) -> None:
-        """Call `connection.continue_handshake` in a later round of the loop."""
+        """Call `connection.continue_handshake` in a later pass of the loop."""
         self._queued[connection] = None
         self._schedule()
 

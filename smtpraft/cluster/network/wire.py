@@ -1,7 +1,7 @@
-"""Consensus messages as frames. The frame around them (length, type, version, checksum) is `fastlog`'s.
+"""Encodes Raft messages as frames. `fastlog` defines the frame header (length, type, version, checksum).
 
-Big endian. A node id is `length u8 | ASCII`, a context is `length u16 | bytes`. `sender` and `to` are who is at the two
-ends of the connection and do not travel, but where a message speaks for another node: `origin`.
+Big endian. A node id is `length u8 | ASCII`, and a context is `length u16 | bytes`. `sender` and `to` are not sent,
+because the connection implies them. A message that is sent on behalf of another node names that node in `origin`.
 
     type                     head
      1 HEARTBEAT             fastlog.encode_heartbeat
@@ -20,9 +20,8 @@ ends of the connection and do not travel, but where a message speaks for another
     32 to 127              the driver's own
     240 to 255             the transport's own
 
-The records of APP have checksums of their own; PROP's payloads have not yet, so `crc` is the CRC32C of its tail.
-Decoding refuses everything that encoding does not produce. Whether entries are sound is for the log to say when it
-takes them.
+The records of APP have their own checksums. The payloads of PROP have none, so `crc` is the CRC32C of its tail.
+Decoding rejects anything that encoding does not produce. The log verifies the entries when it appends them.
 """
 
 from __future__ import annotations
@@ -73,12 +72,12 @@ _U16: Final = struct.Struct(">H")
 
 
 def encode_message(message: Message) -> tuple[int, bytes, Sequence[bytes]]:
-    """Return (frame type, head, tail) of a message; the tail in pieces, for `Transport.send`.
+    """Return the (frame type, head, tail buffers) of a message, for `Transport.send`.
 
     The tail of an APP is empty here: the caller adds `log.spans(*message.entries)`.
 
     Raises:
-        ValueError: this type does not travel, or not through here (heartbeats, snapshots).
+        ValueError: the type is local, or is encoded elsewhere (heartbeats, snapshots).
     """
     encode = _ENCODERS.get(message.type)
     if encode is None:
@@ -87,10 +86,10 @@ def encode_message(message: Message) -> tuple[int, bytes, Sequence[bytes]]:
 
 
 def decode_message(frame_type: int, head: bytes, tail: bytes, *, sender: NodeId, to: NodeId) -> Message:
-    """Return the message of a frame that `sender` sent to us, `to`.
+    """Decode a frame that `sender` sent to this node, `to`.
 
     Raises:
-        CorruptFrame: no message has this type, or its bytes are not those of that type.
+        CorruptFrame: the frame type is not a message type, or the bytes are not valid for it.
     """
     decode = _DECODERS.get(frame_type)
     if decode is None:
@@ -205,7 +204,7 @@ def _decode_timeout_now(head: bytes, tail: bytes) -> Message:
 
 
 def _encode_transfer_leader(message: Message) -> tuple[int, bytes, Sequence[bytes]]:
-    # The reference implementation names the future leader as the sender, also when another node forwards the wish.
+    # As in etcd, the sender field names the future leader, even if another node forwards the request.
     return FRAME_TRANSFER_LEADER, _U64.pack(message.term) + _pack_id(message.sender), ()
 
 
@@ -253,7 +252,7 @@ def _decode_prop(head: bytes, tail: bytes) -> Message:
 
 
 def _encode_read_index(message: Message) -> tuple[int, bytes, Sequence[bytes]]:
-    # A node that no longer leads passes the question on; the answer goes to the node that asked first, the origin.
+    # A former leader forwards the request. The response goes to the origin, the node that asked first.
     context = _checked_context(message)
     head = _U64.pack(message.term) + _pack_id(message.sender) + _U16.pack(len(context)) + context
     return FRAME_READ_INDEX, head, ()
@@ -291,7 +290,7 @@ def _pack_id(node: NodeId) -> bytes:
 
 
 def _take_id(what: str, head: bytes, offset: int) -> tuple[NodeId, int]:
-    """Return the id at `offset` and where it ends; an empty one is NO_NODE: whoever is at the other end."""
+    """Return the node id at `offset` and its end offset. An empty id is NO_NODE, and means the frame's sender."""
     end = offset + 1 + head[offset] if offset < len(head) else 0
     if not offset < end <= len(head):
         raise CorruptFrame(f"{what}: a node id that ends outside the frame")

@@ -1,1 +1,1 @@
-"""Operations on a running driver: joining, membership changes, leadership transfer and status."""
+"""Operations on a running driver: joining, membership changes and leadership transfer."""

@@ -1,9 +1,11 @@
-"""Changes of the members, as operators ask for them: what the leader checks, why it declines, how it carries them out.
+"""Membership changes that operators request: the leader's checks, and how it carries the changes out.
 
-Every change is one or two entries of the log (thesis §4); a leader that dies in between leaves a membership that works,
-and the same command again completes it. Declined is what would leave the cluster one failure from loss when it was not
-before, and what the facts speak against: a node that does not answer, is somebody else, has been here before, lags.
-`force` insists on what is unwise; what would stop the cluster at once is declined all the same.
+Every change is one or two log entries (thesis §4). If the leader dies between two, the membership still works, and
+repeating the command completes the change.
+
+The leader declines a change that would leave the cluster unable to survive one more failure, if it can now. It also
+declines a node that does not respond, has another id, has taken part before, or lags. `force` overrides the checks for
+risky changes, but a change that would stop the cluster at once is always declined.
 """
 
 from __future__ import annotations
@@ -41,7 +43,7 @@ Ask = Callable[[NodeIdentity, str, int, float], Awaitable[NodeAnswer]]
 
 
 class MembershipChanges:
-    """For one node. Loop thread only. `ask` returns what the node at an address says of itself."""
+    """One node's membership operations. Event loop thread only. `ask` queries the node at an address for its identity."""
 
     def __init__(self, driver: Driver, ask: Ask = ask) -> None:
         self._driver = driver
@@ -49,17 +51,17 @@ class MembershipChanges:
         self._one_at_a_time = asyncio.Lock()
 
     async def request(self, operation: str, arguments: Arguments, timeout_s: float = CHANGE_S) -> object:
-        """Carry out `operation` on the leader, wherever that is; return what it says.
+        """Carry out `operation` on the leader, which may be this node, and return its result.
 
         Raises:
-            Declined: the text has the reasons.
-            NotReplicated: there is no leader, or none that takes it.
-            OutcomeUnknown: it did not answer in time: look at the members before trying again.
-            TypeError: `operation` is not text; the leader would end the connection over it.
+            Declined: the leader refused; the message gives the reason.
+            NotReplicated: there is no leader, or it dropped the proposal.
+            OutcomeUnknown: the leader did not respond in time. List the members before retrying.
+            TypeError: `operation` is not a string. The leader would close the connection on such a request.
         """
         if not isinstance(operation, str):
             raise TypeError(f"a change of the members is named by text, not {type(operation).__name__}")
-        if operation == "list":  # It changes nothing, so it is repeated while leadership moves.
+        if operation == "list":  # Read-only, so it can be retried during a leader change.
             driver = self._driver
             until = driver.now() + LEADER_S
             while driver.now() < until and driver.running:
@@ -70,7 +72,7 @@ class MembershipChanges:
 
     async def _request(self, operation: str, arguments: Arguments, timeout_s: float) -> object:
         core, connected = self._driver.core, self._driver.transport.connected
-        # A leader that has just died is still believed in: wait for its successor.
+        # The core may still name a leader that has just died. Wait for its successor.
         if not await self._driver.wait_until(lambda: core.role is Role.LEADER or connected(core.leader_id), LEADER_S):
             raise NotReplicated("no leader is known: no majority, or this node is no member yet")
         if core.role is Role.LEADER:
@@ -78,7 +80,7 @@ class MembershipChanges:
         try:
             return await self._driver.membership.requests.ask(core.leader_id, operation, arguments, timeout_s)
         except OutcomeUnknown:
-            # The node that was to answer may be the one that is gone.
+            # The leader may have removed itself, and so could not respond.
             node = arguments.get("node")
             if operation == "remove" and await self._driver.wait_until(
                 lambda: node not in self._driver.membership.roster.members, LEADER_S
@@ -87,7 +89,7 @@ class MembershipChanges:
             raise
 
     async def carry_out(self, operation: str, arguments: Arguments) -> object:
-        """Do `operation` as the leader.
+        """Carry out `operation` as the leader.
 
         Raises:
             Declined, NotReplicated: as for `request`.
@@ -116,7 +118,7 @@ class MembershipChanges:
         raise Declined(f"{operation!r} is nothing that this release can do")
 
     async def seek(self) -> None:
-        """Ask for leadership whenever this node is preferred to who has it. Does not return."""
+        """Ask for leadership whenever this node has a higher priority than the leader. Runs until cancelled."""
         driver, core = self._driver, self._driver.core
         seeker = priority.LeaderPriority(driver.id, driver.options.election_priority, self.request)
         while True:
@@ -131,7 +133,7 @@ class MembershipChanges:
             if seeker.due(now, core.leader_id, well=well):
                 await seeker.ask(now)
 
-    # ---- what can be asked for --------------------------------------------------------------------------------------
+    # ---- operations -------------------------------------------------------------------------------------------------
 
     def _list(self) -> list[dict[str, object]]:
         driver = self._driver
@@ -198,7 +200,7 @@ class MembershipChanges:
         return node
 
     async def _remove_anybody(self, node: NodeId, force: bool) -> object:
-        """Remove `node`; a leader that is to go hands over first, so that nobody waits for an election."""
+        """Remove `node`. A leader that removes itself transfers leadership first, to avoid an election."""
         driver = self._driver
         if node == driver.id:
             self._check_spare(set(driver.core.conf_state.voters) - {node}, force)
@@ -213,10 +215,10 @@ class MembershipChanges:
                     )
                 except OutcomeUnknown:
                     if await self._was_removed():
-                        return node  # and nobody talks to us any more
+                        return node  # the new leader no longer responds to a removed node
                     raise
-            # Nobody took it: lead on until the removal is committed, without counting ourselves (thesis §4.2.2). But
-            # whoever misses that news still counts us, and must not need us for an election.
+            # The transfer failed. Lead until the removal is committed, without counting ourselves (thesis §4.2.2). But
+            # a voter that misses the commit still counts us, so the others must be a majority without us.
             voters = driver.core.conf_state.voters
             if sum(map(self._is_there, voters)) - 1 <= len(voters) // 2:
                 raise Declined("nobody took leadership over, and the others are too few to elect a leader; try again")
@@ -239,7 +241,7 @@ class MembershipChanges:
         return node
 
     async def _replace(self, node: NodeId, address: str, force: bool) -> str:
-        """Let the lost directory of `node` go, and admit the new one as a learner."""
+        """Remove the member `node`, whose data directory is lost, and add its new directory as a learner."""
         if node == self._driver.id:
             raise Declined(f"{node} leads, with the data directory that the cluster knows: nothing to replace")
         old = self._driver.membership.roster.members[node]
@@ -267,7 +269,7 @@ class MembershipChanges:
         return NodeId(node)
 
     async def _stranger(self, text: str, promote: bool, *, replaces: bool = False) -> Member:
-        """Return the node that `text` (ID=HOST:PORT) names, after looking at who answers there."""
+        """Query the node that `text` (ID=HOST:PORT) names, check that it may be added, and return it as a member."""
         driver = self._driver
         try:
             peer = parse_peer(text)
@@ -325,9 +327,9 @@ class MembershipChanges:
         )
 
     def _check_spare(self, after: set[NodeId], force: bool) -> None:
-        """Decline what leaves the cluster one failure from loss, if it is not so now.
+        """Decline a change after which the cluster could not survive one more failure, unless that is already so.
 
-        Spare is how many of the voters that are there may fail before the others are no majority any more.
+        The *spare* count is the number of reachable voters that can fail while the rest still form a majority.
         """
         before = set(self._driver.core.conf_state.voters)
         spare_before, _, _ = self._spare(before)
@@ -351,20 +353,20 @@ class MembershipChanges:
         return len(nodes) - len(missing) - needed, needed, missing
 
     async def _contacts_known(self) -> None:
-        """A leader that has just been elected has not heard of everybody yet: give them a moment."""
+        """Wait briefly for responses from all voters, which a newly elected leader may not have had yet."""
         voters = self._driver.core.conf_state.voters
         await self._driver.wait_until(
             lambda: all(map(self._is_there, voters)), 2 * self._driver.options.contact_window_s
         )
 
-    # ---- through the log --------------------------------------------------------------------------------------------
+    # ---- proposing --------------------------------------------------------------------------------------------------
 
     async def _changing(self, change: Callable[[], Awaitable[object]]) -> object:
         async with self._one_at_a_time:
             return await change()
 
     async def _change(self, changes: Sequence[ChangeSingle], added: Sequence[Member], done: Callable[[], bool]) -> None:
-        """Put a change to the log and wait until it is applied here, and until a joint membership is left again."""
+        """Propose a change, and wait until it is applied here and any joint membership has ended."""
         driver = self._driver
         core = driver.core
         if not driver.membership.roster.founded:
@@ -382,7 +384,7 @@ class MembershipChanges:
 
 
 def role_of(node: NodeId, voters: Iterable[NodeId], outgoing: Iterable[NodeId], learners: Iterable[NodeId]) -> str:
-    """Return what a member is: `voter`, `learner`, or `leaving` while a joint membership lasts."""
+    """Return a node's role: `voter`, `learner`, `leaving` during a joint membership, or `none`."""
     if node in voters:
         return "voter"
     return "learner" if node in learners else "leaving" if node in outgoing else "none"

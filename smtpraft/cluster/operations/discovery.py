@@ -1,4 +1,4 @@
-"""How a node with an empty data directory learns which cluster it is to join: it asks a member."""
+"""Lets a node with an empty data directory learn the id of the cluster to join, by asking a member."""
 
 from __future__ import annotations
 
@@ -19,21 +19,21 @@ from smtpraft.storage import RealDisk, Standing, read_facts
 
 log = logging.getLogger("smtpraft.cluster.joining")
 
-JOIN_S: Final = 60.0  # then a service manager tries again
+JOIN_S: Final = 60.0  # after that the node exits, and its service manager restarts it
 ASK_S: Final = 2.0
 PAUSE_S: Final = 0.5
 SAY_INTERVAL_S: Final = 3.0
 
 
 class CannotJoin(SmtpRaftError):
-    """No member said which cluster it is, or it is not the one that was meant."""
+    """No member responded, or the cluster has another name than the configured one."""
 
 
 async def with_cluster(options: NodeOptions) -> NodeOptions:
-    """Return `options` with the id of the cluster to join; without `join` if this directory has taken part already.
+    """Return `options` with the id of the cluster to join, or without `join` if the node has already taken part.
 
     Raises:
-        CannotJoin: it says why.
+        CannotJoin: the message gives the reason.
     """
     if not options.join:
         return options
@@ -52,7 +52,7 @@ async def with_cluster(options: NodeOptions) -> NodeOptions:
 
 
 async def _first_answer(options: NodeOptions) -> NodeAnswer:
-    """Ask the given addresses in turn until one answers that belongs to a cluster."""
+    """Ask the `join` addresses in turn, until a node responds that belongs to a cluster."""
     me = Introduction(
         options.node_id, bytes(16), secrets.randbits(63), options.secret, requires_tls=options.requires_tls
     )

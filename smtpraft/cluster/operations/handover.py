@@ -1,4 +1,4 @@
-"""Handing leadership over, as a leader does it that is asked to; and waiting for what a node's turns bring about."""
+"""Leadership transfer on request: chooses the successor, and waits for the result."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ TRANSFER_S: Final = 1.0
 
 
 async def hand_over(driver: Driver, to: NodeId | None) -> NodeId | None:
-    """Hand leadership to `to`, or to the furthest peer with a quick disk; return whom, None if nobody took it.
+    """Transfer leadership to `to`, or to the most up-to-date peer with a healthy disk.
 
-    Bounded by `TRANSFER_S`; proposals made meanwhile wait and are not lost.
+    Returns that node, or None if the transfer did not succeed within `TRANSFER_S`. Proposals wait meanwhile.
 
     Raises:
-        SmtpRaftError: this node does not lead, or `to` is no other reachable member.
+        SmtpRaftError: this node is not the leader, or `to` is not another reachable voter.
     """
     core = driver.core
     if core.role is not Role.LEADER:

@@ -1,7 +1,7 @@
-"""Ask whoever listens at an address who it is, and of which cluster; both sides prove that they know the secret.
+"""Asks the node at an address for its identity and its cluster. Both sides prove that they know the secret.
 
-A new node asks so before it has a cluster, and a leader asks so before it admits a node. The answer is one frame of
-type 243 on the connection that asked, MessagePack: `NodeAnswer`.
+A new node does this before it joins a cluster, and a leader before it adds a node. The response is one frame of type
+243 on the same connection, with a `NodeAnswer` as MessagePack.
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ READ_BYTES: Final = 65_536
 
 
 class NoAnswer(SmtpRaftError):
-    """Nobody there, nobody that belongs to us, or nobody that can say; the text says which."""
+    """The address is unreachable, or its node refused the handshake or gave no valid answer."""
 
 
 class NodeAnswer(msgspec.Struct, frozen=True):
-    """What a node says of itself and of its cluster. `members` is empty if it knows none."""
+    """A node's description of itself and its cluster. `members` is empty if it knows none."""
 
     node: str
     cluster_id: bytes
@@ -47,7 +47,7 @@ class NodeAnswer(msgspec.Struct, frozen=True):
 
 
 def describe(driver: Driver) -> NodeAnswer:
-    """Return what a node says of itself."""
+    """Return the description of the node that `driver` runs."""
     admission, options = driver.membership.admission, driver.options
     return NodeAnswer(
         driver.id,
@@ -62,15 +62,15 @@ def describe(driver: Driver) -> NodeAnswer:
 
 
 def encode_answer(answer: NodeAnswer) -> bytes:
-    """Return the frame that answers."""
+    """Encode `answer` as an ANSWER frame."""
     return encode_frame(FRAME_ANSWER, msgspec.msgpack.encode(answer))
 
 
 async def ask(identity: NodeIdentity, host: str, port: int, timeout_s: float = HANDSHAKE_TIMEOUT_S) -> NodeAnswer:
-    """Return what the node at `host:port` says; `identity` is ours, its cluster id may be any.
+    """Return the description of the node at `host:port`. `identity` is ours; its cluster id is ignored.
 
     Raises:
-        NoAnswer: it says why.
+        NoAnswer: the message gives the reason.
     """
     address = format_address(host, port)
     try:

@@ -1,1 +1,1 @@
-"""The state of a node as files: sent to a follower that is too far behind, kept as a backup, installed."""
+"""Snapshots of a node's state: sent to followers that are too far behind, installed, and kept as backups."""

@@ -1,9 +1,8 @@
-"""Snapshots kept as files: checked, and made the beginning of a new cluster. Offline; nothing here talks to a node.
+"""Verifies a snapshot file, and restores it as the start of a new cluster. Works offline, without a node.
 
-A restored node begins with the state of the snapshot and an empty log behind it, in a new cluster: its id differs, so
-no node of the old one will ever speak with it. All founding members of the new cluster are restored from the same file.
-The log goes on after an entry that never was in the old cluster, in a term of its own: so the two histories cannot be
-taken for each other, and each restored node comes to the same state.
+A restored node has the snapshot's state and an empty log after it. Its cluster has a new id, so no node of the old
+cluster can connect to it. All founding members must be restored from the same file. The new log continues after a
+synthetic entry in a new term, so that the two histories cannot be confused and all restored nodes have the same state.
 """
 
 from __future__ import annotations
@@ -28,19 +27,19 @@ _BLOCK_BYTES: Final = 1024 * 1024
 
 
 class BadSnapshotFile(SmtpRaftError):
-    """The file is no snapshot, or it is damaged."""
+    """The file is not a snapshot, or is damaged."""
 
 
 class CannotRestore(SmtpRaftError):
-    """The snapshot is good, but must not be restored so; the text says what to change. Nothing was written."""
+    """The snapshot is valid, but cannot be restored with this configuration. Nothing was written."""
 
 
 def check_file(path: str) -> tuple[SnapshotInfo, int]:
-    """Read the whole file; return what it holds, and where the state begins in it.
+    """Verify the whole file; return its description and the offset at which the state begins.
 
     Raises:
-        BadSnapshotFile: not one bit may differ from what was saved.
-        OSError: it cannot be read.
+        BadSnapshotFile: the file differs from what was saved.
+        OSError: the file cannot be read.
     """
     digest = hashlib.sha256()
     with open(path, "rb") as file:
@@ -63,7 +62,7 @@ def check_target(info: SnapshotInfo, options: NodeOptions) -> None:
     """Check that a snapshot may be restored as the node of `options`.
 
     Raises:
-        CannotRestore: the directory is in use, or the cluster is that of the snapshot.
+        CannotRestore: the data directory is not empty, or the cluster id is the snapshot's.
     """
     if options.cluster_id.hex() == info.cluster_id:
         raise CannotRestore(
@@ -80,13 +79,13 @@ def check_target(info: SnapshotInfo, options: NodeOptions) -> None:
 
 
 def restore(path: str, options: NodeOptions, make_machine: Callable[[], StateMachine]) -> tuple[SnapshotInfo, int]:
-    """Make the new data directory of `options`; return what the snapshot was, and the index that the node begins after.
+    """Create the data directory of `options`; return the snapshot's description and the last index of the new log.
 
-    `make_machine` returns a machine that is not open, once its directory may be made. The identity is written last:
-    without it no node takes the directory.
+    `make_machine` returns an unopened machine, and is called once the directory exists. The identity is written last,
+    so that no node can start from an incomplete directory.
 
     Raises:
-        BadSnapshotFile, CannotRestore, SmtpRaftError, OSError: a directory that was begun must be removed.
+        BadSnapshotFile, CannotRestore, SmtpRaftError, OSError: remove the directory if it was created.
     """
     info, start = check_file(path)
     check_target(info, options)
@@ -126,16 +125,16 @@ def _extract(path: str, start: int, target: str) -> None:
 
 
 def _begin_anew(info: SnapshotInfo, machine: StateMachine) -> tuple[int, int]:
-    """Forget the members of the old cluster; return the index and term that the new log goes on after."""
+    """Remove the old cluster's members from the state; return the index and term after which the new log starts."""
     applied = machine.open()
     try:
         if applied.index != info.index:
             raise BadSnapshotFile(f"holds the state after index {applied.index}, and says {info.index}")
         sessions = Sessions.decode(applied.notes)
-        sessions.members = Members()  # The new leader writes down who the configuration says they are.
+        sessions.members = Members()  # The new leader records the configured members.
         index, term = info.index + 1, info.term + 1
         machine.apply([Skipped(index, term, 0, 0)], sessions.encode())
-        machine.before_compaction(index)  # no log will ever have these entries
+        machine.before_compaction(index)  # the new log does not have these entries
         if machine.checkpoint() < index:
             raise OSError("no room to sync the restored state")
     finally:

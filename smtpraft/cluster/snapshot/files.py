@@ -1,13 +1,13 @@
-"""The directory `snapshot` of a node: copies on their way out, the one on its way in, and the mark of an install.
+"""A node's `snapshot` directory: outgoing snapshots, the incoming one, and the mark of an install in progress.
 
-    copy-ID.snap                       made here, for others; nothing of it outlives the process
-    incoming.json, .part, .sums        what is being received, and the CRC32C of each chunk of it: enough to go on after
-                                       a crash, for the chunks that did not reach the disk are found by their sums
-    install.snap                       received whole, checked, synced
-    install.json                       it is being installed: state machine and log are between two states
+    copy-ID.snap                       a snapshot made here for other nodes; deleted at the next start
+    incoming.json, .part, .sums        the snapshot being received, and each chunk's CRC32C; after a crash the sums
+                                       show which chunks reached the disk, so the transfer can resume
+    install.snap                       completely received, verified and synced
+    install.json                       the mark: an install is in progress
 
-Invariant: while `install.json` is there, machine and log are the old ones or the new ones, each for itself; a start
-makes both new before anything else looks at them. It goes when both are.
+Invariant: while `install.json` exists, the state machine and the log are each either wholly old or wholly new, and a
+starting node makes both new before it uses them. The mark is removed once both are new.
 """
 
 from __future__ import annotations
@@ -33,18 +33,18 @@ SUMS: Final = f"{INCOMING}.sums"
 DESCRIPTION: Final = f"{INCOMING}.json"
 READY: Final = "install.snap"
 MARK: Final = "install.json"
-SYNC_BYTES: Final = 8 * 1024 * 1024  # so that the last sync, and the log's beside it, is no long one
+SYNC_BYTES: Final = 8 * 1024 * 1024  # sync at this interval, so that neither the last sync nor the WAL's is slow
 NO_SPACE: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
 
 _SUM: Final = struct.Struct(">I")
 
 
 class SnapshotBroken(Exception):
-    """What was received is not what was announced."""
+    """The received data does not match the snapshot's description or checksums."""
 
 
 class MarkDamaged(Exception):
-    """The mark of an install is not what was written: nobody knows which snapshot was being installed."""
+    """The mark of an install is damaged, so it is unknown which snapshot was being installed."""
 
 
 class _Mark(msgspec.Struct, frozen=True):
@@ -52,7 +52,7 @@ class _Mark(msgspec.Struct, frozen=True):
     term: int
     vote: str
     crc: int = -1
-    """Of the others: a digit that a disk has changed would be a term or a vote that nobody gave."""
+    """The checksum of the other fields. Without it, a corrupted digit would pass for a real term or vote."""
 
 
 def _mark_sum(info: SnapshotInfo, term: int, vote: str) -> int:
@@ -60,19 +60,19 @@ def _mark_sum(info: SnapshotInfo, term: int, vote: str) -> int:
 
 
 class Part:
-    """A snapshot that is being received. For one thread at a time."""
+    """A partially received snapshot. Only one thread may use it at a time."""
 
     def __init__(self, info: SnapshotInfo, data: File, sums: File) -> None:
         self.info = info
         self.offset = 0
-        """All before it is here, and sound."""
+        """All bytes before this offset have been received and verified."""
         self._data = data
         self._sums = sums
         self._hash = hashlib.sha256()
         self._synced = 0
 
     def resume(self) -> None:
-        """Find how much of it an earlier run has left: all chunks up to the first that does not fit its sum."""
+        """Advance `offset` over the chunks from an earlier transfer, up to the first that fails its checksum."""
         while self.offset < self.info.size_bytes:
             chunk = self._data.pread(min(self.info.chunk_bytes, self.info.size_bytes - self.offset), self.offset)
             kept = self._sums.pread(_SUM.size, self.offset // self.info.chunk_bytes * _SUM.size)
@@ -83,11 +83,11 @@ class Part:
             self.offset += len(chunk)
 
     def write(self, offset: int, crc: int, chunk: bytes) -> None:
-        """Add the next chunk.
+        """Append the next chunk.
 
         Raises:
-            SnapshotBroken: it is not the next one, or damaged. Nothing was written.
-            OSError: the disk.
+            SnapshotBroken: the chunk is out of order or damaged. Nothing was written.
+            OSError: the disk failed.
         """
         if offset != self.offset or len(chunk) != min(self.info.chunk_bytes, self.info.size_bytes - offset):
             raise SnapshotBroken(f"{len(chunk)} bytes at {offset}, where {self.offset} comes next")
@@ -107,10 +107,10 @@ class Part:
         return self.offset == self.info.size_bytes
 
     def check(self) -> None:
-        """Sync it.
+        """Verify the SHA-256 of the complete snapshot, and sync it.
 
         Raises:
-            SnapshotBroken: the whole is not what was announced, though each part of it was.
+            SnapshotBroken: the checksum does not match.
         """
         assert self.complete
         if self._hash.hexdigest() != self.info.sha256:
@@ -118,23 +118,23 @@ class Part:
         self._data.sync()
 
     def close(self) -> None:
-        """Close the files; what is in them stays."""
+        """Close the files, and keep their contents."""
         self._data.close()
         self._sums.close()
 
 
 class SnapshotFiles:
-    """The directory. Every method blocks on the disk."""
+    """The operations on a node's `snapshot` directory. Every method blocks on the disk."""
 
     def __init__(self, disk: Disk, directory: str) -> None:
         self._disk = disk
         self.directory = directory
 
     def open(self) -> tuple[SnapshotInfo, HardState] | None:
-        """Make the directory, remove what is of no use any more; return the install that a crash has interrupted.
+        """Create the directory and delete leftover files; return the install that a crash interrupted, if any.
 
         Raises:
-            MarkDamaged: the mark of an install is not what was written.
+            MarkDamaged: the mark of that install is damaged.
         """
         self._disk.make_directory(self.directory)
         self._disk.sync_directory(self.directory)  # The names seen next may be those of renames that were never synced.
@@ -156,21 +156,21 @@ class SnapshotFiles:
         return info, HardState(mark.term, mark.vote, info.index)
 
     def copy_path(self, id: str) -> str:
-        """Return where the copy of this id is."""
+        """Return the path of the outgoing snapshot with this id."""
         return self._path(f"copy-{id}.snap")
 
     def remove(self, path: str) -> None:
-        """Remove a copy, if it is there."""
+        """Delete the file at `path`, if it exists."""
         with contextlib.suppress(FileNotFoundError):
             self._disk.unlink(path)
 
     # Receiving
 
     def begin(self, info: SnapshotInfo) -> Part:
-        """Begin to receive, or go on where that was broken off.
+        """Start to receive the snapshot `info`, or resume an interrupted transfer of it.
 
         Raises:
-            OSError: the disk.
+            OSError: the disk failed.
         """
         names = self._disk.list_directory(self.directory)
         wanted = encode_info(info)
@@ -184,18 +184,18 @@ class SnapshotFiles:
         return part
 
     def discard(self) -> None:
-        """Forget what was received so far."""
+        """Delete the partially received snapshot."""
         names = self._disk.list_directory(self.directory)
         for name in (DESCRIPTION, PART, SUMS):  # The description first: without it the others mean nothing.
             if name in names:
                 self._disk.unlink(self._path(name))
 
     def finish(self, part: Part) -> None:
-        """Check what was received, and make it ready for the install, durably.
+        """Verify the received snapshot, and durably make it ready for the install.
 
         Raises:
-            SnapshotBroken: it is not what was announced; it is discarded.
-            OSError: the disk.
+            SnapshotBroken: its checksum does not match, and it has been deleted.
+            OSError: the disk failed.
         """
         try:
             part.check()
@@ -212,18 +212,18 @@ class SnapshotFiles:
 
     @property
     def ready_path(self) -> str:
-        """Where the snapshot is that was received whole."""
+        """The path of the completely received snapshot."""
         return self._path(READY)
 
     def ready(self) -> bool:
-        """True if the whole snapshot is on the disk. The state machine takes it away when it installs it."""
+        """True if a completely received snapshot exists. The state machine moves the file when it installs it."""
         return READY in self._disk.list_directory(self.directory)
 
     def mark(self, info: SnapshotInfo, hard_state: HardState) -> None:
-        """From here on there is no way but forward.
+        """Durably record that an install has begun. From now on it must be completed, even after a crash.
 
         Raises:
-            WalFull: no room for the mark; try again.
+            WalFull: the disk is full; retry later.
         """
         try:
             term, vote = hard_state.term, hard_state.vote
@@ -234,16 +234,16 @@ class SnapshotFiles:
             raise
 
     def unmark(self) -> None:
-        """The install is complete: machine and log are of one state, durably."""
+        """Durably record that the install is complete: the state machine and the log both reflect the snapshot."""
         self._disk.unlink(self._path(MARK))
         self._disk.sync_directory(self.directory)
         self.drop_ready()
 
     def drop_ready(self) -> None:
-        """Remove the received snapshot; nobody needs it any more, or ever did."""
+        """Delete the completely received snapshot, if it exists."""
         self.remove(self.ready_path)
 
-    # Small things
+    # Helpers
 
     def _path(self, name: str) -> str:
         return f"{self.directory}/{name}"
@@ -256,7 +256,7 @@ class SnapshotFiles:
             file.close()
 
     def _write(self, name: str, data: bytes) -> None:
-        """Whole or not at all: a name appears only over synced bytes."""
+        """Write a file atomically and durably: under a temporary name, then synced and renamed."""
         temporary = self._path(f"{name}.tmp")
         self.remove(temporary)
         file = self._disk.create(temporary)

@@ -1,4 +1,4 @@
-"""What a snapshot is called, and its bytes on the wire and in a file of its own.
+"""The description of a snapshot, and its formats on the wire and in a backup file.
 
 A snapshot is one opaque file that the state machine wrote: its state after `index`. On the wire, big endian:
 
@@ -7,10 +7,10 @@ A snapshot is one opaque file that the state machine wrote: its state after `ind
     49 SNAPSHOT_CHUNK         id 16 | offset u64 | crc u32          the bytes; `crc` is their CRC32C
     50 SNAPSHOT_HAVE          id 16 | offset u64 | state u8         nothing
 
-BEGIN and CHUNK go over a connection of their own, in order, the first chunk from where the first HAVE says; HAVE comes
-back on the answering node's bulk connection. A chunk begins at a multiple of `chunk_bytes`; only the last is shorter.
+BEGIN and the chunks are sent in order on a dedicated connection, starting at the offset in the first HAVE. HAVE returns
+on the receiver's bulk connection. A chunk begins at a multiple of `chunk_bytes`; only the last is shorter.
 
-A file for keeping, as `smtpraft snapshot save` writes it:
+A backup file, as `smtpraft snapshot save` writes it:
 
     magic 8 = "SMTPSNAP" | version u32 | size u32 | crc u32 | SnapshotInfo, JSON: `size` bytes with this CRC32C | state
 """
@@ -34,7 +34,7 @@ FRAME_SNAPSHOT_CHUNK: Final = 49
 FRAME_SNAPSHOT_HAVE: Final = 50
 SNAPSHOT_FRAMES: Final = frozenset({FRAME_SNAPSHOT_BEGIN, FRAME_SNAPSHOT_CHUNK, FRAME_SNAPSHOT_HAVE})
 
-CHUNK_BYTES: Final = 256 * 1024  # a fifth of a millisecond of the loop at each end
+CHUNK_BYTES: Final = 256 * 1024  # costs the event loop about 0.2 ms at each end
 CHUNK_BYTES_MAX: Final = 4 * 1024 * 1024
 INFO_BYTES_MAX: Final = 1024 * 1024
 ID_BYTES: Final = 16
@@ -48,12 +48,12 @@ _HAVE: Final = struct.Struct(">16sQB")
 
 
 class SnapshotInfo(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Names one copy of a state. `id` and `sha256` are hex; the members are those as of `index`."""
+    """The description of one snapshot. The ids and `sha256` are hex; `conf_state` is the membership as of `index`."""
 
     id: str
     cluster_id: str
     node_id: str
-    """Who made the copy."""
+    """The node that made the snapshot."""
     index: int
     term: int
     conf_state: ConfState
@@ -65,19 +65,19 @@ class SnapshotInfo(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class HaveState(enum.IntEnum):
-    """What the receiving node says."""
+    """The receiver's state in a HAVE frame."""
 
     GO_ON = 0
-    """It has all up to `offset`, in order."""
+    """It has all bytes before `offset`, and wants the rest."""
     DONE = 1
-    """It has all of it, or needs none of it."""
+    """It has the whole snapshot, or does not need it."""
     REFUSED = 2
-    """Not now; its log says why."""
+    """It cannot accept the snapshot now."""
 
 
 @dataclass(frozen=True, slots=True)
 class Chunk:
-    """One piece on its way; `crc` was checked by nobody yet."""
+    """One chunk of a snapshot in transit. `crc` has not been verified yet."""
 
     id: bytes
     offset: int
@@ -87,7 +87,7 @@ class Chunk:
 
 @dataclass(frozen=True, slots=True)
 class Have:
-    """How far the receiver of the copy `id` is."""
+    """The receiver's progress with the snapshot `id`."""
 
     id: bytes
     offset: int
@@ -100,10 +100,10 @@ def encode_info(info: SnapshotInfo) -> bytes:
 
 
 def decode_info(data: bytes) -> SnapshotInfo:
-    """Return what `encode_info` wrote.
+    """Decode the result of `encode_info`.
 
     Raises:
-        ValueError: it is damaged, or impossible.
+        ValueError: the data is damaged, or has invalid values.
         NewerFormat: a newer release wrote it.
     """
     try:
@@ -128,15 +128,15 @@ class _Format(msgspec.Struct):
 
 
 def encode_begin(term: int, info: SnapshotInfo) -> tuple[int, bytes, bytes]:
-    """Return (frame type, head, tail)."""
+    """Return the (frame type, head, tail) of a BEGIN frame."""
     return FRAME_SNAPSHOT_BEGIN, _BEGIN.pack(term), encode_info(info)
 
 
 def decode_begin(head: bytes, tail: bytes) -> tuple[int, SnapshotInfo]:
-    """Return (leader's term, what comes).
+    """Decode a BEGIN frame into the leader's term and the snapshot's description.
 
     Raises:
-        CorruptFrame: it is none.
+        CorruptFrame: not a valid frame of this type.
     """
     if len(head) != _BEGIN.size or len(tail) > INFO_BYTES_MAX:
         raise CorruptFrame(f"SNAPSHOT_BEGIN of {len(head)} and {len(tail)} bytes")
@@ -147,15 +147,15 @@ def decode_begin(head: bytes, tail: bytes) -> tuple[int, SnapshotInfo]:
 
 
 def encode_chunk(id: bytes, offset: int, crc: int) -> tuple[int, bytes]:
-    """Return (frame type, head); the bytes are the tail."""
+    """Return the (frame type, head) of a CHUNK frame. The chunk's bytes are the tail."""
     return FRAME_SNAPSHOT_CHUNK, _CHUNK.pack(id, offset, crc)
 
 
 def decode_chunk(head: bytes, tail: bytes) -> Chunk:
-    """Return the chunk.
+    """Decode a CHUNK frame.
 
     Raises:
-        CorruptFrame: it is none.
+        CorruptFrame: not a valid frame of this type.
     """
     if len(head) != _CHUNK.size or not 0 < len(tail) <= CHUNK_BYTES_MAX:
         raise CorruptFrame(f"SNAPSHOT_CHUNK of {len(head)} and {len(tail)} bytes")
@@ -164,15 +164,15 @@ def decode_chunk(head: bytes, tail: bytes) -> Chunk:
 
 
 def encode_have(have: Have) -> tuple[int, bytes]:
-    """Return (frame type, head); there is no tail."""
+    """Return the (frame type, head) of a HAVE frame, which has no tail."""
     return FRAME_SNAPSHOT_HAVE, _HAVE.pack(have.id, have.offset, have.state)
 
 
 def decode_have(head: bytes, tail: bytes) -> Have:
-    """Return the answer.
+    """Decode a HAVE frame.
 
     Raises:
-        CorruptFrame: it is none.
+        CorruptFrame: not a valid frame of this type.
     """
     if len(head) != _HAVE.size or tail:
         raise CorruptFrame(f"SNAPSHOT_HAVE of {len(head)} and {len(tail)} bytes")
@@ -184,17 +184,18 @@ def decode_have(head: bytes, tail: bytes) -> Have:
 
 
 def encode_file_header(info: SnapshotInfo) -> bytes:
-    """Return what stands before the state in a file for keeping."""
+    """Return the header that precedes the state in a backup file."""
     text = encode_info(info)
     return FILE_HEADER.pack(FILE_MAGIC, SNAPSHOT_FILE, len(text), crc32c(text)) + text
 
 
 def decode_file_header(data: bytes) -> tuple[SnapshotInfo, int]:
-    """Return what a file holds, by its first bytes (`FILE_HEADER.size + INFO_BYTES_MAX` are enough), and where the
-    state begins in it.
+    """Decode a backup file's header; return the description and the offset at which the state begins.
+
+    `data` is the start of the file. `FILE_HEADER.size + INFO_BYTES_MAX` bytes are enough.
 
     Raises:
-        ValueError: it is no snapshot, or a damaged one.
+        ValueError: the file is not a snapshot, or its header is damaged.
         NewerFormat: a newer release wrote it.
     """
     if len(data) < FILE_HEADER.size or not data.startswith(FILE_MAGIC):

@@ -1,7 +1,7 @@
-"""The snapshot on its way in: one at a time, chunk by chunk to disk, on a thread, in the order of its arrival.
+"""Receives one snapshot at a time, and writes its chunks to disk in order, on a thread.
 
-The core hears of it when all of it is here and sound, as etcd does it: until then it could only wait. A transfer that
-breaks off leaves what it brought, also over a restart; the next BEGIN of the same copy goes on from there.
+As in etcd, the core learns of a snapshot only when it is complete and verified. An interrupted transfer keeps its
+chunks, even across a restart, and the next BEGIN for the same snapshot resumes it.
 """
 
 from __future__ import annotations
@@ -37,10 +37,10 @@ QUEUED_BYTES_MAX: Final = 4 * CHUNK_BYTES_MAX  # a sender's window and one chunk
 
 
 class SnapshotReceiver:
-    """What a node receives. Loop thread; `writer` is one thread.
+    """One node's snapshot receiver. Event loop thread only; `writer` must have a single thread.
 
-    `answer(peer, have)` goes back to the sender. `wanted(term, info)` says whether a snapshot is of use: True, False
-    (it is not: we are as far), or None (not now). `complete(peer, term, info)` is called when all of it is there.
+    `answer(peer, have)` sends a response. `wanted(term, info)` returns True to accept a snapshot, False if the node
+    does not need it, and None to refuse it for now. `complete(peer, term, info)` is called when it has arrived.
     """
 
     def __init__(
@@ -71,30 +71,30 @@ class SnapshotReceiver:
         self._began = 0.0
 
     def start(self) -> None:
-        """Begin to take frames."""
+        """Start the task that processes received frames."""
         self._task = asyncio.get_running_loop().create_task(self._run(), name="snapshot-receive")
         self._task.add_done_callback(self._ended)
 
     def progress(self) -> tuple[int, int] | None:
-        """Return (bytes that are here, bytes there are) of what is being received; None: nothing is."""
+        """Return (bytes received, total bytes) of the current transfer, or None if there is none."""
         part = self._part
         return (part.offset, part.info.size_bytes) if part is not None else None
 
     async def close(self) -> None:
-        """Take no more; what was received stays for the next run."""
+        """Stop receiving. The chunks received so far stay on disk for the next start."""
         if self._task is not None:
             self._task.cancel()
             with contextlib.suppress(asyncio.CancelledError, Exception):
                 await self._task
         if self._part is not None:
-            self._writer.submit(self._part.close)  # behind what it is still writing
+            self._writer.submit(self._part.close)  # runs after the write in progress
             self._part = None
 
     def received(self, peer: NodeId, kind: int, head: bytes, tail: bytes) -> None:
-        """Take a BEGIN or a CHUNK.
+        """Queue a BEGIN or CHUNK frame.
 
         Raises:
-            CorruptFrame: it is neither, or more than our answers asked for.
+            CorruptFrame: the frame is invalid, or the sender has exceeded its window.
         """
         if kind == FRAME_SNAPSHOT_BEGIN:
             term, info = decode_begin(head, tail)
@@ -119,7 +119,7 @@ class SnapshotReceiver:
                 self._refuse(peer, item.id)
             except OSError as error:
                 log.warning("snapshot cannot be stored peer=%s error=%r", peer, str(error))
-                await self._drop(discard=error.errno in NO_SPACE)  # to give the room back to the log
+                await self._drop(discard=error.errno in NO_SPACE)  # frees space for the log
                 self._refuse(peer, item.id)
             finally:
                 if isinstance(item, Chunk):
@@ -148,7 +148,7 @@ class SnapshotReceiver:
     async def _take(self, peer: NodeId, chunk: Chunk) -> None:
         part = self._part
         if part is None or bytes.fromhex(part.info.id) != chunk.id:
-            return  # of a transfer that another one has replaced
+            return  # the chunk belongs to a transfer that was superseded
         await self._on_disk(part.write, chunk.offset, chunk.crc, chunk.data)
         self.received_bytes += len(chunk.data)
         await self._go_on(peer)
@@ -168,7 +168,7 @@ class SnapshotReceiver:
         self._answer(peer, Have(id, part.offset, HaveState.DONE))
 
     async def _drop(self, *, discard: bool) -> None:
-        """Let go of the part; `discard`: and of what it has brought."""
+        """Close the partial snapshot. With `discard`, delete it too."""
         part, self._part = self._part, None
         if part is not None:
             await self._on_disk(part.close)

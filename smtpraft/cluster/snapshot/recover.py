@@ -1,12 +1,12 @@
-"""What is left of a cluster that has lost its majority: compared offline, and the best of it made a snapshot.
+"""Recovers a cluster that has lost its majority: compares the surviving directories offline, and makes a snapshot.
 
-A data directory is only read: everything is done on copies of them in a workspace. The base is the survivor whose log
-is the most up to date by Raft's own rule (§5.4.1): last term, then last index. What it has is kept, also what nobody
-can prove to be committed: to deliver a message that no client was promised is the lesser evil. What another survivor
-has beyond that is of an older term than the base's last entry, or the base would not be the base; so no majority can
-have had it, and nobody was promised it.
+The data directories are only read; all work is done on copies in a workspace. The *base* is the survivor with the most
+up-to-date log by Raft's rule (§5.4.1): last term, then last index. All its entries are kept, even those that are not
+known to be committed, because delivering an unacknowledged message is better than losing an acknowledged one. Entries
+that only other survivors have are from an older term than the base's last entry. No majority can have had them, so they
+were never acknowledged.
 
-What cannot be known: which acknowledged messages only the lost nodes had. Their ids are all above the base's last one.
+It cannot be known which acknowledged messages only the lost nodes had. Their ids are all above the base's last id.
 """
 
 from __future__ import annotations
@@ -40,16 +40,16 @@ REPLAY_ENTRIES: Final = 1000
 _BLOCK_BYTES: Final = 1024 * 1024
 
 MakeMachine = Callable[[str, NodeId, Callable[[int], bytes]], StateMachine]
-"""Of a data directory, the node and how to read a command of its log: its state machine, not open."""
+"""Creates an unopened state machine from a data directory, a node id, and a function that reads a log command."""
 
 
 class CannotRecover(SmtpRaftError):
-    """The text says why, and what to do instead."""
+    """Recovery is not possible or not needed. The message says why, and what to do instead."""
 
 
 @dataclass(slots=True)
 class Survivor:
-    """One data directory. `problem`, if any, says why it is of no use; `damage`, what its log has lost."""
+    """The findings for one data directory. `problem` says why it is unusable, and `damage` what its log has lost."""
 
     directory: str
     problem: str = ""
@@ -67,7 +67,7 @@ class Survivor:
 
 @dataclass(slots=True)
 class _Opened:
-    """A copy of a directory, in use."""
+    """The opened copy of a data directory."""
 
     found: Survivor
     wal: Wal
@@ -77,14 +77,14 @@ class _Opened:
 
 
 class Salvage:
-    """The survivors. Everything blocks; `close` removes the workspace."""
+    """Compares the surviving data directories. All methods block; `close` removes the workspace."""
 
     def __init__(self, directories: Sequence[str], workspace: str, make_machine: MakeMachine) -> None:
-        """Copy what is needed of `directories` into `workspace`, which is new, and look at it.
+        """Copy `directories` into the new directory `workspace`, and inspect the copies.
 
         Raises:
-            CannotRecover: one is in use, or they are not of one cluster.
-            OSError: they cannot be copied.
+            CannotRecover: a directory is in use, or they belong to different clusters.
+            OSError: a directory cannot be copied.
         """
         self._workspace = workspace
         self._make_machine = make_machine
@@ -108,7 +108,7 @@ class Salvage:
                 opened.wal.close()
         shutil.rmtree(self._workspace, ignore_errors=True)
 
-    # ---- looking ----------------------------------------------------------------------------------------------------
+    # ---- inspecting -------------------------------------------------------------------------------------------------
 
     @property
     def committed_index(self) -> int:
@@ -116,20 +116,20 @@ class Salvage:
         return max((survivor.commit_index for survivor in self.survivors), default=0)
 
     def base(self) -> Survivor:
-        """Return the survivor that all is built on.
+        """Return the survivor with the most up-to-date log.
 
         Raises:
-            CannotRecover: there is none, or the cluster is not lost.
+            CannotRecover: no directory is usable, or the survivors are still a majority.
         """
         return self._base().found
 
     def unconfirmed(self) -> Iterator[tuple[int, bytes]]:
-        """Yield (index, command) of what the base has and nobody here knows to be committed. It is kept."""
+        """Yield (index, command) for the base's entries that no survivor knows to be committed. They are kept."""
         base = self._base()
         yield from _commands(base, self.committed_index + 1, base.found.last_index)
 
     def dropped(self) -> Iterator[tuple[str, int, bytes]]:
-        """Yield (directory, index, command) of what others have and the base has not: it cannot have been promised."""
+        """Yield (directory, index, command) for entries that the base lacks. They were never acknowledged."""
         base = self._base()
         for other in self._opened:
             first = max(other.found.first_index, base.entries.prev_index + 1)
@@ -143,7 +143,7 @@ class Salvage:
             raise CannotRecover("none of the directories is of any use")
         best = max(self._opened, key=lambda each: (each.found.last_term, each.found.last_index))
         _replay(best)
-        members = best.applier.members  # as of its last entry: what a node stores of a membership, it lives by
+        members = best.applier.members  # as of its last entry, whether or not that is known to be committed
         voters = best.found.voters = members.conf_state.voters if members.founded else best.found.voters
         sound = {each.found.node_id for each in self._opened if not each.found.damage}
         here = [node for node in voters if node in sound]
@@ -254,7 +254,7 @@ class Salvage:
 
 
 def _replay(opened: _Opened) -> None:
-    """Apply its log to the end."""
+    """Apply all remaining entries of the copy's log."""
     entries, applier = opened.entries, opened.applier
     for first in range(applier.applied_index + 1, entries.last_index + 1, REPLAY_ENTRIES):
         last = min(first + REPLAY_ENTRIES - 1, entries.last_index)
@@ -264,7 +264,7 @@ def _replay(opened: _Opened) -> None:
 
 
 class _Reader:
-    """Reads commands of a log that is opened after the machine was made."""
+    """Reads commands from a WAL that is opened only after the state machine has been created."""
 
     wal: Wal
 
@@ -284,13 +284,13 @@ def _commands(opened: _Opened, first: int, last: int) -> Iterator[tuple[int, byt
 
 
 def _left_out(directory: str, names: list[str]) -> set[str]:
-    """Return what of a data directory no copy needs: what is not the state, and what is no file."""
+    """Return the `names` in `directory` that are not copied: sockets, and files that are not part of the state."""
     odd = {name for name in names if stat.S_ISSOCK(os.lstat(os.path.join(directory, name)).st_mode)}
     return odd | set(shutil.ignore_patterns(*IGNORED)(directory, names))
 
 
 def _check_unused(directory: str) -> None:
-    """Raise CannotRecover if a process works in `directory`. Writes nothing there."""
+    """Raise CannotRecover if a running node has locked `directory`. Writes nothing."""
     try:
         lock = os.open(os.path.join(directory, "lock"), os.O_RDONLY | os.O_CLOEXEC)
     except FileNotFoundError:

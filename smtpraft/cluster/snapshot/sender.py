@@ -1,9 +1,10 @@
-"""Snapshots on their way out: one connection and one task for each follower that gets one.
+"""Sends snapshots, with one connection and one task for each follower that needs one.
 
-The core says who (SNAP) and hears the end (`report`). If a transfer breaks, the core asks again, and the follower says
-how far it had come: so there is no second mechanism of retries here, only a pause that grows.
+The core starts a transfer with a SNAP message, and gets the result through `report`. If a transfer fails, the core asks
+again and the follower reports the offset to resume from. So this module does not retry; it only adds a growing delay.
 
-Memory: a window of chunks for each follower, in the connection's buffer. The copy is read chunk by chunk, on a thread.
+The file is read chunk by chunk on a thread. Memory use is one window of chunks per follower, in the connection's
+buffer.
 """
 
 from __future__ import annotations
@@ -25,15 +26,15 @@ from smtpraft.types import NodeId
 log = logging.getLogger("smtpraft.cluster.snapshot_sender")
 
 WINDOW_BYTES: Final = 12 * 1024 * 1024
-"""Sent and not acknowledged: the default rate for 190 ms. Receivers of every release take 16 MiB."""
-BURST_S: Final = 0.02  # the rate makes up for so much time that reading, or a late timer, has taken
-STALL_S: Final = 10.0  # without an answer; the receiver syncs 8 MiB at a time, and hashes nothing anew
+"""Limit on unacknowledged bytes: 190 ms at the default rate. Receivers of every release accept 16 MiB."""
+BURST_S: Final = 0.02  # the rate limiter makes up for this much time lost to reading or to a late timer
+STALL_S: Final = 10.0  # timeout for a response; the receiver syncs only 8 MiB at a time, and hashes as it goes
 PAUSE_FIRST_S: Final = 0.1
 PAUSE_MAX_S: Final = 5.0
 
 
 class SnapshotConnection(Protocol):
-    """The connection that one transfer has for itself."""
+    """The dedicated connection of one transfer."""
 
     failure: str
     closed: asyncio.Event
@@ -45,7 +46,7 @@ class SnapshotConnection(Protocol):
 
 @dataclass(eq=False)
 class Copy:
-    """A snapshot file of this node. It is removed when nobody uses it and nobody could."""
+    """A snapshot file that this node has made. It is deleted once it is unused, and outdated or idle."""
 
     info: SnapshotInfo
     path: str
@@ -54,7 +55,7 @@ class Copy:
 
 
 class SendingRate:
-    """Lets so many bytes a second pass, all transfers together; 0 is no limit."""
+    """Limits all transfers together to `bytes_per_s`; 0 means no limit."""
 
     def __init__(self, bytes_per_s: int, clock: Callable[[], float] = passed_s) -> None:
         self._bytes_per_s = bytes_per_s
@@ -62,7 +63,7 @@ class SendingRate:
         self._free_at = 0.0
 
     async def wait(self, size_bytes: int) -> None:
-        """Return when `size_bytes` more may go."""
+        """Wait until `size_bytes` more may be sent."""
         if not self._bytes_per_s:
             return
         now = self._clock()
@@ -81,15 +82,15 @@ class _Transfer:
 
     @property
     def acknowledged(self) -> int:
-        """The receiver has all before this offset."""
+        """The receiver has all bytes before this offset."""
         return self.have.offset if self.have is not None else 0
 
 
 class SnapshotSender:
-    """The transfers of one node. Loop thread.
+    """One node's outgoing snapshot transfers. Event loop thread only.
 
-    `connect` dials a peer for one transfer, None if that fails; `report(peer, ok)` tells the core how it ended;
-    `is_current(term)` says whether this node still leads in that term.
+    `connect` dials a peer for one transfer, and returns None on failure. `report(peer, ok)` passes the result to the
+    core. `is_current(term)` returns True if this node still leads in that term.
     """
 
     def __init__(
@@ -115,7 +116,7 @@ class SnapshotSender:
         self.times = Durations(SNAPSHOT_BUCKETS_S)
 
     def progress(self, peer: NodeId) -> tuple[int, int] | None:
-        """Return (bytes that `peer` has, bytes there are) of the transfer to it, None if there is none."""
+        """Return (bytes acknowledged, total bytes) of the transfer to `peer`, or None if there is none."""
         transfer = self._transfers.get(peer)
         if transfer is None:
             return None
@@ -127,30 +128,30 @@ class SnapshotSender:
         return bool(self._transfers)
 
     def start(self, peer: NodeId, term: int, copy: Copy) -> None:
-        """Send `copy` to `peer`; the core has asked for it, and hears how it ends."""
+        """Start sending `copy` to `peer`, at the core's request. The result goes to `report`."""
         old = self._transfers.pop(peer, None)
         if old is not None and old.task is not None:
-            old.task.cancel()  # of an earlier term: the core asks for one at a time
+            old.task.cancel()  # it is from an earlier term: the core requests one transfer per peer at a time
         transfer = _Transfer(copy, term)
         self._transfers[peer] = transfer
         copy.users += 1
         transfer.task = asyncio.get_running_loop().create_task(self._run(peer, transfer), name=f"snapshot-to-{peer}")
 
     def have(self, peer: NodeId, have: Have) -> None:
-        """`peer` says how far it is."""
+        """Process a HAVE frame from `peer`."""
         transfer = self._transfers.get(peer)
         if transfer is not None and bytes.fromhex(transfer.copy.info.id) == have.id:
             transfer.have = have
             transfer.news.set()
 
     def stop(self) -> None:
-        """End all transfers: this node leads no longer."""
+        """Cancel all transfers, because this node is no longer the leader."""
         for transfer in self._transfers.values():
             if transfer.task is not None:
                 transfer.task.cancel()
 
     async def close(self) -> None:
-        """As `stop`, and wait for them."""
+        """Cancel all transfers, and wait until they have ended."""
         self.stop()
         tasks = [transfer.task for transfer in self._transfers.values() if transfer.task is not None]
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -171,7 +172,7 @@ class SnapshotSender:
                     ended = await self._stream(peer, transfer, pipe)
                 finally:
                     pipe.abort("the snapshot is over", tell=False)
-                    await pipe.closed.wait()  # or the next one would find this channel taken
+                    await pipe.closed.wait()  # otherwise the next transfer would find the channel in use
         except OSError as error:
             ended = f"cannot read the copy: {error}"
         finally:
@@ -197,7 +198,7 @@ class SnapshotSender:
         self._report(peer, not ended)
 
     async def _stream(self, peer: NodeId, transfer: _Transfer, pipe: SnapshotConnection) -> str:
-        """Send what the peer lacks; return what went wrong, "" if nothing did."""
+        """Send the chunks that the peer lacks; return the reason for a failure, or "" on success."""
         info = transfer.copy.info
         id = bytes.fromhex(info.id)
         loop = asyncio.get_running_loop()
@@ -247,7 +248,7 @@ class SnapshotSender:
 
 
 def _send(pipe: SnapshotConnection, kind: int, head: bytes, tail: bytes) -> str:
-    """Return why it was not sent, "" if it was."""
+    """Send one frame; return the reason for a failure, or "" on success."""
     return "" if pipe.send(kind, head, [tail]) else pipe.failure or "not taken"
 
 

@@ -1,18 +1,18 @@
-"""Snapshots of one node: made when a follower is too far behind for the log, sent, received, installed.
+"""Coordinates a node's snapshots: makes one when a follower needs compacted entries, sends, receives and installs it.
 
     leader                                              follower
-    core: what it needs is compacted ─▶ provide()
-      copy made beside the applying, once for all
-    core: SNAP ─▶ sender ── BEGIN, CHUNK … ───────────▶ receiver: to disk, checked, synced
+    core: entries are compacted ─▶ provide()
+      a copy is made while applying continues
+    core: SNAP ─▶ sender ── BEGIN, CHUNK … ───────────▶ receiver: writes, verifies, syncs
                          ◀───────────────────── HAVE ──
-                                                        core: SNAP ─▶ log in memory begins behind it
-                                                        writer's thread, between two writes of the log:
+                                                        core: SNAP ─▶ the in-memory log restarts after the snapshot
+                                                        WAL writer thread, between two writes:
                                                           mark │ apply thread: the machine's state is replaced
-                                                               │ log on disk begins behind it
+                                                               │ the WAL restarts after the snapshot
                                                           unmark
     core: appends what follows ◀──────────── APP_RESP ──
 
-A crash before the mark leaves the old state; from the mark on, `resume_install` completes the new one at the start.
+A crash before the mark leaves the old state. After the mark, `resume_install` completes the install at the next start.
 """
 
 from __future__ import annotations
@@ -55,29 +55,30 @@ from smtpraft.types import NodeId
 
 log = logging.getLogger("smtpraft.cluster.snapshots")
 
-COPY_IDLE_S: Final = 60.0  # a follower that died in mid-transfer may be back by then, and go on
-HOLD_S: Final = 10.0  # so long the log waits behind a copy whose transfer broke off
-MAKE_AGAIN_S: Final = 5.0  # after an attempt that failed
-APPLIED_S: Final = 2.0  # for what is committed to be applied; usually milliseconds
+COPY_IDLE_S: Final = 60.0  # how long an unused copy is kept, so that a restarted follower can resume its transfer
+HOLD_S: Final = 10.0  # how long the entries after a copy are kept once its transfer is interrupted
+MAKE_AGAIN_S: Final = 5.0  # the delay after a failed attempt
+APPLIED_S: Final = 2.0  # how long to wait for committed entries to be applied; normally milliseconds
 _READ_BYTES: Final = 1024 * 1024
 
 
 Interrupted = tuple[SnapshotInfo, HardState]
-"""The install that a crash has interrupted: of which snapshot, and with which hard state."""
+"""An install that a crash interrupted: its snapshot and its hard state."""
 
 
 class SnapshotUnavailable(SmtpRaftError):
-    """No snapshot can be made now; the text says why."""
+    """A snapshot cannot be made now. The message gives the reason."""
 
 
 def install(
     files: SnapshotFiles, wal: Wal, info: SnapshotInfo, hard_state: HardState, replace_state: Callable[[], None]
 ) -> None:
-    """Put the snapshot that was received in the place of state and log. A crash leaves both old, or both to be made new
-    by `resume_install` and `restart_log`.
+    """Replace the state and the log with the received snapshot.
+
+    After a crash either both are unchanged, or `resume_install` and `restart_log` complete the install.
 
     Raises:
-        WalFull: no room; to be called again, with a `replace_state` that does nothing a second time.
+        WalFull: the disk is full. Retry, with a `replace_state` that does nothing if it has already run.
     """
     files.mark(info, hard_state)
     replace_state()
@@ -86,12 +87,12 @@ def install(
 
 
 def resume_install(files: SnapshotFiles, machine: StateMachine) -> Interrupted | None:
-    """Before the machine is opened: put the snapshot in its place if a crash has interrupted that.
+    """Install the snapshot into the machine if a crash interrupted that. Call this before opening the machine.
 
-    Returns what the log has to be restarted after, by `restart_log`; None if there is nothing to complete.
+    Returns the interrupted install, to be passed to `restart_log`, or None if there is none.
 
     Raises:
-        MarkDamaged: the mark is not what was written.
+        MarkDamaged: the mark of the install is damaged.
     """
     pending = files.open()
     if pending is not None and files.ready():
@@ -106,9 +107,9 @@ def restart_log(
     found: HardState,
     pending: Interrupted,
 ) -> HardState:
-    """Complete what `resume_install` began; return the hard state, of which the log had recovered `found`."""
+    """Finish an interrupted install in the log, and return the new hard state. `found` is the recovered one."""
     info, marked = pending
-    # The mark was made when nothing else was being written, so nothing promised since is newer.
+    # The mark was written between two WAL writes, so within its term the WAL has no newer vote.
     state = marked if marked.term >= found.term else HardState(found.term, found.vote, info.index)
     wal.restart(info.index, info.term, state)
     entries.restore(info.index, info.term)
@@ -118,7 +119,7 @@ def restart_log(
 
 
 def begin_at(files: SnapshotFiles, machine: StateMachine) -> Interrupted | MarkDamaged | None:
-    """As `resume_install`; if nobody knows what it was that was interrupted, return that."""
+    """Like `resume_install`, but return `MarkDamaged` instead of raising it. Pass the result to `complete`."""
     try:
         return resume_install(files, machine)
     except MarkDamaged as error:
@@ -133,14 +134,13 @@ def complete(
     pending: Interrupted | MarkDamaged,
     has_others: bool,
 ) -> HardState:
-    """Complete what `begin_at` returned, and return the hard state.
+    """Finish the install that `begin_at` returned, and return the hard state.
 
-    Without the mark nobody knows where the log has to begin: the state machine may be a new one, and entries that it
-    has in another version may stand in the log. So the log goes, and with it the vote for a time, as in a node whose
-    state machine is behind its log: all comes from the others.
+    With a damaged mark it is unknown where the log must begin: the machine may already have the new state, and the log
+    may hold conflicting entries. So the log is set aside, and the node abstains until it has recovered from its peers.
 
     Raises:
-        Fatal: there are no others.
+        Fatal: the mark is damaged, and the node has no peers.
     """
     if not isinstance(pending, MarkDamaged):
         return restart_log(files, wal, entries, found, pending)
@@ -156,7 +156,7 @@ def complete(
 
 
 class SnapshotHost(Protocol):
-    """What is needed of the driver."""
+    """The part of `Driver` that this module uses."""
 
     reader: Executor
 
@@ -168,7 +168,7 @@ class SnapshotHost(Protocol):
 
 
 class Snapshots:
-    """The snapshot side of one node. Loop thread, but for what runs on the threads named."""
+    """One node's snapshot handling. Methods run on the event loop, unless they name another thread."""
 
     def __init__(
         self,
@@ -224,18 +224,18 @@ class Snapshots:
         self.made = Durations(SNAPSHOT_BUCKETS_S)
 
     def start(self, core: RawNode, transport: Transport) -> None:
-        """Begin to take part."""
+        """Start the receiver. The core and the transport are created after this object, so they are passed here."""
         self._core = core
         self._transport = transport
         self.receiver.start()
 
     async def close(self) -> None:
-        """End transfers and what is being made. What was received in part stays."""
+        """Cancel transfers and the making of a snapshot. A partially received snapshot stays on disk."""
         if self._task is not None:
             self._task.cancel()
         await self.sender.close()
         await self.receiver.close()
-        # A copy in the making is short work next to a restart; there is no safe way to break into SQLite's.
+        # Wait for a copy in progress: it takes little time compared to a restart, and cannot be interrupted safely.
         await asyncio.to_thread(self._maker.shutdown, wait=True, cancel_futures=True)
         await asyncio.to_thread(self._disk.shutdown, wait=True)
 
@@ -243,20 +243,20 @@ class Snapshots:
         """Return how long snapshots took to `save` here, to `send`, to `receive`."""
         return {"save": self.made, "send": self.sender.times, "receive": self.receiver.times}
 
-    # ---- for the compaction -----------------------------------------------------------------------------------------
+    # ---- for compaction ---------------------------------------------------------------------------------------------
 
     @property
     def frozen(self) -> bool:
-        """True if a copy is being made. What it needs may be in the log only: no entry may be forgotten meanwhile."""
+        """True while a copy is being made. It may need entries from the log, so compaction must wait."""
         return self._freezes > 0
 
     @property
     def copy_bytes(self) -> int:
-        """The size of the copy that others are sent; 0 if there is none."""
+        """The size of the current snapshot for followers, or 0 if there is none."""
         return self._copy.info.size_bytes if self._copy is not None else 0
 
     def hold_index(self, now: float) -> int | None:
-        """Return the index behind which the log is needed for whoever gets the copy; None if nobody does."""
+        """Return the index of a snapshot in transit, whose receiver needs the entries after it; otherwise None."""
         copy = self._copy
         if copy is not None and (copy.users or now - copy.used_at < HOLD_S):
             return copy.info.index
@@ -265,9 +265,9 @@ class Snapshots:
     # ---- leader -----------------------------------------------------------------------------------------------------
 
     def provide(self) -> SnapshotMeta | None:
-        """Return a snapshot that the log goes on from, if there is one; else have one made, and answer None.
+        """Return a snapshot from which the log continues. If there is none, start making one and return None.
 
-        The core asks again with every answer to a heartbeat.
+        The core calls this again after each heartbeat response.
         """
         copy = self._copy
         if copy is not None and copy.info.index >= self._entries.prev_index and self._has_all_members(copy):
@@ -279,13 +279,13 @@ class Snapshots:
         return None
 
     def _has_all_members(self, copy: Copy) -> bool:
-        """A member that was added since could not restore from it: it would be nobody there."""
+        """True if the copy includes all current members. A member that it lacks could not restore from it."""
         state = copy.info.conf_state
         known = {*state.voters, *state.learners, *state.voters_outgoing}
         return all(member.id in known for member in self._core.members())
 
     def send(self, message: Message) -> None:
-        """The core's SNAP: it goes by a way of its own, or the core hears that it does not."""
+        """Start the transfer for the core's SNAP message, or report a failure if that snapshot is gone."""
         meta, copy = message.snapshot, self._copy
         assert meta is not None
         if copy is None or bytes.fromhex(copy.info.id) != meta.data:
@@ -295,7 +295,7 @@ class Snapshots:
         self.sender.start(message.to, message.term, copy)
 
     def sweep(self, now: float) -> None:
-        """Remove the copy when nobody uses it, and nobody could or has done so for long."""
+        """Delete the copy if it is not in use, and is either outdated or has been idle for `COPY_IDLE_S`."""
         copy = self._copy
         if copy is None or copy.users:
             return
@@ -323,13 +323,13 @@ class Snapshots:
 
     @asynccontextmanager
     async def fresh(self) -> AsyncIterator[Copy]:
-        """Make a copy for the caller alone, of all that was acknowledged before; it is removed afterwards.
+        """Make a private copy that includes all earlier acknowledged commands. It is deleted when the context ends.
 
         Raises:
-            SnapshotUnavailable: it cannot be made.
+            SnapshotUnavailable: the copy cannot be made.
             Stopped: the node is stopping.
         """
-        with contextlib.suppress(TimeoutError):  # a full disk holds up what is applied, and a copy is wanted then too
+        with contextlib.suppress(TimeoutError):  # a full disk pauses applying, but a backup must still work
             async with asyncio.timeout(APPLIED_S):
                 await asyncio.wrap_future(self._applier.run(lambda: None))
         copy = await self._make()
@@ -339,11 +339,11 @@ class Snapshots:
             self._remove(copy.path)
 
     def _remove(self, path: str) -> None:
-        with contextlib.suppress(RuntimeError):  # closed: the next start removes it
+        with contextlib.suppress(RuntimeError):  # the pool is shut down; the next start deletes the file
             self._maker.submit(self._files.remove, path)
 
     async def _make(self) -> Copy:
-        """Have the machine write a copy, beside all else; one at a time."""
+        """Have the machine write a copy, on a thread and while applying continues. One copy is made at a time."""
         loop = asyncio.get_running_loop()
         async with self._making:
             id = self._random_bytes(ID_BYTES).hex()
@@ -351,7 +351,7 @@ class Snapshots:
             began = self._clock()
             self._freezes += 1
             work = loop.run_in_executor(self._maker, self._write, path)
-            work.add_done_callback(self._thaw)  # not before the thread is done, whoever still waits for it
+            work.add_done_callback(self._thaw)  # only when the thread is done, even if this task is cancelled
             try:
                 applied, size_bytes, sha256 = await asyncio.shield(work)
                 term = self._entries.term(applied.index) if applied.index else 0
@@ -377,7 +377,7 @@ class Snapshots:
             return Copy(info, path, used_at=self._clock())
 
     def _write(self, path: str) -> tuple[Applied, int, str]:
-        """On the maker's thread."""
+        """Write a copy to `path`; return its position, size and SHA-256. Runs on the snapshot thread."""
         applied = self._machine.write_snapshot(path)
         digest = hashlib.sha256()
         size_bytes = 0
@@ -390,20 +390,20 @@ class Snapshots:
     def _thaw(self, work: asyncio.Future[tuple[Applied, int, str]]) -> None:
         self._freezes -= 1
         if not work.cancelled():
-            work.exception()  # its awaiter may be gone
+            work.exception()  # mark the exception as retrieved, in case the waiting task was cancelled
 
     def _conf_state(self, applied: Applied) -> ConfState:
-        """Return the members as of the copy, not as of now: what follows it in the log changes them again."""
+        """Return the membership as of the copy, not the current one: later entries will change it on the receiver."""
         members = Sessions.decode(applied.notes).members
         return members.conf_state if members.founded else self._core.conf_state
 
     # ---- frames -----------------------------------------------------------------------------------------------------
 
     def received(self, peer: NodeId, kind: int, head: bytes, tail: bytes) -> None:
-        """Take one of the snapshot frames.
+        """Process a snapshot frame from `peer`.
 
         Raises:
-            CorruptFrame: it is none.
+            CorruptFrame: the frame is invalid.
         """
         if kind == FRAME_SNAPSHOT_HAVE:
             self.sender.have(peer, decode_have(head, tail))
@@ -414,7 +414,7 @@ class Snapshots:
         return await self._transport.open_channel(peer, Channel.SNAPSHOT)
 
     def _answer(self, peer: NodeId, have: Have) -> None:
-        self._transport.send(peer, *encode_have(have))  # if it is lost, the sender ends that transfer
+        self._transport.send(peer, *encode_have(have))  # if this is lost, the sender times out
 
     # ---- follower ---------------------------------------------------------------------------------------------------
 
@@ -424,7 +424,7 @@ class Snapshots:
         return info.index > self._core.commit_index
 
     def _received_whole(self, peer: NodeId, term: int, info: SnapshotInfo) -> None:
-        """All of it is here: now the core may decide whether it restores from it."""
+        """Offer a completely received snapshot to the core, which decides whether to restore from it."""
         if self._ready is not None:
             return
         meta = SnapshotMeta(info.index, info.term, info.conf_state, bytes.fromhex(info.id))
@@ -435,7 +435,7 @@ class Snapshots:
             self._disk.submit(self._files.drop_ready)
 
     def install(self, meta: SnapshotMeta) -> None:
-        """Have what was received installed, between two writes of the log: what is submitted next comes after it."""
+        """Queue the install on the WAL writer's thread, so that it runs between the earlier and the later writes."""
         info, core = self._ready, self._core
         assert info is not None, "a snapshot that was not received"
         assert (info.index, info.term) == (meta.index, meta.term)
@@ -444,7 +444,7 @@ class Snapshots:
 
         def replace_state() -> None:
             nonlocal in_place
-            if not in_place:  # what comes after it may be repeated for want of room
+            if not in_place:  # the job is retried if a later step finds the disk full
                 self._applier.do(lambda: self._applier.install(self._files.ready_path))
                 in_place = True
 

@@ -1,14 +1,14 @@
-"""Who the members are: voters and learners, the data directory and the address of each. Part of every node's state.
+"""The replicated membership: voters and learners, with the data directory and the address of each.
 
-Deterministic: a function of the log alone, run on the apply thread and stored with the state machine in one transaction
-(in the `notes`, see `sessions.py`). It begins with a FOUND entry, which the first leader writes; from then on only
-membership entries change it. A change that does not fit is skipped by every node alike, and the core never hears of it.
+It is a deterministic function of the log. It is updated on the apply thread, and stored in the same transaction as the
+state machine (in the `notes`; see `sessions.py`). The first leader writes a FOUND entry, and after that only membership
+entries change it. Every node skips an invalid change alike, and never passes it to the core.
 
-A member is a node *and* its data directory: the directory's incarnation is part of who it is. One that lost its disk is
-a stranger with a known name, until the old one is removed and the new one added.
+A member is a node id *and* the incarnation of its data directory. A node that has lost its disk is not a member until
+its old directory is removed and the new one added.
 
-In the log: the context of a membership entry, and what follows the first byte of a FOUND entry, is a list of
-`(node, incarnation, host, port, promote)` as MessagePack; of the nodes that the change adds.
+In the log, the added members are a list of `(node, incarnation, host, port, promote)` as MessagePack. This is the
+context of a membership entry, and follows the first byte of a FOUND entry.
 """
 
 from __future__ import annotations
@@ -39,36 +39,36 @@ log = logging.getLogger("smtpraft.cluster.members")
 
 REMOVED_KEPT: Final = 64
 NO_DIRECTORY: Final = 1
-"""The incarnation of a member whose disk was lost before directories had incarnations: no directory has it."""
+"""An incarnation that matches no directory, for a member that lost its disk before incarnations existed."""
 
 Row = tuple[str, int, str, int, bool]
 
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """One member. `incarnation` 0: of a release before directories had one, any will do."""
+    """One member. An `incarnation` of 0 matches any directory; releases without incarnations have it."""
 
     id: NodeId
     incarnation: int
     host: str
     port: int
     promote: bool = True
-    """As a learner: becomes a voter by itself once it has caught up."""
+    """True if, as a learner, it is promoted automatically once it has caught up."""
 
     @property
     def peer(self) -> Peer:
-        """Its address."""
+        """The member's id and address, for the transport."""
         return Peer(self.id, self.host, self.port)
 
     @property
     def address(self) -> str:
-        """HOST:PORT."""
+        """The member's address as HOST:PORT."""
         return format_address(self.host, self.port)
 
 
 @dataclass(frozen=True, slots=True)
 class Changed:
-    """What an entry has made of the members, for the loop. `change` None: they were founded, or restored."""
+    """The membership after an entry, passed to the event loop. `change` is None for a founding or a snapshot."""
 
     index: int
     change: ConfChangeV2 | None
@@ -79,12 +79,12 @@ class Changed:
 
 @dataclass(frozen=True, slots=True)
 class KnownMembers:
-    """What the cluster uses, and what all of its members know: that much more it could use. For the loop."""
+    """The level in use, and the level that all members support (`common`). Passed to the event loop."""
 
     level: Level
     common: Level
     waits_for: tuple[NodeId, ...] = ()
-    """Those that keep the level from rising to what others know: of an older release, or not there."""
+    """The members that keep the level from rising, because they run an older release or have no session."""
 
 
 class _Stored(msgspec.Struct, array_like=True):
@@ -99,34 +99,34 @@ class _Stored(msgspec.Struct, array_like=True):
 
 
 class Members:
-    """The members as far as the log was applied. Nobody, until they were founded."""
+    """The membership as of the last applied entry. It is empty until the FOUND entry."""
 
     def __init__(self) -> None:
         self.index = 0
-        """Of the entry that changed them last; 0: they were never founded."""
+        """The index of the entry that last changed the membership, or 0 before the FOUND entry."""
         self.by_id: dict[NodeId, Member] = {}
         self.removed: dict[tuple[NodeId, int], int] = {}
-        """The last that were removed: node and incarnation, and the index of the entry that did so."""
+        """Maps the (node, incarnation) of recently removed members to the index of their removal."""
         self.known = KnownMembers(FIRST, FIRST)
-        """As their sessions say: see `sessions.py`, which keeps it."""
+        """The levels that the members' sessions announce. `sessions.py` maintains this."""
         self._membership = Membership()
         self._packed: _Stored | None = None
 
     @property
     def founded(self) -> bool:
-        """True if the log names the members. Before, the founders' own record does."""
+        """True if the log names the members. Until then, each founder relies on its own founding record."""
         return self.index > 0
 
     @property
     def conf_state(self) -> ConfState:
-        """Who votes and who listens."""
+        """The voters and learners."""
         return self._membership.conf_state()
 
     def found(self, index: int, payload: bytes) -> Changed | None:
-        """Apply a FOUND entry; None if it comes too late to say anything.
+        """Apply a FOUND entry. Return None, and change nothing, if the cluster is already founded.
 
         Raises:
-            ValueError: no release writes that.
+            ValueError: the entry is malformed.
         """
         members = [_member(row) for row in _decode_rows(payload[1:])]
         if not members:
@@ -139,10 +139,10 @@ class Members:
         return self._changed(index, None)
 
     def change(self, index: int, kind: int, payload: bytes) -> Changed | None:
-        """Apply a membership entry; None if it does not fit, and nothing has changed then.
+        """Apply a membership entry. Return None, and change nothing, if it is not valid for this membership.
 
         Raises:
-            NewerFormat: a newer release wrote it. Whoever passed it over would count other votes than the others.
+            NewerFormat: a newer release wrote it. A node that skipped it would count other voters than its peers.
         """
         try:
             change = decode_conf_change(kind, payload)
@@ -168,14 +168,14 @@ class Members:
         return self._changed(index, change)
 
     def restored(self) -> Changed:
-        """Return these members as something new: a snapshot has brought them."""
+        """Return the whole membership as a change, after a snapshot has replaced it."""
         return self._changed(self.index, None)
 
     def _changed(self, index: int, change: ConfChangeV2 | None) -> Changed:
         return Changed(index, change, self.conf_state, dict(self.by_id), dict(self.removed))
 
     def _check(self, change: ConfChangeV2, added: dict[NodeId, Member]) -> None:
-        """Each node that is new comes with its directory and address, and no other does."""
+        """Check that `added` describes every new node, no unrelated node, and no removed or conflicting directory."""
         for single in change.changes:
             known = self.by_id.get(single.node)
             if single.type in (ChangeType.ADD_NODE, ChangeType.ADD_LEARNER):
@@ -190,9 +190,9 @@ class Members:
             raise InvalidConfChange(f"not added, but described: {sorted(strangers)}")
 
     def pack(self) -> object:
-        """Return this state as plain values, the same on every node; not to be changed.
+        """Return this state in serialisable form, the same on every node. Do not modify the result.
 
-        Every transaction stores it, and it is seldom another than before.
+        The result is cached, because every transaction stores it and it rarely changes.
         """
         if self._packed is None or self._packed.index != self.index:
             self._packed = self._pack()
@@ -213,10 +213,10 @@ class Members:
 
     @classmethod
     def unpack(cls, stored: object) -> Members:
-        """Return what `pack` returned.
+        """Rebuild the membership from the result of `pack`.
 
         Raises:
-            ValueError: it is something else.
+            ValueError: `stored` is not valid.
         """
         members = cls()
         try:
@@ -251,7 +251,7 @@ def encode_context(members: Iterable[Member]) -> bytes:
 
 
 def rows_of(members: Iterable[Member]) -> list[Row]:
-    """Return members as plain values."""
+    """Return `members` as tuples, for serialisation."""
     return [(member.id, member.incarnation, member.host, member.port, member.promote) for member in members]
 
 

@@ -1,12 +1,12 @@
-"""Who may speak through the log, and what was already said: the part of every node's state that makes a retry harmless.
+"""The nodes' sessions, which deduplicate commands so that a node can safely retry a proposal.
 
-Deterministic: a function of the log alone, run beside the state machine on the apply thread and stored with it in one
-transaction (as `notes`). A session belongs to one node; it begins with an OPEN entry, whose index is its id, and ends
-with a DOWN entry or with the node's next OPEN. A command counts only while its session is open and its seq is new.
+This state is a deterministic function of the log. It is updated on the apply thread, and stored in the same transaction
+as the state machine (as `notes`). A session belongs to one node. It begins with an OPEN entry, whose index is its id,
+and ends with a DOWN entry or the node's next OPEN. A command is applied only if its session is open and its seq is new.
 
-The members (`members.py`) are kept beside the sessions, in the same notes, and so is the cluster's level (`level.py`).
-Notes are MessagePack: [version, sessions, members, level]. Version 1 has no members, 2 no level; it is written as long
-as the level is the first release's, which can read no other.
+The notes also hold the members (`members.py`) and the cluster's level (`level.py`). They are MessagePack: [version,
+sessions, members, level]. Version 1 has no members. Version 2 has no level, and is written while the cluster is at the
+first level, because the first release cannot read version 3.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from smtpraft.versions import NOTES, check_version
 log = logging.getLogger("smtpraft.cluster.sessions")
 
 ANY_MACHINE: Final = Level(LEVEL, 1 << 16)
-"""This release, with a state machine that is not asked."""
+"""This release's level, with a machine level that accepts any state machine."""
 
 
 @dataclass(slots=True)
@@ -58,7 +58,7 @@ class _Version(msgspec.Struct, array_like=True):
 
 
 class Sessions:
-    """The open sessions, by node and by id. `known` is what this node knows."""
+    """The open sessions, by node and by id. `known` is the level that this node supports."""
 
     def __init__(self, known: Level = ANY_MACHINE) -> None:
         self._known = known
@@ -67,7 +67,7 @@ class Sessions:
         self._by_node: dict[NodeId, Session] = {}
         self.members = Members()
         self.changes: list[Changed | KnownMembers] = []
-        """What was done to the members, or what they know now, until somebody takes it."""
+        """Changes of the members or their levels that the applier has not collected yet."""
 
     def open_sessions(self) -> dict[NodeId, int]:
         """Return the id of each node's open session."""
@@ -75,7 +75,7 @@ class Sessions:
 
     @property
     def machine_level(self) -> int:
-        """What the machines of all members know, as of the last entry."""
+        """The state machine's level in use, as of the last applied entry."""
         return self._level.machine
 
     def of_id(self, session: int) -> Session | None:
@@ -87,13 +87,13 @@ class Sessions:
         return self._by_node.get(node)
 
     def admit(self, index: int, term: int, stamp: int, crc: int, payload: bytes) -> Item:
-        """Return what the state machine shall be given for a normal entry, and remember it.
+        """Process a normal entry, and return the item to pass to the state machine.
 
-        What must not count is `Skipped`, and so is a known kind with content that no release writes: the log cannot be
-        argued with.
+        Duplicates and commands of closed sessions become `Skipped`. So does a malformed entry of a known kind, because
+        a committed entry cannot be rejected.
 
         Raises:
-            NewerFormat: a newer release wrote it, and only that knows what it does.
+            NewerFormat: a newer release wrote the entry, and this one cannot interpret it.
         """
         if not payload:
             return Skipped(index, term, stamp, crc)
@@ -122,7 +122,7 @@ class Sessions:
     def admit_command(
         self, index: int, term: int, stamp: int, crc: int, session_id: int, seq: int, done_below: int, data: bytes
     ) -> Command | Skipped:
-        """As `admit`, of a command that was taken out of its envelope."""
+        """Like `admit`, for a command whose envelope has already been decoded."""
         session = self._by_id.get(session_id)
         if session is None or seq < session.done_below or seq in session.done:
             return Skipped(index, term, stamp, crc)
@@ -141,7 +141,7 @@ class Sessions:
             self._ask_all()
 
     def encode(self) -> bytes:
-        """Return the notes: all of this state, the same bytes on every node."""
+        """Serialise this state as the notes. The bytes are the same on every node."""
         rows = [
             (session.id, str(session.node), session.nonce, session.done_below, sorted(session.done))
             for session in sorted(self._by_node.values(), key=lambda session: session.id)
@@ -154,11 +154,11 @@ class Sessions:
 
     @classmethod
     def decode(cls, notes: bytes, known: Level = ANY_MACHINE) -> Sessions:
-        """Return the sessions that `encode` wrote; empty notes are a fresh machine's.
+        """Rebuild the state from the result of `encode`. Empty notes give the state of a new cluster.
 
         Raises:
             ValueError: the notes are damaged.
-            NewerFormat: a newer release wrote them, or the cluster is at a level beyond `known`.
+            NewerFormat: a newer release wrote them, or the cluster's level is above `known`.
         """
         sessions = cls(known)
         if not notes:
@@ -204,7 +204,7 @@ class Sessions:
         session_id, live = envelope.decode_down(payload)
         session = self._by_id.pop(session_id, None)
         if session is None:
-            # The node came back under a new session before this entry: nothing of the new one may be taken away.
+            # The node opened a new session before this entry, and that session must not be affected.
             return Skipped(index, term, stamp, crc)
         del self._by_node[session.node]
         self._ask_all()
@@ -215,7 +215,7 @@ class Sessions:
         return NodeDown(index, term, stamp, crc, session.node, live, self._level.machine)
 
     def _raise(self, index: int, term: int, stamp: int, crc: int) -> Item:
-        """Use what all members know at this entry. Who proposed it may have known less of them, or more."""
+        """Raise the level to what all members support as of this entry, which the proposer may not have foreseen."""
         level = Level(*map(max, self._level, self.members.known.common))
         if level == self._level:
             return Skipped(index, term, stamp, crc)
@@ -226,7 +226,7 @@ class Sessions:
         return Raised(index, term, stamp, crc, level.machine)
 
     def _ask_all(self) -> None:
-        """Find out what all members know: those without an open session may come back as anything."""
+        """Recompute the level that all members support. One without an open session counts as the first level."""
         said = dict.fromkeys(self.members.by_id, FIRST)
         said |= {node: said_by(session.nonce) for node, session in self._by_node.items() if node in said}
         most = max([self._level, *said.values()])
@@ -238,7 +238,7 @@ class Sessions:
 
     @staticmethod
     def forget_below(session: Session, done_below: int) -> None:
-        """Its node knows how every number below `done_below` ended: forget them."""
+        """Forget the seqs below `done_below`, because the session's node knows their outcomes."""
         if len(session.done) < done_below - session.done_below:
             session.done = {seq for seq in session.done if seq >= done_below}
         else:

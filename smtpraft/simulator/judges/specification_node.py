@@ -174,7 +174,7 @@ class SpecifiedNode(RawNode):
         RawNode.transfer_leader(self, to)
 
     def moved_by_round(self) -> None:
-        """Check a step that the compiled round made without a message: it commits when its write finishes."""
+        """Check a step that the fast path made without a message: it commits when its write finishes."""
         self._by_itself()
 
     def _by_itself(self) -> None:
@@ -377,7 +377,7 @@ class SpecifiedNode(RawNode):
         return output
 
     def handed_out(self, messages: Sequence[Message]) -> None:
-        """Check outgoing messages against the specification: those of an `Output`, or of the compiled round."""
+        """Check outgoing messages against the specification: those of an `Output`, or of the fast path."""
         self._said = ("", 0, 0)
         try:
             for message in messages:
