@@ -32,4 +32,4 @@ def check_version(what: str, found: int, newest: int) -> None:
         known = str(newest) if newest == 1 else f"1 to {newest}"
         raise NewerFormat(f"{what} has format {found}; this program knows {known}: upgrade this node")
     if found < 1:
-        raise ValueError(f"{what} has format {found}, which there is not")
+        raise ValueError(f"{what} has format {found}, which does not exist")

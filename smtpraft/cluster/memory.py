@@ -268,7 +268,7 @@ def _decode(path: str, content: bytes) -> tuple[Applied, bytes]:
             notes_at = facts_at + _FACTS.size
             state_at = notes_at + notes_bytes
             return Applied(index, content[notes_at:state_at]), content[state_at:]
-    raise Fatal(f"{path}: damaged, or no state of this library's. Keep the directory, and ask what the disk did")
+    raise Fatal(f"{path}: damaged, or not a state file. Keep the directory and check the disk")
 
 
 def _put_in_place(new: str, path: str) -> None:

@@ -158,7 +158,7 @@ class Node:
         )
         await driver.start()
         self._seeking = self._loop.create_task(self._changes.seek(), name="preference")
-        self._seeking.add_done_callback(self._sought)
+        self._seeking.add_done_callback(self._priority_task_done)
 
     def attach(self, driver: Driver, changes: MembershipChanges) -> None:
         """Connect this node to a constructed `driver`. Used by `start`, and by the simulator with its own driver."""
@@ -171,7 +171,7 @@ class Node:
             self.member_facts.answer(timekeeping.QUESTION, clock.answer)
         self._started = True
 
-    def _sought(self, task: asyncio.Task[None]) -> None:
+    def _priority_task_done(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled() and (error := task.exception()) is not None:
             self._driver.fail(error)
 
@@ -635,5 +635,5 @@ class Node:
     @staticmethod
     def _command_of(index: int, payload: bytes) -> bytes:
         if not payload or payload[0] != envelope.COMMAND:
-            raise fastlog.Unavailable(f"no command stands at index {index}")
+            raise fastlog.Unavailable(f"no command at index {index}")
         return payload[envelope.COMMAND_HEADER_BYTES :]

@@ -106,7 +106,7 @@ def decode_conf_change(kind: int, payload: bytes) -> ConfChangeV2:
     if kind > ENTRY_CONF_CHANGE_V2:
         raise NewerConfChange(f"an entry of kind {kind}")
     if kind not in {ENTRY_CONF_CHANGE, ENTRY_CONF_CHANGE_V2}:
-        raise InvalidConfChange(f"an entry of kind {kind} is no membership change")
+        raise InvalidConfChange(f"an entry of kind {kind} is not a membership change")
     change = _parse(payload) if payload else LEAVE_JOINT
     if kind == ENTRY_CONF_CHANGE and (len(change.changes) != 1 or change.transition is not Transition.AUTO):
         raise InvalidConfChange("the simple form holds one operation and no transition")
@@ -239,7 +239,9 @@ class Membership:
         if self.learners & self.voters:
             raise InvalidConfChange(f"both voter and learner: {sorted(self.learners & self.voters)}")
         if not self.learners_next <= self.outgoing:
-            raise InvalidConfChange(f"not leaving, so not next: {sorted(self.learners_next - self.outgoing)}")
+            raise InvalidConfChange(
+                f"learners_next that are not outgoing voters: {sorted(self.learners_next - self.outgoing)}"
+            )
         if self.learners_next & self.incoming:
             raise InvalidConfChange(f"both voter and next learner: {sorted(self.learners_next & self.incoming)}")
         if self.auto_leave and not self.outgoing:

@@ -61,9 +61,9 @@ class VoteElection:
             raft.become_pre_candidate()
             self._request(raft, PRE_VOTE, raft.term + 1, b"")
         else:
-            self._stand(raft, transfer=transfer)
+            self._start_election(raft, transfer=transfer)
 
-    def _stand(self, raft: Raft, *, transfer: bool = False) -> None:
+    def _start_election(self, raft: Raft, *, transfer: bool = False) -> None:
         raft.become_candidate(raft.term + 1)
         raft.transferred = transfer
         self._request(raft, VOTE, raft.term, TRANSFER if transfer else b"")
@@ -103,7 +103,7 @@ class VoteElection:
         current = log_is_current(raft, message)
         raft.needed = raft.needed or not (current or raft.leader_id)
         if not real and raft.role is Role.PRE_CANDIDATE and message.term > raft.term and not raft.as_reference:
-            self._meet_rival(raft, message)
+            self._break_pre_vote_tie(raft, message)
         if not may_vote or raft.abstains or not current:
             raft.send_after_append(Message(response, message.sender, term=raft.term, reject=True, context=context))
             return
@@ -113,7 +113,7 @@ class VoteElection:
             raft.vote = message.sender
             raft.election_elapsed = 0
 
-    def _meet_rival(self, raft: Raft, message: Message) -> None:
+    def _break_pre_vote_tie(self, raft: Raft, message: Message) -> None:
         """Break the tie between two pre-candidates, which would otherwise grant each other and split the vote.
 
         The one with the more up-to-date log continues. If the logs are equal, the one with the lower id does.
@@ -139,7 +139,7 @@ class VoteElection:
         result = raft.tracker.election()
         if result is VoteResult.WON:
             if pre:
-                self._stand(raft)
+                self._start_election(raft)
             elif raft.id in votes or raft.config.as_reference:
                 leader.begin(raft)
         elif result is VoteResult.LOST:

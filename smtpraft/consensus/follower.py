@@ -276,7 +276,7 @@ def _as_follower(raft: Raft, message: Message) -> None:
 
 
 def _drop(_raft: Raft, _message: Message) -> None:
-    raise ProposalDropped("an election is on")
+    raise ProposalDropped("election in progress")
 
 
 def _on_vote_response(raft: Raft, message: Message) -> None:

@@ -62,7 +62,7 @@ def propose(raft: Raft, payloads: Sequence[bytes]) -> None:
 
 def _check_open(raft: Raft) -> None:
     if raft.id not in raft.tracker.progress:
-        raise ProposalDropped("this leader is no member any more")
+        raise ProposalDropped("the leader was removed")
     if raft.transferee:
         raise ProposalDropped(f"leadership is moving to {raft.transferee}")
 
@@ -90,7 +90,7 @@ def propose_leave(raft: Raft) -> None:
 
 def _on_prop(raft: Raft, message: Message) -> None:
     if not message.payloads:
-        raise InvalidMessage("a proposal of nothing")
+        raise InvalidMessage("empty proposal")
     _check_open(raft)
     _append_proposals(raft, message.payloads)
 

@@ -48,7 +48,7 @@ class LowestIdElection:
         if raft.role is Role.PRE_CANDIDATE:
             self._ticks_left -= 1
             if self._ticks_left <= 0:
-                self._stand(raft)
+                self._start_election(raft)
         elif raft.role is Role.FOLLOWER and raft.leader_id and node_order(raft.id) < node_order(raft.leader_id):
             self._takeover_ticks += 1
             # An entry of the leader's term shows that our log has caught up.
@@ -62,7 +62,7 @@ class LowestIdElection:
     def campaign(self, raft: Raft, *, transfer: bool) -> None:
         """Ask the voters for objections. A leadership transfer skips this step."""
         if transfer:
-            self._stand(raft)
+            self._start_election(raft)
             return
         raft.become_pre_candidate()
         self._ticks_left = max(1, raft.config.election_ticks // 2)
@@ -110,9 +110,9 @@ class LowestIdElection:
 
     def _stand_if_all_agree(self, raft: Raft) -> None:
         if raft.tracker.membership.voters <= raft.tracker.votes.keys() | {raft.id}:
-            self._stand(raft)
+            self._start_election(raft)
 
-    def _stand(self, raft: Raft) -> None:
+    def _start_election(self, raft: Raft) -> None:
         raft.become_candidate(_own_term_after(raft))
         raft.send_after_append(Message(VOTE_RESP, raft.id, term=raft.term))
 

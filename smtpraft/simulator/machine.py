@@ -224,8 +224,8 @@ class ObservedWal(Wal):
             host.aim("crash-cut", times=10)
         return count
 
-    def abstained(self) -> None:
-        super().abstained()
+    def end_abstention(self) -> None:
+        super().end_abstention()
         self.host.healed()
 
 

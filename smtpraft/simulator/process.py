@@ -59,7 +59,7 @@ LEASE_MS: Final = 2000
 SLOW_COPY_US: Final = 400_000  # long enough for the members to change between a copy and its checksum
 PENDING_BYTES_MAX: Final = 200_000
 SECRET: Final = b"a node that has none, and knows of no others, listens to nobody"
-HEARS: Final = frozenset({MessageType.APP, MessageType.HEARTBEAT, MessageType.SNAP})
+LEADER_MESSAGES: Final = frozenset({MessageType.APP, MessageType.HEARTBEAT, MessageType.SNAP})
 """The message types that only a leader sends."""
 
 
@@ -246,7 +246,7 @@ class Process(Driver):
         super().step(message)
         if before is not None:
             self.world.invariants.answered(self, message, before)
-        elif message.type in HEARS and core.leader_id == message.sender and core.term == message.term:
+        elif message.type in LEADER_MESSAGES and core.leader_id == message.sender and core.term == message.term:
             self.heard_at = self.ticks
 
     def _refused(self, message: Message, error: Exception) -> None:

@@ -225,7 +225,7 @@ class RealDisk:
         return secrets.randbits(64)
 
 
-def pread_sound(file: File, length: int, offset: int) -> bytes:
+def pread_or_zeros(file: File, length: int, offset: int) -> bytes:
     """Like `File.pread`, but return zeros for unreadable pages. They then fail the caller's checksum.
 
     Raises:

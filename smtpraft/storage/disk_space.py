@@ -17,7 +17,7 @@ log = logging.getLogger("smtpraft.storage.room")
 
 BALLAST_FILE: Final = "ballast"
 BALLAST_BYTES: Final = 8 * 1024 * 1024
-THROW_OFF_BYTES: Final = 256 * 1024
+BALLAST_RELEASE_BYTES: Final = 256 * 1024
 READ_ONLY: Final = "the file system is read-only"
 INODES_MIN: Final = 64  # Rolling the log, the database and a snapshot with its parts each need a few.
 
@@ -62,7 +62,7 @@ class Ballast:
 
     def trim(self, room: Room, reserve_bytes: int) -> None:
         """Delete the ballast if the disk is almost full, or recreate it once there is ample space again."""
-        if self._there and room.free_bytes < THROW_OFF_BYTES:
+        if self._there and room.free_bytes < BALLAST_RELEASE_BYTES:
             with suppress(OSError):
                 os.unlink(self._path)
                 self._there = False

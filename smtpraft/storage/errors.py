@@ -20,7 +20,7 @@ class WalCorrupt(Fatal):
         self.lost_last = lost_last
         lost = f"entries {lost_first} to {lost_last} are lost" if lost_first <= lost_last else "no entries are lost"
         super().__init__(
-            f"{file}, offset {offset}: {reason}; {lost}. This was synced before, so it is no torn write. Keep the "
+            f"{file}, offset {offset}: {reason}; {lost}. This was synced before, so it is not a torn write. Keep the "
             "directory. A member of a cluster that is started again gets back from the others what it lost; one that "
             "says this at its start as well cannot, and has to be replaced: smtpraft member replace"
         )

@@ -39,7 +39,7 @@ from typing import Final
 
 from smtpraft.fastlog import crc32c
 from smtpraft.storage.batch import VOTE_BYTES_MAX
-from smtpraft.storage.disk import Disk, File, pread_sound
+from smtpraft.storage.disk import Disk, File, pread_or_zeros
 from smtpraft.storage.errors import WalNewer, WalReadOnly
 from smtpraft.versions import PROMISES
 
@@ -77,7 +77,7 @@ class Promises:
     def __init__(self, file: File, current: Promise | None, slot: int, alike: bool) -> None:
         """Use `open` instead. `slot` is the slot that holds `current`; `alike` is True if both slots are equal."""
         self.file = file
-        self.received = decode_receipt(pread_sound(file, _RECEIPT.size, RECEIPT_OFFSET))
+        self.received = decode_receipt(pread_or_zeros(file, _RECEIPT.size, RECEIPT_OFFSET))
         """The last synced batch according to the previous process's receipt, or 0 if there is none."""
         self._current = current
         self._slot = slot
@@ -236,6 +236,6 @@ def decode_receipt(data: bytes) -> int:
 
 def _read(file: File) -> tuple[Promise | None, int, bool]:
     """Return the newest valid promise (or None), the slot that holds it, and whether both slots are equal."""
-    slots = [decode_promise(pread_sound(file, SLOT_BYTES, number * SLOT_BYTES)) for number in (0, 1)]
+    slots = [decode_promise(pread_or_zeros(file, SLOT_BYTES, number * SLOT_BYTES)) for number in (0, 1)]
     slot = max((0, 1), key=lambda number: found.number if (found := slots[number]) is not None else -1)
     return slots[slot], slot, slots[0] == slots[1]

@@ -47,7 +47,7 @@ def reconcile(state: Replayed | None, promises: Promises, directory: str, names:
     """
     promise = promises.current
     if promise is None and any(name.endswith(LOST_SUFFIX) for name in names):
-        reason = "this node was getting back what its disk had lost; the file that says since when is unreadable"
+        reason = "this node was getting back what its disk had lost; the promises file is unreadable"
         raise WalCorrupt(reason, directory, 0, 1, 0)
     if state is None:
         if promise is None:
@@ -76,7 +76,7 @@ def reconcile(state: Replayed | None, promises: Promises, directory: str, names:
     return found
 
 
-def renounce(promises: Promises, state: Replayed | None, promise: Promise) -> HardState:
+def record_abstention(promises: Promises, state: Replayed | None, promise: Promise) -> HardState:
     """Durably record that the node abstains, and return the new hard state. Call before changing the damaged log.
 
     Raises:
@@ -130,7 +130,7 @@ def _copy(source: File, target: File, size_bytes: int) -> None:
     target.sync()
 
 
-def clear_away(disk: Disk, directory: str) -> None:
+def remove_quarantined(disk: Disk, directory: str) -> None:
     """Clean up after a repair: keep the oldest `.lost` segment, the damaged one, as `.damaged`; remove the others.
 
     Raises:

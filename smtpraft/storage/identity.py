@@ -322,6 +322,6 @@ def check_identity(facts: Facts, entries: Log, data_dir: str) -> None:
         )
     if facts.standing is Standing.FRESH and entries.last_index:
         raise IdentityMismatch(
-            f"{data_dir}: identity.json is new, but the log is not: they are not of one run. Restore "
+            f"{data_dir}: identity.json is new, but the log is not: they do not belong together. Restore "
             "both, or empty the whole directory and replace the member: smtpraft member replace"
         )

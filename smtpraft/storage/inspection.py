@@ -190,7 +190,7 @@ def _check_stopped(data_dir: str) -> None:
         except OSError:
             holder = file.read(20).decode("ascii", "replace").strip() or "unknown"
             raise DirectoryInUse(
-                f"{data_dir} is in use by process {holder}, and its log moves; stop that one first"
+                f"{data_dir} is in use by process {holder}, so its log may change; stop that one first"
             ) from None
 
 

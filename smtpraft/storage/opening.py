@@ -9,8 +9,8 @@ from smtpraft.storage.batch import HardState
 from smtpraft.storage.disk import Disk
 from smtpraft.storage.errors import WalCorrupt
 from smtpraft.storage.hard_state_copy import Promises
-from smtpraft.storage.healing import put_aside, reconcile, renounce
-from smtpraft.storage.recovery import Replayed, replay, replay_sound_part
+from smtpraft.storage.healing import put_aside, reconcile, record_abstention
+from smtpraft.storage.recovery import Replayed, replay, replay_intact_prefix
 from smtpraft.storage.segments.segment import parse_segment_name
 from smtpraft.storage.segments.spares import SparePool, has_size, is_spare_name, is_unfinished_name
 
@@ -73,7 +73,7 @@ def find(
             damage = error
             if state is not None:
                 state.close()
-            state = replay_sound_part(
+            state = replay_intact_prefix(
                 disk,
                 directory,
                 segments,
@@ -83,7 +83,7 @@ def find(
                 memory=memory,
                 cache_bytes=cache_bytes,
             )
-            hard_state = renounce(keeper, state, promise)
+            hard_state = record_abstention(keeper, state, promise)
 
         for name in filter(is_unfinished_name, names):
             disk.unlink(f"{directory}/{name}")

@@ -37,7 +37,7 @@ from smtpraft.storage.batch import (
     decode_header,
     survey,
 )
-from smtpraft.storage.disk import Disk, File, pread_sound
+from smtpraft.storage.disk import Disk, File, pread_or_zeros
 from smtpraft.storage.errors import WalCorrupt, WalForeign, WalNewer
 from smtpraft.storage.segments.index import EntryIndex, Extent
 from smtpraft.storage.segments.segment import (
@@ -97,7 +97,7 @@ class Replayed:
     torn_bytes: int = 0
     """The length of the torn tail after the end of the log."""
     damage: WalCorrupt | None = None
-    """The damage that stopped `replay_sound_part` before the end of the log, if any."""
+    """The damage that stopped `replay_intact_prefix` before the end of the log, if any."""
 
     @property
     def last_index(self) -> int:
@@ -143,7 +143,7 @@ def replay(
         floor = state.floor
 
 
-def replay_sound_part(
+def replay_intact_prefix(
     disk: Disk,
     directory: str,
     names: Sequence[str],
@@ -222,7 +222,7 @@ def _walk(
     try:
         for position, segment in enumerate(segments):
             following = segments[position + 1] if position + 1 < len(segments) else None
-            _check_joint(state, segment, segments[position - 1] if position else None)
+            _check_continuity(state, segment, segments[position - 1] if position else None)
             joined += 1
             state.floor = max(state.floor, segment.header.floor)
             _walk_segment(state, segment, following, memory, cache_bytes)
@@ -240,7 +240,7 @@ def _walk(
     return state
 
 
-def _check_joint(state: Replayed, segment: Segment, previous: Segment | None) -> None:
+def _check_continuity(state: Replayed, segment: Segment, previous: Segment | None) -> None:
     """Raise `WalCorrupt` unless a segment continues exactly where the previous one ended."""
     if previous is None:
         return
@@ -369,7 +369,7 @@ class _Window:
         """Return `length` bytes at `offset`, fewer at the end of the file."""
         begin = offset - self._start
         if begin < 0 or begin + length > len(self._data):
-            self._data = pread_sound(self._file, max(length, _WINDOW_BYTES), offset)
+            self._data = pread_or_zeros(self._file, max(length, _WINDOW_BYTES), offset)
             self._start = offset
             begin = 0
         return self._data[begin : begin + length]
@@ -379,7 +379,7 @@ def _open_segment(disk: Disk, directory: str, name: str, cluster_id: bytes, node
     """Open a segment, and check that it matches its name, has its full size and belongs to this node."""
     file = disk.open(f"{directory}/{name}")
     try:
-        header = decode_segment_header(pread_sound(file, SEGMENT_HEADER_BYTES, 0))
+        header = decode_segment_header(pread_or_zeros(file, SEGMENT_HEADER_BYTES, 0))
         named = parse_segment_name(name)
         assert named is not None
         if header is None:
@@ -433,7 +433,7 @@ def _headers(file: File, salt: int, offset: int, end: int) -> Iterator[tuple[int
     """Yield the offset and header of every valid batch with this salt between `offset` and `end`."""
     salt_bytes = _SALT.pack(salt)
     for start in range(offset, end, _WINDOW_BYTES):
-        data = pread_sound(file, _WINDOW_BYTES, start)
+        data = pread_or_zeros(file, _WINDOW_BYTES, start)
         for at in range(0, len(data), BATCH_ALIGN_BYTES):
             if data.startswith(salt_bytes, at + _SALT_OFFSET):
                 header = decode_header(data[at : at + BATCH_HEADER_BYTES])
@@ -449,7 +449,7 @@ def _keep_copy(disk: Disk, directory: str, segment: Segment, torn_bytes: int) ->
         path = f"{directory}/{number:06d}-{segment.name}-{segment.end_offset}"
         file = disk.create(path)
         try:
-            file.pwritev([pread_sound(segment.file, torn_bytes, segment.end_offset)], 0)
+            file.pwritev([pread_or_zeros(segment.file, torn_bytes, segment.end_offset)], 0)
             file.sync()
         finally:
             file.close()

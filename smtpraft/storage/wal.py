@@ -43,7 +43,7 @@ from smtpraft.storage.batch import (
 from smtpraft.storage.disk import Buffer, Disk, RealFile
 from smtpraft.storage.errors import WalFailed, WalFull, WalReadOnly
 from smtpraft.storage.hard_state_copy import Promise
-from smtpraft.storage.healing import clear_away, forget_damaged
+from smtpraft.storage.healing import forget_damaged, remove_quarantined
 from smtpraft.storage.opening import OpenedLog, find
 from smtpraft.storage.recovery import Recovery, Replayed, cut_tail
 from smtpraft.storage.segments.catalog import Catalog
@@ -398,7 +398,7 @@ class Wal:
             except (OSError, WalFull) as error:
                 if isinstance(error, WalFull) and (soon or not changes):  # The caller can retry.
                     raise
-                raise self._fail("promise beside", self._directory, error) from error
+                raise self._fail("write the promises file for", self._directory, error) from error
 
     def _fail(self, what: str, path: str, error: OSError | WalFull) -> WalFailed | WalFull:
         if what == "write" and isinstance(error, OSError) and error.errno == errno.EROFS:
@@ -552,7 +552,7 @@ class Wal:
                 self._floor, self._catalog.index, self._last_term, self._hard_state = before
                 raise
             self._promise(floor=segment.header.sequence, base_index=index, base_term=term)
-            dropped = self._catalog.begin_anew(segment)
+            dropped = self._catalog.keep_only(segment)
         self._catalog.release(dropped)
         try:
             (self._spares.put_aside if keep else self._spares.recycle)([old.name for old in dropped])
@@ -633,7 +633,7 @@ class Wal:
             self._sync()
             return self._hard_state
 
-    def abstained(self) -> None:
+    def end_abstention(self) -> None:
         """Durably end the abstention, because the lost entries are back on disk, and clean up the `.lost` files.
 
         Raises:
@@ -643,9 +643,9 @@ class Wal:
             self._check_usable()
             self._promise(abstain_term=0)
             try:
-                clear_away(self._disk, self._directory)
+                remove_quarantined(self._disk, self._directory)
             except OSError as error:
-                raise self._fail("clear away segments in", self._directory, error) from error
+                raise self._fail("remove .lost segments in", self._directory, error) from error
 
     def _resume(self, state: Replayed) -> str:
         self._catalog.segments = state.segments

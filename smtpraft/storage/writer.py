@@ -192,7 +192,7 @@ class WalWriter:
         try:
             self._work()
         except Stopped:
-            log.info("the write-ahead log's writer ends: what its work is for is closed")
+            log.info("the write-ahead log's writer ends: the log or the state machine is closed")
         except BaseException as error:
             log.exception("the write-ahead log's writer ends")
             failure = error
@@ -202,7 +202,7 @@ class WalWriter:
     def _work(self) -> None:
         """Write until the writer is closed, or something fails."""
         while group := self._gather():
-            if not self._insist(lambda group=group: write_group(self._wal, group)):  # type: ignore[misc]
+            if not self._retry_while_full(lambda group=group: write_group(self._wal, group)):  # type: ignore[misc]
                 return
             self._finish(group)
 
@@ -225,7 +225,7 @@ class WalWriter:
         if item is not None:
             self._fetched.append(item)
 
-    def _insist(self, write: Done) -> bool:
+    def _retry_while_full(self, write: Done) -> bool:
         """Call `write`, retrying while the disk is full. Return False if the writer is closed before it succeeds."""
         while True:
             began = self._clock()

@@ -98,7 +98,7 @@ async def test_a_node_heals_wherever_its_log_was_damaged(tmp_path: Path, seed: i
     cluster = Cluster(tmp_path, 3)
     await cluster.start_all()
     told: list[int] = []
-    abstained = 0
+    end_abstention = 0
     for each in range(seed, seed + 6):
         random = Random(each)
         await load(cluster, 15, told)
@@ -109,7 +109,7 @@ async def test_a_node_heals_wherever_its_log_was_damaged(tmp_path: Path, seed: i
         files = sorted((tmp_path / victim / "wal").glob("*.wal"))
         random.choice(DAMAGES)(random.choice(files), random)
         node = await cluster.start(victim)
-        abstained += node.status().abstains
+        end_abstention += node.status().abstains
         await until(lambda node=node: not node.status().abstains and node.has_quorum())  # type: ignore[misc]
         await holds(cluster, victim, told)
         # Without one of the others its vote and its log count.
@@ -118,7 +118,7 @@ async def test_a_node_heals_wherever_its_log_was_damaged(tmp_path: Path, seed: i
         await load(cluster, 5, told)
         await holds(cluster, victim, told)
         await cluster.start(other)
-    assert abstained
+    assert end_abstention
     for node_id in (N1, N2, N3):
         await holds(cluster, node_id, told)
     await cluster.close()
@@ -147,7 +147,7 @@ async def test_a_majority_that_lost_the_same_stops_loudly(
     await cluster.start_all()
     await until(lambda: len(watched) == 3 and min(watched.values()) >= 30, "several election timeouts")
     for each in watched:
-        each._say_at = 0.0
+        each._log_at = 0.0
     watched.clear()
     await until(lambda: len(watched) == 3 and min(watched.values()) >= 3)
     assert all(cluster.nodes[victim].status().abstains for victim in victims)

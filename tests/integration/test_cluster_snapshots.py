@@ -30,8 +30,8 @@ def absent(monkeypatch: pytest.MonkeyPatch) -> set[NodeId]:
     members: set[NodeId] = set()
     retain_index = retention.retain_index
 
-    def judged(core, last_word_at, now, *indexes):
-        return retain_index(core, lambda node: last_word_at(node) if node in members else now, now, *indexes)
+    def judged(core, last_contact_at, now, *indexes):
+        return retain_index(core, lambda node: last_contact_at(node) if node in members else now, now, *indexes)
 
     monkeypatch.setattr(retention, "PRESENT_S", 0.0)
     monkeypatch.setattr(retention, "retain_index", judged)

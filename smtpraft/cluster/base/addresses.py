@@ -96,7 +96,7 @@ def parse_advertise(address: str) -> tuple[str, int]:
     host, port = parse_listen(address, "cluster.advertise")
     if not port or host in {"", "0.0.0.0", "::", "*"}:  # noqa: S104 -- refused, not listened on
         raise ConfigError(
-            f"cluster.advertise: {address!r} is nothing to dial; name the address and port at which the other nodes "
+            f"cluster.advertise: {address!r} cannot be dialled; name the address and port at which the other nodes "
             "reach this one"
         )
     return host, port

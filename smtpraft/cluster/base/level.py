@@ -66,7 +66,7 @@ def mark(known: Level) -> bytes:
     return _NONCE.pack(_MARK, *known)
 
 
-def said_by(nonce: bytes) -> Level:
+def announced_by(nonce: bytes) -> Level:
     """Return the level that a session's `nonce` announces."""
     marked, cluster, machine = _NONCE.unpack_from(nonce)
     return Level(cluster, machine) if marked == _MARK else FIRST

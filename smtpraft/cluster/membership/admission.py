@@ -23,8 +23,8 @@ from smtpraft.types import NodeId, node_order
 
 log = logging.getLogger("smtpraft.cluster.admission")
 
-WORD_INTERVAL_S: Final = 0.1
-SAY_INTERVAL_S: Final = 3.0
+RESEND_INTERVAL_S: Final = 0.1
+LOG_INTERVAL_S: Final = 3.0
 
 
 def first_members(options: NodeOptions, facts: Facts, members: Members) -> tuple[ConfState, dict[NodeId, Member]]:
@@ -70,8 +70,8 @@ class Admission:
         self._addresses = {peer.id: f"{peer.host}:{peer.port}" for peer in options.peers}
         founders = {NodeId(node): incarnation for node, incarnation in facts.founders.items()}
         self._founding = Founding(options.node_id, facts.incarnation, self._addresses, founders)
-        self._next_word = 0.0
-        self._say_at = clock() + SAY_INTERVAL_S / 3
+        self._resend_at = 0.0
+        self._log_at = clock() + LOG_INTERVAL_S / 3
         self.taking_part = facts.standing is not Standing.FRESH
 
     @property
@@ -93,11 +93,11 @@ class Admission:
     def tick(self) -> None:
         """Called on each tick while the node is fresh: resend the founding message, and log what is missing."""
         now = self._clock()
-        if now >= self._next_word and not self._options.join:
-            self._next_word = now + WORD_INTERVAL_S
+        if now >= self._resend_at and not self._options.join:
+            self._resend_at = now + RESEND_INTERVAL_S
             self._tell(*self._addresses)
-        if now >= self._say_at:
-            self._say_at = now + SAY_INTERVAL_S
+        if now >= self._log_at:
+            self._log_at = now + LOG_INTERVAL_S
             log.warning("%s", self.waits_for())
 
     def hear(self, peer: NodeId, head: bytes) -> None:
@@ -147,7 +147,7 @@ class Admission:
         )
 
     def _reason(self, node: NodeId) -> str:
-        if self._founding.heard_of(node):
+        if self._founding.has_message_from(node):
             return "it does not see all of them yet"
         return self._transport.stats(node).last_error or f"no word from {self._addresses[node]}"
 

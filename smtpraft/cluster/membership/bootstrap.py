@@ -59,7 +59,7 @@ class Founding:
             if node not in self._heard or not self._heard[node].fresh or self._heard[node].sees != seen
         )
 
-    def heard_of(self, node: NodeId) -> bool:
+    def has_message_from(self, node: NodeId) -> bool:
         """True if `node` has sent a founding message."""
         return node in self._heard
 
@@ -84,7 +84,7 @@ class Founding:
         try:
             word = msgspec.msgpack.decode(head, type=_Word)
         except msgspec.DecodeError as error:
-            raise CorruptFrame(f"not a word on the founding: {error}") from None
+            raise CorruptFrame(f"not a founding message: {error}") from None
         if self.founders:
             return word.fresh and self.founders.get(node) == word.incarnation
         if node not in self._nodes:

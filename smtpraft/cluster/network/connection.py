@@ -65,7 +65,7 @@ HELD_LIMIT_S: Final = 60.0
 UNPROVEN_BYTES_MAX: Final = 8 * 1024
 """What a dialler may send over TLS before it has proven the secret. A node sends less than 1 KiB."""
 
-LAST_WORDS_TIMEOUT_S: Final = 1.0
+FINAL_FRAME_TIMEOUT_S: Final = 1.0
 ROUND_TRIPS_KEPT: Final = 8  # covers four seconds; a machine is rarely busy for that long without a break
 
 BULK_READ_BYTES: Final = 64 * 1024
@@ -94,7 +94,7 @@ class Owner(Protocol):
     def lost(self, connection: Connection) -> None:
         """The connection is down; `failure`, `by_peer` and `refusal` say why."""
 
-    def told_removed(self, connection: Connection, index: int) -> None:
+    def removal_reported(self, connection: Connection, index: int) -> None:
         """The peer, a member, reports that the entry at `index` removed this node from the cluster."""
 
     def failed(self, error: Exception) -> None:
@@ -306,7 +306,7 @@ class Connection:
         self._transport.close()
         if self._deadline is not None:
             self._deadline.cancel()
-        self._deadline = self._loop.call_later(LAST_WORDS_TIMEOUT_S, self.give_up)
+        self._deadline = self._loop.call_later(FINAL_FRAME_TIMEOUT_S, self.give_up)
 
     def give_up(self) -> None:
         """Force the connection closed if the peer delays a `finish` or an `abort`."""
@@ -520,7 +520,7 @@ class Connection:
             self._ping_end = 0
             self.round_trips_s.append(time.monotonic() - self._pinged_at)
         elif type == FRAME_REMOVED and len(head) == 8 and self.dialled:
-            self._owner.told_removed(self, int.from_bytes(head, "big"))
+            self._owner.removal_reported(self, int.from_bytes(head, "big"))
         elif type == FRAME_CLOSE:
             self.failure = f"closed by peer: {head.decode('utf-8', 'replace')[:_CLOSE_TEXT_BYTES_MAX]!r}"
             self._transport.abort()

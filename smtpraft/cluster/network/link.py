@@ -167,7 +167,7 @@ class Link:
         self.ahead = False
         return True
 
-    def let_go_below(self, version: int) -> None:
+    def close_below_version(self, version: int) -> None:
         """Close connections with a protocol version below `version`, and send the peer the reason."""
         for connection in self.connections():
             assert connection.who is not None

@@ -95,7 +95,7 @@ class Requests:
                 return
             question = msgspec.msgpack.decode(head, type=_Ask)
         except msgspec.DecodeError as error:
-            raise CorruptFrame(f"neither question nor answer: {error}") from None
+            raise CorruptFrame(f"not a request or response: {error}") from None
         if len(self._tasks) >= ASKED_MAX:
             self._reply(peer, _Answer(question.number, "too many questions at once; try again"))
             return
@@ -107,7 +107,9 @@ class Requests:
         """Fail the outstanding requests to `peer` with `OutcomeUnknown`, because the connection was lost."""
         for asked, future in self._waiting.values():
             if asked == peer and not future.done():
-                future.set_exception(OutcomeUnknown(f"the connection to {peer} was lost; look before you ask again"))
+                future.set_exception(
+                    OutcomeUnknown(f"the connection to {peer} was lost; check the result before you retry")
+                )
 
     def close(self) -> None:
         """Cancel the requests that are being served."""

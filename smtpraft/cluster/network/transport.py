@@ -237,7 +237,7 @@ class Transport:
         """Require at least protocol `version` from now on, and close connections that use an older one."""
         self._identity = replace(self._identity, version_needed=version)
         for link in self.links.values():
-            link.let_go_below(version)
+            link.close_below_version(version)
 
     def who(self, peer: NodeId) -> Established | None:
         """Return the handshake result of a connection with `peer`, or None if there is no connection."""
@@ -425,7 +425,7 @@ class Transport:
 
     def _accept(self) -> Connection:
         if len(self._unproven) >= UNPROVEN_MAX:
-            dropped = self._unproven.least_wanted()
+            dropped = self._unproven.next_to_drop()
             if self._quiet.may_log(("unproven",), self._loop.time()):
                 log.warning("too many unproven connections limit=%d dropped=%s", UNPROVEN_MAX, dropped.address)
             dropped.abort("too many unproven connections")
@@ -471,14 +471,14 @@ class Transport:
                 words = encode_frame(FRAME_REMOVED, who.removed_index.to_bytes(8, "big"))
             else:
                 words = self.describe() if self.describe is not None else b""
-            connection.dismiss(words, "told what it wanted to know")
+            connection.dismiss(words, "query answered")
             return False
-        link = self.links.get(who.peer) or self._visitor(connection, who)
+        link = self.links.get(who.peer) or self._link_for_unknown(connection, who)
         if self._stopping or link is None:
             connection.abort("closed here" if self._stopping else "no address to answer to", tell=not self._stopping)
             return False
         if not link.takes(connection, self._identity.directory):
-            connection.abort("known with another data directory by now")
+            connection.abort("its data directory was replaced")
             return False
         log.info(
             "peer connected peer=%s channel=%s direction=%s address=%s version=%d incarnation=%d encrypted=%s",
@@ -566,7 +566,7 @@ class Transport:
         if who.channel in KEPT_CHANNELS:
             self._receiver.peer_lost(who.peer, connection.by_peer)
 
-    def _visitor(self, connection: Connection, who: Established) -> Link | None:
+    def _link_for_unknown(self, connection: Connection, who: Established) -> Link | None:
         """Create a link for an unknown peer that knows the secret, the cluster id and this node's data directory.
 
         It must have been added in entries that we lack. Without this, a node that was down during membership changes
@@ -582,7 +582,7 @@ class Transport:
         self.set_peer(peer, who.directory)
         return self.links[who.peer]
 
-    def told_removed(self, connection: Connection, index: int) -> None:
+    def removal_reported(self, connection: Connection, index: int) -> None:
         """See `connection.Owner`."""
         if not self._stopping and self.on_removed is not None:
             self.on_removed(index)

@@ -37,7 +37,7 @@ class Unproven:
         self._connections.pop(connection, None)
         self._queued.pop(connection, None)
 
-    def least_wanted(self) -> Connection:
+    def next_to_drop(self) -> Connection:
         """Return the connection to drop: the oldest of the host that has the most."""
         counts = self._counts()
         return max(self._connections, key=lambda connection: counts[connection.host])

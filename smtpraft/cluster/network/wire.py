@@ -93,7 +93,7 @@ def decode_message(frame_type: int, head: bytes, tail: bytes, *, sender: NodeId,
     """
     decode = _DECODERS.get(frame_type)
     if decode is None:
-        raise CorruptFrame(f"frame type {frame_type} is no message")
+        raise CorruptFrame(f"frame type {frame_type} is not a message type")
     message = decode(head, tail)
     message.to = to
     if not message.sender:
@@ -316,7 +316,7 @@ def _take_context(what: str, head: bytes, offset: int, size: int) -> bytes:
 
 def _flag(what: str, value: int) -> bool:
     if value > 1:
-        raise CorruptFrame(f"{what}: {value} is no flag")
+        raise CorruptFrame(f"{what}: {value} is not a boolean")
     return value == 1
 
 

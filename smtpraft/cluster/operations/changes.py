@@ -43,7 +43,7 @@ Ask = Callable[[NodeIdentity, str, int, float], Awaitable[NodeAnswer]]
 
 
 class MembershipChanges:
-    """One node's membership operations. Event loop thread only. `ask` queries the node at an address for its identity."""
+    """One node's membership operations. Event loop thread only. `ask` queries an address for its identity."""
 
     def __init__(self, driver: Driver, ask: Ask = ask) -> None:
         self._driver = driver
@@ -110,12 +110,12 @@ class MembershipChanges:
             case "promote":
                 return await self._changing(lambda: self._promote(self._node(arguments), force))
             case "remove":
-                return await self._remove_anybody(self._node(arguments), force)
+                return await self._remove_member(self._node(arguments), force)
             case "replace":
                 node, address = self._node(arguments), arguments.get("address")
                 address = address if isinstance(address, str) else ""
                 return await self._changing(lambda: self._replace(node, address, force))
-        raise Declined(f"{operation!r} is nothing that this release can do")
+        raise Declined(f"{operation!r} is not an operation of this release")
 
     async def seek(self) -> None:
         """Ask for leadership whenever this node has a higher priority than the leader. Runs until cancelled."""
@@ -171,7 +171,7 @@ class MembershipChanges:
         return await hand_over(driver, chosen)
 
     async def _add(self, wanted: Sequence[str], promote: bool) -> list[str]:
-        members = [await self._stranger(text, promote) for text in wanted]
+        members = [await self._check_candidate(text, promote) for text in wanted]
         if len({member.id for member in members}) < len(members):
             raise Declined("the same node twice")
         new = [member for member in members if member.id not in self._driver.membership.roster.members]
@@ -199,7 +199,7 @@ class MembershipChanges:
         )
         return node
 
-    async def _remove_anybody(self, node: NodeId, force: bool) -> object:
+    async def _remove_member(self, node: NodeId, force: bool) -> object:
         """Remove `node`. A leader that removes itself transfers leadership first, to avoid an election."""
         driver = self._driver
         if node == driver.id:
@@ -220,7 +220,7 @@ class MembershipChanges:
             # The transfer failed. Lead until the removal is committed, without counting ourselves (thesis §4.2.2). But
             # a voter that misses the commit still counts us, so the others must be a majority without us.
             voters = driver.core.conf_state.voters
-            if sum(map(self._is_there, voters)) - 1 <= len(voters) // 2:
+            if sum(map(self._is_reachable, voters)) - 1 <= len(voters) // 2:
                 raise Declined("nobody took leadership over, and the others are too few to elect a leader; try again")
         return await self._changing(lambda: self._remove(node, force))
 
@@ -245,10 +245,10 @@ class MembershipChanges:
         if node == self._driver.id:
             raise Declined(f"{node} leads, with the data directory that the cluster knows: nothing to replace")
         old = self._driver.membership.roster.members[node]
-        new = await self._stranger(f"{node}={address or old.address}", True, replaces=True)
+        new = await self._check_candidate(f"{node}={address or old.address}", True, replaces=True)
         if new.incarnation == old.incarnation:
             raise Declined(f"{node} at {new.address} has the data directory that the cluster knows: nothing to replace")
-        if self._is_there(node) and not force:
+        if self._is_reachable(node) and not force:
             raise Declined(f"{node} is there with the data directory that the cluster knows (`force` insists)")
         await self._remove(node, force)
         await self._change(
@@ -264,11 +264,11 @@ class MembershipChanges:
         node = arguments.get("node")
         if not isinstance(node, str) or node not in self._driver.membership.roster.members:
             raise Declined(
-                f"{node!r} is no member; the members are {', '.join(sorted(self._driver.membership.roster.members))}"
+                f"{node!r} is not a member; the members are {', '.join(sorted(self._driver.membership.roster.members))}"
             )
         return NodeId(node)
 
-    async def _stranger(self, text: str, promote: bool, *, replaces: bool = False) -> Member:
+    async def _check_candidate(self, text: str, promote: bool, *, replaces: bool = False) -> Member:
         """Query the node that `text` (ID=HOST:PORT) names, check that it may be added, and return it as a member."""
         driver = self._driver
         try:
@@ -281,7 +281,7 @@ class MembershipChanges:
             if member.id != peer.id and (member.host, member.port) == (peer.host, peer.port):
                 raise Declined(f"{member.id} has the address {member.address}")
         if not driver.transport.is_listening:
-            raise Declined("this node takes no connections of others: set cluster.listen and cluster.secret_file")
+            raise Declined("this node does not accept peer connections: set cluster.listen and cluster.secret_file")
         try:
             answer = await self._ask(driver.transport.identity, peer.host, peer.port, ASK_S)
         except NoAnswer as error:
@@ -319,7 +319,7 @@ class MembershipChanges:
         )
         return member
 
-    def _is_there(self, node: NodeId) -> bool:
+    def _is_reachable(self, node: NodeId) -> bool:
         driver = self._driver
         return node == driver.id or (
             driver.transport.connected(node)
@@ -348,7 +348,7 @@ class MembershipChanges:
 
     def _spare(self, voters: Iterable[NodeId]) -> tuple[int, int, list[NodeId]]:
         nodes = sorted(voters, key=node_order)
-        missing = [node for node in nodes if not self._is_there(node)]
+        missing = [node for node in nodes if not self._is_reachable(node)]
         needed = len(nodes) // 2 + 1
         return len(nodes) - len(missing) - needed, needed, missing
 
@@ -356,7 +356,7 @@ class MembershipChanges:
         """Wait briefly for responses from all voters, which a newly elected leader may not have had yet."""
         voters = self._driver.core.conf_state.voters
         await self._driver.wait_until(
-            lambda: all(map(self._is_there, voters)), 2 * self._driver.options.contact_window_s
+            lambda: all(map(self._is_reachable, voters)), 2 * self._driver.options.contact_window_s
         )
 
     # ---- proposing --------------------------------------------------------------------------------------------------
@@ -380,7 +380,7 @@ class MembershipChanges:
         finally:
             driver.want_turn()
         if not await self._driver.wait_until(lambda: done() and not core.conf_state.voters_outgoing, CHANGE_S):
-            raise OutcomeUnknown("no majority took the change in time; it may still come: look with member list")
+            raise OutcomeUnknown("no majority took the change in time; it may still happen: check with member list")
 
 
 def role_of(node: NodeId, voters: Iterable[NodeId], outgoing: Iterable[NodeId], learners: Iterable[NodeId]) -> str:

@@ -22,7 +22,7 @@ log = logging.getLogger("smtpraft.cluster.joining")
 JOIN_S: Final = 60.0  # after that the node exits, and its service manager restarts it
 ASK_S: Final = 2.0
 PAUSE_S: Final = 0.5
-SAY_INTERVAL_S: Final = 3.0
+LOG_INTERVAL_S: Final = 3.0
 
 
 class CannotJoin(SmtpRaftError):
@@ -73,6 +73,6 @@ async def _first_answer(options: NodeOptions) -> NodeAnswer:
         if now - started > JOIN_S:
             raise CannotJoin(f"cluster.join: nobody to join: {'; '.join(reasons)}")
         if now >= say_at:
-            say_at = now + SAY_INTERVAL_S
+            say_at = now + LOG_INTERVAL_S
             log.warning("waiting for a member to join: %s", "; ".join(reasons))
         await asyncio.sleep(PAUSE_S)

@@ -34,7 +34,7 @@ async def hand_over(driver: Driver, to: NodeId | None) -> NodeId | None:
         slow = {node for node, lag_ms in beats.disk_lag_ms.items() if lag_ms >= limit_ms} | set(beats.short_of_room)
         to = max(matched, key=lambda node: (node not in slow, matched[node]), default=None)
     elif to not in matched:
-        raise SmtpRaftError(f"{to} is no other reachable member of this cluster")
+        raise SmtpRaftError(f"{to} is not another reachable voter of this cluster")
     if to is None:
         return None
     target = to

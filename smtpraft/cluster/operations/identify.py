@@ -85,13 +85,13 @@ async def ask(identity: NodeIdentity, host: str, port: int, timeout_s: float = H
     except TimeoutError:
         raise NoAnswer(f"no answer from {address} within {timeout_s:g} s") from None
     except ssl.SSLError as error:
-        raise NoAnswer(f"{address} answers what no node answers: {tls.describe_error(error)}") from None
+        raise NoAnswer(f"{address} sent an invalid response: {tls.describe_error(error)}") from None
     except OSError as error:
         raise NoAnswer(f"no answer from {address}: {error.strerror or error}") from None
     except HandshakeRefused as refused:
         raise NoAnswer(f"{address} refuses: {refused.text}") from None
     except (CorruptFrame, msgspec.DecodeError) as error:
-        raise NoAnswer(f"{address} answers what no node answers: {error}") from None
+        raise NoAnswer(f"{address} sent an invalid response: {error}") from None
 
 
 async def _ask_once(identity: NodeIdentity, host: str, port: int, stream: tls.TlsStream | None) -> NodeAnswer:

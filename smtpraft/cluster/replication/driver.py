@@ -48,7 +48,7 @@ from smtpraft.cluster.snapshot.files import SnapshotFiles
 from smtpraft.cluster.snapshot.format import SNAPSHOT_FRAMES
 from smtpraft.cluster.snapshot.snapshots import Snapshots
 from smtpraft.cluster.state.applier import ApplyResult, Batch
-from smtpraft.cluster.state.log_loss import note_loss, open_machine, where_to_begin
+from smtpraft.cluster.state.log_loss import initial_hard_state, note_loss, open_machine
 from smtpraft.cluster.state.runtime import REAL, Runtime
 from smtpraft.cluster.upkeep.disk_health import DiskHealth
 from smtpraft.cluster.upkeep.housekeeping import Housekeeping
@@ -137,10 +137,10 @@ class Driver:
             on_failure=self.fail,
             read_entries=self.read_entries_blocking,
         )
-        self._had_company = identity.facts.company
-        alone = not (options.has_company or self._had_company)
+        self._had_peers = identity.facts.company
+        alone = not (options.has_company or self._had_peers)
         sessions = open_machine(self.applier, entries, alone=alone)
-        hard_state = where_to_begin(entries, wal, stored, self.applier, alone=alone)
+        hard_state = initial_hard_state(entries, wal, stored, self.applier, alone=alone)
         self._commit_replies.begin_at(self.applier.applied_index)
         conf_state, members = first_members(options, identity.facts, self.applier.members)
         self.heartbeats = Heartbeats(
@@ -180,7 +180,7 @@ class Driver:
             disk=self.disk,
             files=self.reader,
             damaged=self.damaged,
-            on_failure=self._failed_elsewhere,
+            on_failure=self._fail_threadsafe,
             clock=self.now,
         )
         self.transport = runtime.connections(options, identity, self, self.fail)
@@ -227,12 +227,7 @@ class Driver:
         """Start the transport and the tick timer, and ask for a session."""
         self.fast_path = load_fast_path(self)
         self.snapshots.start(self.core, self.transport)
-        if (
-            self._had_company
-            or self.membership.roster.has_others
-            or self.options.join
-            or self.options.secret is not None
-        ):
+        if self._had_peers or self.membership.roster.has_others or self.options.join or self.options.secret is not None:
             await self.transport.start()
         self._running = True
         self.ticker.start(self._tick)
@@ -612,9 +607,9 @@ class Driver:
     def damaged(self, error: BaseException) -> None:
         """Report log damage, from any thread. The node stops, to repair itself at restart, only if it has peers."""
         if self.membership.roster.has_others:
-            self._failed_elsewhere(error)
+            self._fail_threadsafe(error)
 
-    def _failed_elsewhere(self, error: BaseException) -> None:
+    def _fail_threadsafe(self, error: BaseException) -> None:
         """Like `fail`, but callable from any thread."""
         self._loop.call_soon_threadsafe(self.fail, error)
 

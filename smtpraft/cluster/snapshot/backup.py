@@ -54,7 +54,7 @@ def check_file(path: str) -> tuple[SnapshotInfo, int]:
         while block := file.read(_BLOCK_BYTES):
             digest.update(block)
     if digest.hexdigest() != info.sha256:
-        raise BadSnapshotFile(f"{path}: damaged: the checksum of the state is another")
+        raise BadSnapshotFile(f"{path}: damaged: the state's checksum does not match")
     return info, start
 
 
@@ -97,7 +97,7 @@ def restore(path: str, options: NodeOptions, make_machine: Callable[[], StateMac
     machine.install_snapshot(state)
     if os.path.exists(state):
         os.unlink(state)
-    index, term = _begin_anew(info, machine)
+    index, term = _reset_members(info, machine)
     wal, _ = Wal.open(
         disk,
         os.path.join(options.data_dir, "wal"),
@@ -124,7 +124,7 @@ def _extract(path: str, start: int, target: str) -> None:
         os.fsync(out.fileno())
 
 
-def _begin_anew(info: SnapshotInfo, machine: StateMachine) -> tuple[int, int]:
+def _reset_members(info: SnapshotInfo, machine: StateMachine) -> tuple[int, int]:
     """Remove the old cluster's members from the state; return the index and term after which the new log starts."""
     applied = machine.open()
     try:

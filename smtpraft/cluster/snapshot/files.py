@@ -114,7 +114,7 @@ class Part:
         """
         assert self.complete
         if self._hash.hexdigest() != self.info.sha256:
-            raise SnapshotBroken("its checksum is another")
+            raise SnapshotBroken("its checksum does not match")
         self._data.sync()
 
     def close(self) -> None:

@@ -271,7 +271,7 @@ class _Reader:
     def command(self, index: int) -> bytes:
         payload = fastlog.decode_entries(self.wal.read(index, index, None))[0][4]
         if not payload or payload[0] != envelope.COMMAND:
-            raise fastlog.Unavailable(f"no command stands at index {index}")
+            raise fastlog.Unavailable(f"no command at index {index}")
         return payload[envelope.COMMAND_HEADER_BYTES :]
 
 

@@ -205,7 +205,7 @@ class SnapshotSender:
         kind, head, tail = encode_begin(transfer.term, info)
         if failure := _send(pipe, kind, head, tail):
             return failure
-        watcher = loop.create_task(_tell_when_closed(pipe, transfer.news), name=f"snapshot-pipe-{peer}")
+        watcher = loop.create_task(_notify_when_closed(pipe, transfer.news), name=f"snapshot-pipe-{peer}")
         file = await loop.run_in_executor(self._reader, os.open, transfer.copy.path, os.O_RDONLY | os.O_CLOEXEC)
         try:
             position = -1
@@ -252,6 +252,6 @@ def _send(pipe: SnapshotConnection, kind: int, head: bytes, tail: bytes) -> str:
     return "" if pipe.send(kind, head, [tail]) else pipe.failure or "not taken"
 
 
-async def _tell_when_closed(pipe: SnapshotConnection, news: asyncio.Event) -> None:
+async def _notify_when_closed(pipe: SnapshotConnection, news: asyncio.Event) -> None:
     await pipe.closed.wait()
     news.set()

@@ -216,7 +216,7 @@ class Snapshots:
             self._disk,
             answer=self._answer,
             wanted=self._wanted,
-            complete=lambda peer, term, info: self._guard(lambda: self._received_whole(peer, term, info)),
+            complete=lambda peer, term, info: self._guard(lambda: self._offer_to_core(peer, term, info)),
             on_failure=self._on_failure,
             clock=self._clock,
         )
@@ -423,7 +423,7 @@ class Snapshots:
             return None
         return info.index > self._core.commit_index
 
-    def _received_whole(self, peer: NodeId, term: int, info: SnapshotInfo) -> None:
+    def _offer_to_core(self, peer: NodeId, term: int, info: SnapshotInfo) -> None:
         """Offer a completely received snapshot to the core, which decides whether to restore from it."""
         if self._ready is not None:
             return

@@ -59,7 +59,7 @@ def open_machine(applier: Applier, entries: Log, *, alone: bool) -> dict[NodeId,
     except StateDamaged as error:
         if alone and entries.prev_index:
             log.error(
-                "the state machine is damaged, and what it was made of is compacted: restore a snapshot of it "
+                "the state machine is damaged, and its entries are compacted: restore a snapshot of it "
                 "(`smtpraft snapshot restore`); nothing is changed"
             )
             raise
@@ -77,7 +77,7 @@ def put_log_aside(entries: Log, wal: Wal) -> StoredHardState:
     return state
 
 
-def where_to_begin(entries: Log, wal: Wal, stored: StoredHardState, applier: Applier, *, alone: bool) -> HardState:
+def initial_hard_state(entries: Log, wal: Wal, stored: StoredHardState, applier: Applier, *, alone: bool) -> HardState:
     """Return the core's initial hard state, and tell the applier at which index entries will start.
 
     A log that lost its end may be behind the state machine, and may hold entries that were later replaced. In that case
@@ -102,9 +102,9 @@ def where_to_begin(entries: Log, wal: Wal, stored: StoredHardState, applier: App
     if (behind or lost) and alone:
         raise Fatal(
             f"the state machine has applied index {applied}, the log holds {entries.first_index} to "
-            f"{entries.last_index}: they are not of one run. "
+            f"{entries.last_index}: they do not belong together. "
             "Put both back from one copy of the data directory, or restore a snapshot (`smtpraft snapshot restore`); "
-            "never start this node with an empty directory, it would vote anew on what it promised"
+            "never start this node with an empty directory, it could vote twice in one term"
         )
     if lost:
         log.error(
@@ -143,7 +143,7 @@ class Abstention:
         self._files = files
         self._failed = failed
         self._through = wal.abstain_term
-        self._say_at = clock() + SAY_EVERY_S
+        self._log_at = clock() + SAY_EVERY_S
 
     def watch(self, durable_index: int) -> None:
         """End the abstention if the lost entries are committed and on disk again; otherwise log a periodic warning."""
@@ -155,9 +155,9 @@ class Abstention:
         if not self._core.abstains and self._entries.term(max(settled, self._entries.prev_index)) > self._through:
             log.warning("healed: what the disk had lost is back, this node votes again last_index=%d", settled)
             self._through = 0
-            self._files.submit(self._wal.abstained).add_done_callback(self._done)
-        elif self._clock() >= self._say_at:
-            self._say_at = self._clock() + SAY_EVERY_S
+            self._files.submit(self._wal.end_abstention).add_done_callback(self._done)
+        elif self._clock() >= self._log_at:
+            self._log_at = self._clock() + SAY_EVERY_S
             self._say()
 
     def _say(self) -> None:

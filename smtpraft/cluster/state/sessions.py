@@ -19,7 +19,7 @@ from typing import Final
 import msgspec
 
 from smtpraft.cluster.base import envelope
-from smtpraft.cluster.base.level import FIRST, LEVEL, UPGRADE, Level, check, common, said_by
+from smtpraft.cluster.base.level import FIRST, LEVEL, UPGRADE, Level, announced_by, check, common
 from smtpraft.cluster.base.machine import Command, Item, NodeDown, NodeUp, Raised, Skipped
 from smtpraft.cluster.state.members import Changed, KnownMembers, Members
 from smtpraft.errors import NewerFormat
@@ -138,7 +138,7 @@ class Sessions:
     def _changed(self, changed: Changed | None) -> None:
         if changed is not None:
             self.changes.append(changed)
-            self._ask_all()
+            self._update_known_levels()
 
     def encode(self) -> bytes:
         """Serialise this state as the notes. The bytes are the same on every node."""
@@ -165,7 +165,7 @@ class Sessions:
             return sessions
         try:
             version = msgspec.msgpack.decode(notes, type=_Version).version
-            check_version("what the state says of the cluster", version, NOTES)
+            check_version("the state's cluster metadata", version, NOTES)
             stored = msgspec.msgpack.decode(notes, type=_LevelNotes)
         except msgspec.DecodeError as error:
             raise ValueError(f"the state machine's cluster notes cannot be read: {error}") from error
@@ -177,7 +177,7 @@ class Sessions:
             session = Session(session_id, NodeId(node), nonce, done_below, set(done))
             sessions._by_id[session.id] = session
             sessions._by_node[session.node] = session
-        sessions._ask_all()
+        sessions._update_known_levels()
         sessions.changes.clear()
         return sessions
 
@@ -197,7 +197,7 @@ class Sessions:
         session = Session(index, node, nonce)
         self._by_id[index] = session
         self._by_node[node] = session
-        self._ask_all()
+        self._update_known_levels()
         return NodeUp(index, term, stamp, crc, node, self._level.machine)
 
     def _down(self, index: int, term: int, stamp: int, crc: int, payload: bytes) -> Item:
@@ -207,7 +207,7 @@ class Sessions:
             # The node opened a new session before this entry, and that session must not be affected.
             return Skipped(index, term, stamp, crc)
         del self._by_node[session.node]
-        self._ask_all()
+        self._update_known_levels()
         heirs: Sequence[NodeId] = [node for node in live if node in self._by_node]
         if not heirs:
             heirs = list(self._by_node)
@@ -221,14 +221,14 @@ class Sessions:
             return Skipped(index, term, stamp, crc)
         check(level, self._known)
         self._level = level
-        self._ask_all()
+        self._update_known_levels()
         log.info("level=%d machine=%d index=%d: no older release can take part any more", *level, index)
         return Raised(index, term, stamp, crc, level.machine)
 
-    def _ask_all(self) -> None:
+    def _update_known_levels(self) -> None:
         """Recompute the level that all members support. One without an open session counts as the first level."""
         said = dict.fromkeys(self.members.by_id, FIRST)
-        said |= {node: said_by(session.nonce) for node, session in self._by_node.items() if node in said}
+        said |= {node: announced_by(session.nonce) for node, session in self._by_node.items() if node in said}
         most = max([self._level, *said.values()])
         waits_for = sorted((node for node, level in said.items() if self._level < most != level), key=node_order)
         known = KnownMembers(self._level, common(list(said.values())), tuple(waits_for))

@@ -68,7 +68,7 @@ class Compaction:
         self._snapshots = snapshots
         self._disk = disk
         self._running = False
-        self._say_at = self._not_before = self._room_at = 0.0
+        self._log_at = self._not_before = self._room_at = 0.0
         self.compacted_entries = 0
 
     def consider(self, retain_index: int, on_failure: Callable[[BaseException], None]) -> None:
@@ -136,8 +136,8 @@ class Compaction:
         usual = max(self._options.snapshot_threshold_bytes, self._snapshots.copy_bytes)
         too_much = size_bytes > HELD_FACTOR * usual
         now = self._clock()
-        if too_much and now >= self._say_at:
-            self._say_at = now + HELD_INTERVAL_S
+        if too_much and now >= self._log_at:
+            self._log_at = now + HELD_INTERVAL_S
             log.warning(
                 "log cut before a slow member had it bytes=%d reason='it lacks what follows index %d, and will need a "
                 "snapshot'",

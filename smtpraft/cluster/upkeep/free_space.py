@@ -24,7 +24,7 @@ EVERY_S: Final = 5.0
 SHRINK_EVERY_S: Final = 60.0  # shrinking rewrites a database
 
 
-class Relief:
+class SpaceReclaimer:
     """Frees one node's disk space. Called on the event loop; the work runs on `files` and on the apply thread."""
 
     def __init__(

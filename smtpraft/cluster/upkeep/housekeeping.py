@@ -15,7 +15,7 @@ from smtpraft.cluster.state.log_loss import Abstention
 from smtpraft.cluster.upkeep import retention
 from smtpraft.cluster.upkeep.compaction import Compaction
 from smtpraft.cluster.upkeep.disk_health import DiskHealth
-from smtpraft.cluster.upkeep.free_space import Relief
+from smtpraft.cluster.upkeep.free_space import SpaceReclaimer
 from smtpraft.cluster.upkeep.scrubbing import Scrubbing
 from smtpraft.consensus import RawNode, Role
 from smtpraft.storage import Wal
@@ -48,7 +48,7 @@ class Housekeeping:
         self._on_failure = on_failure
         self._scrubbing = Scrubbing(wal, entries, files, options.scrub_bytes_per_s, damaged)
         self._abstention = Abstention(wal, entries, core, files, on_failure, clock=clock)
-        self._relief = Relief(disk, wal, machine, applier, files, clock=clock)
+        self._relief = SpaceReclaimer(disk, wal, machine, applier, files, clock=clock)
         self._compaction = Compaction(
             entries, wal, machine, applier, files, options, snapshots, disk, forget=core.compact, clock=clock
         )

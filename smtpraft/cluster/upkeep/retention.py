@@ -16,7 +16,7 @@ PRESENT_S: Final = 10.0  # a member counts as reachable this long after its last
 
 
 def retain_index(
-    core: RawNode, last_word_at: Callable[[NodeId], float], now: float, prev_index: int, hold_index: int | None
+    core: RawNode, last_contact_at: Callable[[NodeId], float], now: float, prev_index: int, hold_index: int | None
 ) -> int:
     """Return the index up to which no reachable member needs the leader's log, which starts after `prev_index`.
 
@@ -24,7 +24,7 @@ def retain_index(
     """
     needed = []
     for member in core.members():
-        if member.id != core.id and now - last_word_at(member.id) > PRESENT_S:
+        if member.id != core.id and now - last_contact_at(member.id) > PRESENT_S:
             continue
         if member.match_index >= prev_index:
             needed.append(member.match_index)

@@ -65,7 +65,7 @@ class Catalog:
             self.index.drop_through(self.segments[0].header.prev_index)
         return dropped
 
-    def begin_anew(self, segment: Segment) -> list[Segment]:
+    def keep_only(self, segment: Segment) -> list[Segment]:
         """Keep only `segment`, the newest, and return the others. The caller must `release` them."""
         with self.changed:
             dropped, self.segments = self.segments[:-1], [segment]

@@ -9,7 +9,7 @@ from itertools import groupby
 from typing import NamedTuple
 
 from smtpraft.fastlog import CorruptEntry, block_range
-from smtpraft.storage.disk import pread_sound
+from smtpraft.storage.disk import pread_or_zeros
 from smtpraft.storage.errors import WalCorrupt
 from smtpraft.storage.segments.segment import Segment
 
@@ -86,7 +86,7 @@ def read_extent(extent: Extent, lo: int, hi: int) -> tuple[bytes, int]:
         WalCorrupt: the data on disk is damaged.
     """
     offset, length = extent.range(lo, hi)
-    piece = pread_sound(extent.segment.file, length, offset)
+    piece = pread_or_zeros(extent.segment.file, length, offset)
     try:
         first, _, last, last_term = block_range(piece)
     except CorruptEntry as error:

@@ -64,7 +64,7 @@ class SparePool:
         self._changed = Condition()
         self._wanted, self._max = SPARES_WANTED, SPARES_MAX
         self._making = False
-        self._complaint = ""
+        self._last_error = ""
         self._full = False
         self._closed = Event()
         self._thread: Thread | None = None
@@ -177,12 +177,12 @@ class SparePool:
             self._disk.rename(f"{self._directory}/{unfinished}", f"{self._directory}/{spare}")
             self._disk.sync_directory(self._directory)
             name = spare
-            self._complaint = ""
+            self._last_error = ""
         except OSError as error:
             if (
-                error.errno != errno.ECANCELED and str(error) != self._complaint
+                error.errno != errno.ECANCELED and str(error) != self._last_error
             ):  # Log each distinct error once, not on every retry.
-                self._complaint = str(error)
+                self._last_error = str(error)
                 log.warning("no spare segment directory=%s error=%s", self._directory, error)
             return False
         finally:

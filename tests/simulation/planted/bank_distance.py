@@ -91,7 +91,7 @@ DISTANCE: Final = (
     Bug(
         "two survivors split the vote",
         "consensus/election.py",
-        "            self._meet_rival(raft, message)\n",
+        "            self._break_pre_vote_tie(raft, message)\n",
         "            pass\n",
         needs="drills",
     ),

@@ -250,7 +250,7 @@ def test_what_is_put_aside_stays_until_the_lost_is_back() -> None:
     wal, recovery = open_wal(past.disk)
     assert recovery.damage is None
     assert recovery.abstain_term
-    wal.abstained()
+    wal.end_abstention()
     wal.close()
     wal, recovery = open_wal(past.disk)
     assert not recovery.abstain_term

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from smtpraft.cluster.base import envelope
-from smtpraft.cluster.base.level import FIRST, LEVEL, Level, mark, said_by
+from smtpraft.cluster.base.level import FIRST, LEVEL, Level, announced_by, mark
 from smtpraft.cluster.base.machine import Command, Item, NodeDown, NodeUp, Raised, Skipped
 from smtpraft.cluster.state.members import KnownMembers, Member, encode_context, encode_found
 from smtpraft.cluster.state.sessions import Sessions
@@ -62,8 +62,8 @@ class Log:
 
 
 def test_a_nonce_says_what_its_node_knows_and_a_random_one_nothing() -> None:
-    assert said_by(mark(Level(7, 65535)) + bytes(6)) == Level(7, 65535)
-    assert said_by(Random(0).randbytes(16)) == FIRST
+    assert announced_by(mark(Level(7, 65535)) + bytes(6)) == Level(7, 65535)
+    assert announced_by(Random(0).randbytes(16)) == FIRST
 
 
 def test_it_rises_at_the_entry_when_all_members_know_more() -> None:

@@ -104,7 +104,7 @@ class Owner:
 
     def lost(self, connection: Connection) -> None: ...
 
-    def told_removed(self, connection: Connection, index: int) -> None:
+    def removal_reported(self, connection: Connection, index: int) -> None:
         raise AssertionError("nobody was removed")
 
     def failed(self, error: Exception) -> None:

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from smtpraft.cluster.state.log_loss import Abstention, where_to_begin
+from smtpraft.cluster.state.log_loss import Abstention, initial_hard_state
 from smtpraft.errors import Fatal
 from smtpraft.fastlog import Log
 from smtpraft.storage import HardState
@@ -29,7 +29,7 @@ def test_a_snapshot_heals_when_it_is_on_the_disk() -> None:
     entries.restore(5471, 5)
     core = SimpleNamespace(commit_index=5471, abstains=False, leader_id="n2")
     done: list[bool] = []
-    wal = SimpleNamespace(abstain_term=4, abstained=lambda: done.append(True))
+    wal = SimpleNamespace(abstain_term=4, end_abstention=lambda: done.append(True))
     watcher = Abstention(wal, entries, core, Files(), lambda error: None)  # type: ignore[arg-type]
     watcher.watch(4603)
     assert not done
@@ -47,17 +47,17 @@ def test_a_machine_without_the_copies_it_had_made_is_no_more_whole_than_one_that
     wal = SimpleNamespace(abstain_term=0)
     begun: list[int] = []
     with pytest.raises(Fatal, match="entries up to 161, the log begins at 561"):
-        where_to_begin(entries, wal, HardState(5), applier, alone=True)  # type: ignore[arg-type]
+        initial_hard_state(entries, wal, HardState(5), applier, alone=True)  # type: ignore[arg-type]
     restarted: list[tuple[int, int]] = []
     wal.abstain = lambda: HardState(5)
     wal.restart = lambda index, term, state, *, keep: restarted.append((index, term))
     wal.abstain_term = 5
-    where_to_begin(entries, wal, HardState(5), applier, alone=False)  # type: ignore[arg-type]
+    initial_hard_state(entries, wal, HardState(5), applier, alone=False)  # type: ignore[arg-type]
     assert restarted == [(0, 0)]
     assert entries.prev_index == 0
     assert begun == [0]
     begun.clear()
     entries.restore(160, 5)
-    where_to_begin(entries, wal, HardState(5, commit=160), applier, alone=False)  # type: ignore[arg-type]
+    initial_hard_state(entries, wal, HardState(5, commit=160), applier, alone=False)  # type: ignore[arg-type]
     assert restarted == [(0, 0)]
     assert begun == [160]
