@@ -316,7 +316,7 @@ def _take_context(what: str, head: bytes, offset: int, size: int) -> bytes:
 
 def _flag(what: str, value: int) -> bool:
     if value > 1:
-        raise CorruptFrame(f"{what}: {value} is not a boolean")
+        raise CorruptFrame(f"{what}: {value} is not a valid flag")
     return value == 1
 
 
