@@ -8,11 +8,10 @@ from __future__ import annotations
 import os
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import Any, Final, TypeVar
 
 import apsw
 
-from smtpraft.cluster.base.machine import Item
 from smtpraft.cluster.snapshot.files import READY, SnapshotFiles
 from smtpraft.cluster.snapshot.format import SnapshotInfo
 from smtpraft.cluster.state.applier import APPLY_BATCH_BYTES, BUSY_PERIODS, LAZY_BYTES_MAX, Applier, Batch
@@ -27,9 +26,6 @@ from smtpraft.storage.disk import Buffer
 from smtpraft.storage.group import WriteRequest, write_group
 from smtpraft.storage.simdisk import SECTOR_BYTES
 from smtpraft.storage.wal import MARK_BYTES
-
-if TYPE_CHECKING:
-    from smtpraft.spool._fastapply import Run
 
 T = TypeVar("T")
 
@@ -234,7 +230,7 @@ class ObservedMachine(SpoolMachine):
 
     host: Host
 
-    def apply(self, items: Sequence[Item | Run], notes: bytes) -> Sequence[object]:
+    def apply(self, items: Sequence[Any], notes: bytes) -> Sequence[object]:
         results = super().apply(items, notes)
         if self._ledger is not None:
             self.host.world.lane_used["ledger"] += self._ledger.accepted + self._ledger.delivered
