@@ -1,3 +1,3 @@
-"""The HTTP API that operators, probes and the command line talk to. It changes nothing but by POST."""
+"""The admin HTTP API, used by operators, probes and the command line. Only POST changes anything."""
 
 from __future__ import annotations

@@ -1,68 +1,36 @@
-"""Who may ask what of the admin API.
+"""Authentication and authorization for the admin API.
 
-    probes, the page itself           anybody
-    read                              what changes nothing, and shows neither content of mail nor who logs in
-    operate                           everything
+    none      the probes, the status page and the API description
+    read      requests that change nothing and reveal neither mail content nor users
+    operate   everything
 
-A request is known by its bearer token, by its client certificate (`admin.tls_client_ca_file`), or by coming through the
-Unix socket, which only this user of the machine can open; a wrong token is refused there, too. On a loopback address
-without a token whoever is on this machine may operate; then a request must name the host as an address or `localhost`,
-so that no web page in an operator's browser reaches in here under a stranger's name. What changes something must be
-JSON, for the same reason.
+Each route declares the role that it requires. A client gets its role from a bearer token, from a client certificate
+(`admin.tls_client_ca_file`), or by connecting to the Unix socket, which only the node's user can open. A wrong token is
+refused on that socket too.
+
+On a loopback address without credentials, every local user may operate. Two rules keep web pages in an operator's
+browser out: the Host header must then be an IP address or `localhost` (against DNS rebinding), and a request that
+changes something must always be JSON (against cross-site forms).
 """
 
 from __future__ import annotations
 
-import enum
 import hmac
 import ipaddress
 import socket
 import ssl
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import Any
 
 from aiohttp import web
 
-from smtpraft.admin.answers import refusal
+from smtpraft.admin.answers import ApiError
+from smtpraft.admin.routes import AccessRole
 from smtpraft.config import AdminSettings, ConfigError, parse_address
-
-PUBLIC: Final = frozenset(
-    {
-        "/livez",
-        "/readyz",
-        "/healthz",
-        "/leader",
-        "/follower",
-        "/",
-        "/page.css",
-        "/page.js",
-        "/people.js",
-        "/openapi.json",
-    }
-)
-_CONTENT: Final = ("/body", "/headers", "/v1/snapshot")
-_PEOPLE: Final = ("/v1/users", "/v1/aliases", "/v1/bans")
-
-
-class AccessRole(enum.IntEnum):
-    """What a request may do."""
-
-    NOBODY = 0
-    READ = 1
-    OPERATE = 2
-
-
-def needed(method: str, path: str) -> AccessRole:
-    """Return the role that a request needs."""
-    if path in PUBLIC and method in ("GET", "HEAD"):
-        return AccessRole.NOBODY
-    if method not in ("GET", "HEAD") or path.endswith(_CONTENT) or path in _PEOPLE:
-        return AccessRole.OPERATE
-    return AccessRole.READ
 
 
 def server_context(settings: AdminSettings) -> ssl.SSLContext | None:
-    """Return the TLS side of the listener, None without a certificate.
+    """Return the listener's TLS context, or None if no certificate is configured.
 
     Raises:
         ConfigError: a file cannot be used.
@@ -71,7 +39,7 @@ def server_context(settings: AdminSettings) -> ssl.SSLContext | None:
         return None
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
-    context.options |= ssl.OP_NO_RENEGOTIATION  # it would sign on the loop, as often as the client likes
+    context.options |= ssl.OP_NO_RENEGOTIATION  # a client could make the node sign on the loop without limit
     try:
         context.load_cert_chain(settings.tls_cert_file, settings.tls_key_file or None)
     except (OSError, ssl.SSLError) as error:
@@ -81,12 +49,12 @@ def server_context(settings: AdminSettings) -> ssl.SSLContext | None:
             context.load_verify_locations(settings.tls_client_ca_file)
         except (OSError, ssl.SSLError) as error:
             raise ConfigError(f"admin.tls_client_ca_file: cannot be used: {error}") from None
-        context.verify_mode = ssl.CERT_OPTIONAL  # probes have none, and a token does as well
+        context.verify_mode = ssl.CERT_OPTIONAL  # probes and clients with a token need no certificate
     return context
 
 
 class Access:
-    """Tells who is asking."""
+    """Checks the credentials of requests."""
 
     def __init__(self, settings: AdminSettings, token: bytes, read_token: bytes) -> None:
         self._token = token
@@ -96,45 +64,43 @@ class Access:
 
     @property
     def open_to_this_machine(self) -> bool:
-        """True if the API asks for no credentials."""
+        """True if the API requires no credentials."""
         return not (self._token or self._read_token or self._certificates)
 
     def set_token(self, token: bytes) -> None:
-        """Take another operator's token from now on, if one was asked for before and is now."""
+        """Replace the operator token. Ignored if that would turn the token on or off."""
         if bool(token) == bool(self._token):
             self._token = token
 
-    def check(self, request: web.Request) -> None:
-        """Let a request pass.
+    def check(self, request: web.Request, need: AccessRole) -> None:
+        """Check that the request has the role `need`.
 
         Raises:
-            HTTPUnauthorized, HTTPForbidden, HTTPUnsupportedMediaType: or say why not.
+            ApiError: 401, 403 or 415.
         """
-        need = needed(request.method, request.path)
         if need is AccessRole.NOBODY:
             return
         if _is_unix(request):
             if (self._token or self._read_token) and "Authorization" in request.headers:
-                self._check_role(
-                    request, AccessRole.READ
-                )  # who tries a token wants to know whether it is the right one
+                # No token is needed here, but a client that sends one should learn whether it is valid.
+                self._check_role(request, AccessRole.READ)
         elif self.open_to_this_machine:
             _check_host(request)
         else:
             self._check_role(request, need)
         if request.method not in ("GET", "HEAD") and request.content_type != "application/json":
-            raise refusal(web.HTTPUnsupportedMediaType, "send application/json")
+            raise ApiError(415, "send application/json")
 
     def _check_role(self, request: web.Request, need: AccessRole) -> None:
         role = max(self._by_token(request), self._by_certificate(request))
         if role is AccessRole.NOBODY:
-            raise refusal(
-                web.HTTPUnauthorized,
+            raise ApiError(
+                401,
                 "a bearer token or a client certificate is needed: see admin.token_file, admin.tls_client_ca_file",
-                {"WWW-Authenticate": 'Bearer realm="smtpraft"'},  # RFC 9110 §15.5.2, RFC 6750 §3
+                headers={"WWW-Authenticate": 'Bearer realm="smtpraft"'},  # RFC 9110 §15.5.2, RFC 6750 §3
             )
         if role < need:
-            raise refusal(web.HTTPForbidden, "this needs the role operate; yours is read")
+            raise ApiError(403, "this needs the role operate; yours is read")
 
     def _by_token(self, request: web.Request) -> AccessRole:
         scheme, _, text = request.headers.get("Authorization", "").partition(" ")
@@ -156,7 +122,7 @@ class Access:
 
 
 def names_of(certificate: Mapping[str, Any]) -> set[str]:
-    """Return the common names and DNS names of a verified certificate, as `ssl` gives it."""
+    """Return the common names and DNS names of a verified certificate, given as by `getpeercert`."""
     names = {value for part in certificate.get("subject", ()) for key, value in part if key == "commonName"}
     return names | {value for kind, value in certificate.get("subjectAltName", ()) if kind == "DNS"}
 
@@ -173,5 +139,5 @@ def _check_host(request: web.Request) -> None:
         local = host == "localhost" or bool(ipaddress.ip_address(host))
     except ValueError:
         local = False
-    if not local:  # a name that a stranger's DNS points to 127.0.0.1
-        raise refusal(web.HTTPForbidden, "ask for this host by address, or set admin.token_file")
+    if not local:  # possibly an attacker's name that resolves to 127.0.0.1
+        raise ApiError(403, "ask for this host by address, or set admin.token_file")

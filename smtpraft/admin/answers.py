@@ -1,64 +1,66 @@
-"""What the handlers of the admin API share: how a request is read, answered and refused."""
+"""Build the responses of the admin API: JSON, errors and streams."""
 
 from __future__ import annotations
 
 import json
 from collections.abc import Mapping, Sequence
-from typing import Final
+from typing import Annotated, Final
 
+import msgspec
 from aiohttp import web
+from msgspec import UNSET, Struct, UnsetType
 
-from smtpraft.admin.views import JsonObject
-from smtpraft.spool.types import MessageId, MessageNotFound, parse_message_id
+from smtpraft.admin.views import doc
 
-ANSWER_S: Final = 4.0  # below the five seconds that command lines wait
-PIECE_BYTES: Final = 256 * 1024  # what is longer goes out in pieces, each after the one before was taken
-
-
-def linearizable(request: web.Request) -> bool:
-    """Return whether a read shall ask a majority: unless `?linearizable=0`."""
-    return request.query.get("linearizable", "1") not in ("0", "false")
+PIECE_BYTES: Final = 256 * 1024  # a longer response is written in pieces of this size, with flow control
 
 
-async def content(request: web.Request) -> JsonObject:
-    """Return the JSON object that a request carries, an empty one if it carries nothing.
+class ErrorView(Struct):
+    """The reason why a request failed."""
 
-    Raises:
-        HTTPBadRequest: it carries something else.
+    error: Annotated[str, doc("An explanation for people.")]
+    code: Annotated[str, doc("A stable name of the error, for programs.")] | UnsetType = UNSET
+    revision: Annotated[int, doc("After a failed conditional write: the key's revision.")] | UnsetType = UNSET
+
+
+class ApiError(Exception):
+    """Raised by a handler to answer with an error status and an `ErrorView`."""
+
+    def __init__(
+        self,
+        status: int,
+        text: str,
+        code: str | UnsetType = UNSET,
+        *,
+        revision: int | UnsetType = UNSET,
+        headers: Mapping[str, str] | None = None,
+    ) -> None:
+        super().__init__(text)
+        self._status = status
+        self._view = ErrorView(text, code, revision)
+        self._headers = headers
+
+    def response(self) -> web.Response:
+        """Return the error as an HTTP response."""
+        return json_response(self._view, status=self._status, headers=self._headers)
+
+
+def to_json(value: object) -> str:
+    """Return `value` as one line of ASCII JSON.
+
+    msgspec's encoder is not used: it leaves non-ASCII characters unescaped, and fails on the lone surrogates that text
+    from a request or a mail can contain.
     """
-    try:
-        found = await request.json() if request.can_read_body else {}
-    except (ValueError, LookupError, RecursionError):  # no JSON, a charset that nobody knows, brackets without end
-        found = None
-    if not isinstance(found, dict):
-        raise refusal(web.HTTPBadRequest, "send a JSON object")
-    return found
+    return json.dumps(msgspec.to_builtins(value))
 
 
-def refusal(kind: type[web.HTTPClientError], text: str, headers: Mapping[str, str] | None = None) -> web.HTTPException:
-    """Return the exception that answers with `text`."""
-    return kind(text=json.dumps({"error": text}), content_type="application/json", headers=headers)
-
-
-def problem(status: int, text: str, code: str | None = None, **facts: object) -> web.Response:
-    """Return an answer that says what is wrong: for people, and as a `code` for programs."""
-    return web.json_response({"error": text} | ({"code": code} if code else {}) | facts, status=status)
-
-
-def message_id(request: web.Request) -> MessageId:
-    """Return the id in a request's path.
-
-    Raises:
-        MessageNotFound: it is none.
-    """
-    try:
-        return parse_message_id(request.match_info["id"])
-    except ValueError:
-        raise MessageNotFound from None
+def json_response(view: Struct, *, status: int = 200, headers: Mapping[str, str] | None = None) -> web.Response:
+    """Return a response with `view` as its JSON body."""
+    return web.json_response(text=to_json(view), status=status, headers=headers)
 
 
 async def stream(request: web.Request, parts: Sequence[bytes], content_type: str) -> web.StreamResponse:
-    """Answer with `parts`, one after the other, of which none is kept longer than it needs."""
+    """Send the concatenation of `parts`, without copying all of them into one buffer."""
     headers = {"Content-Type": content_type, "X-Content-Type-Options": "nosniff"}
     size_bytes = sum(map(len, parts))
     if size_bytes <= PIECE_BYTES:
@@ -67,7 +69,7 @@ async def stream(request: web.Request, parts: Sequence[bytes], content_type: str
     response.content_length = size_bytes
     await response.prepare(request)
     if request.method == "HEAD":
-        return response  # RFC 9110 §9.3.2: what GET would say, without content
+        return response  # RFC 9110 §9.3.2: the header fields of GET, without the content
     piece: list[bytes] = []
     piece_bytes = 0
     for part in parts:

@@ -1,19 +1,19 @@
-"""What the nodes show to the clients of their SMTP listeners.
+"""The route that lists the TLS certificates of every member's SMTP listeners.
 
-    GET /v1/certificates    the certificates of every member, and why a node could not load its files
-
-People's programs know one name, with an address for each node: a node with an older certificate, or none, is found by
-them and not by an operator. Nodes of older releases do not answer.
+Mail clients use one name that has an address for each node. If one node has an old certificate or none, users would
+otherwise notice before the operator does. Nodes of older releases do not answer the RPC.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final, Protocol
+from typing import Annotated, Final, Protocol
 
 from aiohttp import web
+from msgspec import Struct
 
-from smtpraft.admin.views import JsonObject
+from smtpraft.admin.routes import AccessRole, Handlers, get
+from smtpraft.admin.views import JsonObject, doc, from_member
 from smtpraft.cluster.network.rpc import Arguments
 from smtpraft.errors import SmtpRaftError
 from smtpraft.types import NodeId, node_order
@@ -23,44 +23,71 @@ ASK_S: Final = 2.0
 
 
 class AskingNode(Protocol):
-    """What is needed of `cluster.Node`."""
+    """The part of `cluster.Node` that this handler uses."""
 
     async def ask_members(
         self, operation: str, arguments: Arguments, *, timeout_s: float
     ) -> dict[NodeId, object | None]: ...
 
 
-class NodeCertificates:
-    """For one node."""
+class CertificateView(Struct):
+    """A certificate that a node presents to SMTP clients."""
+
+    names: Annotated[list[str], doc("The names in the certificate; only the first ones if there are very many.")]
+    names_digest: Annotated[str, doc("A fingerprint of all names.")]
+    key: Annotated[str, doc("RSA or EllipticCurve.")]
+    fingerprint: Annotated[str, doc("SHA-256 of the certificate.")]
+    key_hash: Annotated[str, doc("SHA-256 of its public key: the data of a TLSA record 3 1 1.")]
+    since: Annotated[int, doc("The start of its validity, in seconds since 1970.")]
+    until: Annotated[int, doc("The end of its validity, in seconds since 1970.")]
+
+
+class CertificateReport(Struct):
+    """A member's answer to the RPC."""
+
+    certificates: list[CertificateView]
+    problem: Annotated[str, doc("The reason why the node cannot load the files of [tls]; empty if it can.")]
+
+
+class MemberCertificatesView(CertificateReport):
+    """The certificates of one member."""
+
+    id: str
+    answers: Annotated[bool, doc("False if the member did not respond.")]
+
+
+class CertificatesView(Struct):
+    """The certificates of all members."""
+
+    nodes: list[MemberCertificatesView]
+
+
+class NodeCertificates(Handlers):
+    """Collects the certificates of all members, and reports this node's to the others."""
+
+    tag = "look"
 
     def __init__(self, node: AskingNode, own: Callable[[], JsonObject]) -> None:
-        """`own` returns what this node says of itself: `certificates` and `problem`."""
+        """`own` returns the fields of this node's `CertificateReport`."""
         self._node = node
         self._own = own
 
-    def routes(self) -> list[web.RouteDef]:
-        """Return what to add to an application."""
-        return [web.get("/v1/certificates", self._get)]
-
     async def own(self, arguments: Arguments) -> object:
-        """Answer another node."""
+        """Answer the RPC of another member."""
         return self._own()
 
-    async def _get(self, request: web.Request) -> web.Response:
+    @get("/v1/certificates", AccessRole.READ)
+    async def get_certificates(self) -> CertificatesView:
+        """List the TLS certificates that each member presents to SMTP clients."""
         try:
-            found = await self._node.ask_members(OPERATION, {}, timeout_s=ASK_S)
+            answers = await self._node.ask_members(OPERATION, {}, timeout_s=ASK_S)
         except SmtpRaftError as error:
             raise web.HTTPServiceUnavailable(text=str(error)) from None
-        rows = []
-        for node in sorted(found, key=node_order):
-            answer = found[node]
-            facts = answer if isinstance(answer, dict) else {}
-            rows.append(
-                {
-                    "id": node,
-                    "answers": bool(facts),
-                    "certificates": facts.get("certificates", []),
-                    "problem": facts.get("problem", ""),
-                }
-            )
-        return web.json_response({"nodes": rows})
+        nodes = []
+        for node in sorted(answers, key=node_order):
+            report = from_member(answers[node], CertificateReport)
+            if report is None:
+                nodes.append(MemberCertificatesView([], "", id=node, answers=False))
+            else:
+                nodes.append(MemberCertificatesView(report.certificates, report.problem, id=node, answers=True))
+        return CertificatesView(nodes)

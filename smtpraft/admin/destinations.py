@@ -1,69 +1,85 @@
-"""Destinations whose mail an operator stops, on all nodes, until he lets it go.
-
-    POST /v1/destinations/suspend   {"destination": NAME, "why": TEXT}
-    POST /v1/destinations/resume    {"destination": NAME}
-
-What waits where is in the overview.
-"""
+"""The routes that suspend and resume delivery to a destination, on all nodes. The overview lists the destinations."""
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from typing import Final, Protocol
+from typing import Annotated, Final, Protocol
 
-from aiohttp import web
+from msgspec import Meta, Struct
 
-from smtpraft.admin.answers import content, problem
+from smtpraft.admin.answers import ApiError
+from smtpraft.admin.requests import FieldRule, empty_as_absent
+from smtpraft.admin.routes import Handlers, post
+from smtpraft.admin.views import doc
 
 log = logging.getLogger(__name__)
 
 WHY_CHARS_MAX: Final = 200
-UNTOLD: Final = "by an operator"
 
 
-class Stops(Protocol):
-    """Where it is remembered."""
+class SetSuspension(Protocol):
+    """Stores a suspension in the replicated state."""
 
     async def __call__(self, destination: str, why: bytes | None) -> None:
-        """Stop a destination's mail, or let it go if `why` is None. Raises ValueError: an older release takes part."""
+        """Suspend a destination, or resume it if `why` is None. Raises ValueError if a member runs an older release."""
 
 
-class DestinationHandlers:
-    """Answers on any node."""
+class DestinationRequest(Struct):
+    """A delivery destination."""
 
-    def __init__(self, named: Callable[[str], object], stop: Stops) -> None:
-        """`named` returns the destination of a name, as logs write it, or raises ValueError."""
-        self._named = named
-        self._stop = stop
+    destination: Annotated[
+        str,
+        Meta(min_length=1, examples=["example.org"], description="Its name in the overview, or just a domain."),
+        FieldRule('name the destination, as in {"destination": "example.org"}'),
+    ]
 
-    def routes(self) -> list[web.RouteDef]:
-        """Return what to add to an application."""
-        return [
-            web.post("/v1/destinations/suspend", self._suspend),
-            web.post("/v1/destinations/resume", self._resume),
-        ]
 
-    async def _suspend(self, request: web.Request) -> web.Response:
-        asked = await content(request)
-        why = asked.get("why") or UNTOLD
-        if not isinstance(why, str) or len(why) > WHY_CHARS_MAX:
-            return problem(400, f"why must be a text of at most {WHY_CHARS_MAX} characters")
-        return await self._change(asked.get("destination"), why)
+class SuspendRequest(DestinationRequest):
+    """A destination, and the reason to suspend it."""
 
-    async def _resume(self, request: web.Request) -> web.Response:
-        return await self._change((await content(request)).get("destination"), None)
+    why: Annotated[
+        str,
+        Meta(max_length=WHY_CHARS_MAX),
+        FieldRule(f"why must be a text of at most {WHY_CHARS_MAX} characters", before=empty_as_absent),
+    ] = "by an operator"
 
-    async def _change(self, name: object, why: str | None) -> web.Response:
-        if not isinstance(name, str) or not name:
-            return problem(400, 'name the destination, as in {"destination": "example.org"}')
+
+class SuspensionView(Struct):
+    """The state of a destination after the change."""
+
+    destination: str
+    suspended: Annotated[str | None, doc("The reason for the suspension; null if it is not suspended.")]
+
+
+class DestinationHandlers(Handlers):
+    """Suspends and resumes destinations."""
+
+    tag = "queue"
+
+    def __init__(self, lookup: Callable[[str], object], set_suspension: SetSuspension) -> None:
+        """`lookup` returns the destination with a given name, or raises ValueError."""
+        self._lookup = lookup
+        self._set_suspension = set_suspension
+
+    @post("/v1/destinations/suspend", errors=(404, 409))
+    async def suspend_destination(self, body: SuspendRequest) -> SuspensionView:
+        """Suspend delivery to a destination, on all nodes."""
+        return await self._change(body.destination, body.why)
+
+    @post("/v1/destinations/resume", errors=(404, 409))
+    async def resume_destination(self, body: DestinationRequest) -> SuspensionView:
+        """Resume delivery to a destination, on all nodes."""
+        return await self._change(body.destination, None)
+
+    async def _change(self, name: str, why: str | None) -> SuspensionView:
         try:
-            destination = str(self._named(name))
+            destination = str(self._lookup(name))
         except ValueError as error:
-            return problem(404, str(error), "no-such-destination")
+            raise ApiError(404, str(error), "no-such-destination") from None
         try:
-            await self._stop(destination, why.encode("utf-8", "replace") if why is not None else None)
+            await self._set_suspension(destination, why.encode("utf-8", "replace") if why is not None else None)
         except ValueError as error:
-            return problem(409, str(error), "older-release")
+            raise ApiError(409, str(error), "older-release") from None
         log.warning("destination %s destination=%r why=%r", "resumed" if why is None else "suspended", destination, why)
-        return web.json_response({"destination": destination, "suspended": why})
+        return SuspensionView(destination, why)

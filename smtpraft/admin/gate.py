@@ -1,11 +1,11 @@
-"""Connections to the admin port: how many there may be, how long a request may take to arrive, and their loop time.
+"""Limit the connections to the admin port: their number, the time for a request to arrive, and their time on the loop.
 
     socket ── TLS, if configured ── Gate ── aiohttp
 
-Each connection takes a file descriptor, and a node that has none left can take no mail. So the port has a fixed number
-of slots, and a new connection always gets one: the oldest connection of the address that holds the most is closed for
-it. Only a connection on which an authorized request is being answered is exempt. So clients without credentials cannot
-lock out a probe or an operator, whatever they send or withhold. The Unix socket does not pass through here.
+Each connection takes a file descriptor, and a node without free descriptors cannot accept mail. So the port has a fixed
+number of slots. A new connection always gets one: if necessary, the oldest connection of the address with the most
+connections is closed. Only a connection on which an authorized request is being answered is exempt. So clients without
+credentials cannot lock out a probe or an operator, whatever they send or withhold. The Unix socket has no gate.
 """
 
 from __future__ import annotations
@@ -22,15 +22,15 @@ log = logging.getLogger(__name__)
 
 REQUEST_S: Final = 10.0  # from the connect, or from the first byte of a later request, to the end of the body
 CONNECTIONS_MAX: Final = 256
-SHARE: Final = 8  # of all file descriptors at most this part is for the admin port
+SHARE: Final = 8  # the admin port may use at most 1/SHARE of all file descriptors
 EXEMPT_PERCENT: Final = 75  # of the slots; the others remain for probes
-SLICE_BYTES: Final = 2 * 1024  # parsed at a time: as many bytes of tiny chunks take half a millisecond
+SLICE_BYTES: Final = 2 * 1024  # parsed at a time: this many bytes of tiny chunks take half a millisecond
 AUTHORIZED_SLICE_BYTES: Final = 16 * 1024
 LOG_EVERY_S: Final = 60.0
 
 
 def connections_max() -> int:
-    """Return how many connections the admin port may have, by the limit on open files."""
+    """Return how many connections the admin port may have, given the limit on open files."""
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return CONNECTIONS_MAX if soft == resource.RLIM_INFINITY else min(CONNECTIONS_MAX, max(8, soft // SHARE))
 
@@ -63,7 +63,7 @@ class Slots:
         self._count -= self._take_out(gate)
 
     def renew(self, gate: Gate, *, exempt: bool) -> None:
-        """Make a connection the last to be closed; with `exempt`, keep it open if the share for that allows."""
+        """Make a connection the last to be closed; with `exempt`, protect it if `EXEMPT_PERCENT` allows."""
         if not self._take_out(gate):
             return
         if exempt and len(self._exempt) < connections_max() * EXEMPT_PERCENT // 100:
@@ -77,7 +77,7 @@ class Slots:
         gate.abort()
 
     def close_silent(self) -> None:
-        """Close the connections that the HTTP server does not know yet."""
+        """Close the connections that have not been passed to the HTTP server yet."""
         for gate in [gate for gates in self._closable.values() for gate in gates if gate.is_silent]:
             gate.abort()
 
@@ -112,7 +112,7 @@ class _RareLog:
 
 
 class Gate(asyncio.Transport, asyncio.Protocol):
-    """One connection: the protocol of its transport, and the transport of the HTTP protocol that `http()` makes.
+    """One connection. It acts as the protocol of the socket, and as the transport of the protocol made by `http()`.
 
     The HTTP server reports each request with `request_began`, `request_received` and `request_answered`.
     """
@@ -140,27 +140,27 @@ class Gate(asyncio.Transport, asyncio.Protocol):
         """True if no byte of a request has been parsed yet."""
         return self._http is None
 
-    # What the HTTP server reports.
+    # Called by the HTTP server.
 
     def request_began(self) -> None:
-        """The head of a request has been read."""
+        """Record that the head of a request has been read."""
         self._is_in_request = True
         self._start_deadline()
 
     def request_authorized(self) -> None:
-        """The request has the credentials that it needs, and it needs some."""
+        """Record that the request requires credentials and has valid ones."""
         self._is_authorized = True
         self._slots.renew(self, exempt=self._is_answering)
 
     def request_received(self) -> None:
-        """The body is complete. For a refused request this may come after the answer."""
+        """Record that the body is complete. For a refused request, this may follow the response."""
         self._stop_deadline()
         if self._is_in_request:
             self._is_answering = True
             self._slots.renew(self, exempt=self._is_authorized)
 
     def request_answered(self) -> None:
-        """The handler has returned."""
+        """Record that the handler has returned."""
         self._is_in_request = self._is_authorized = self._is_answering = False
         self._slots.renew(self, exempt=False)
         self._parse_soon()
@@ -185,7 +185,7 @@ class Gate(asyncio.Transport, asyncio.Protocol):
         self._slots.add(self)
 
     def data_received(self, data: bytes) -> None:
-        """Pass a slice on if that is possible now, and stop reading while anything is left."""
+        """Buffer `data` and parse a slice if possible. Reading is paused until the buffer is empty."""
         self._unread += data
         if not self._is_scheduled:
             self._parse()
@@ -193,7 +193,7 @@ class Gate(asyncio.Transport, asyncio.Protocol):
             self._transport.pause_reading()
 
     def _parse(self) -> None:
-        """Give the HTTP server one slice per pass of the loop. Pipelined requests wait here, not parsed."""
+        """Give the HTTP server one slice per pass of the loop. Pipelined requests wait here unparsed."""
         self._is_scheduled = False
         if self._is_paused or self._is_writing_paused or self._is_answering or self._transport.is_closing():
             return
@@ -231,13 +231,13 @@ class Gate(asyncio.Transport, asyncio.Protocol):
             http.connection_lost(exc)
 
     def pause_writing(self) -> None:
-        """The client does not take its answers; its next requests wait."""
+        """Stop parsing requests while the client does not read its responses."""
         self._is_writing_paused = True
         if self._http is not None:
             self._http.pause_writing()
 
     def resume_writing(self) -> None:
-        """The client has taken its answers."""
+        """Continue parsing requests."""
         self._is_writing_paused = False
         self._parse_soon()
         if self._http is not None:
@@ -250,20 +250,20 @@ class Gate(asyncio.Transport, asyncio.Protocol):
         self._transport.write(data)
 
     def writelines(self, list_of_data: Iterable[bytes | bytearray | memoryview]) -> None:
-        """Send all of it."""
+        """Send each of the buffers."""
         self._transport.writelines(list_of_data)
 
     def pause_reading(self) -> None:
-        """Pass nothing on until `resume_reading`."""
+        """Pass no input to the HTTP server until `resume_reading`."""
         self._is_paused = True
 
     def resume_reading(self) -> None:
-        """Pass input on again."""
+        """Pass input to the HTTP server again."""
         self._is_paused = False
         self._parse_soon()
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
-        """Return what the transport knows of the connection."""
+        """Return information from the underlying transport."""
         return self._transport.get_extra_info(name, default)
 
     def get_write_buffer_size(self) -> int:
@@ -275,11 +275,11 @@ class Gate(asyncio.Transport, asyncio.Protocol):
         return self._transport.is_closing()
 
     def close(self) -> None:
-        """Close when all has been sent. The slot is in use until then."""
+        """Close once all output is sent. The slot stays in use until then."""
         self._transport.close()
 
     def abort(self) -> None:
-        """Cut the connection and free its slot."""
+        """Close the connection at once and free its slot."""
         self._stop_deadline()
         self._slots.remove(self)
         self._transport.abort()

@@ -1,9 +1,7 @@
-"""What the world knows the nodes by: the name that each greets with, and the keys that it signs mail with.
+"""The public identity of each member: the hostname in its SMTP greeting, and its DKIM keys.
 
-    GET /v1/identities    what every member says of itself; of one that is silent, the name that it had
-
-Each node hears of the others soon after it starts, and then every minute: mail that DNS sends to any of them must not
-leave. Nodes of older releases do not answer, and have no such mail.
+Each node fetches the other members' hostnames soon after it starts and then every minute, so that delivery recognizes
+an MX record that points back to the cluster. Nodes of older releases do not answer the RPC, and do not deliver by MX.
 """
 
 from __future__ import annotations
@@ -11,11 +9,12 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from collections.abc import Callable, Iterable, Mapping
-from typing import Final, Protocol
+from typing import Annotated, Final, Protocol
 
-from aiohttp import web
+from msgspec import Struct
 
-from smtpraft.admin.views import JsonObject
+from smtpraft.admin.routes import AccessRole, Handlers, get
+from smtpraft.admin.views import JsonObject, doc
 from smtpraft.cluster.network.rpc import Arguments
 from smtpraft.errors import SmtpRaftError
 from smtpraft.types import NodeId, node_order
@@ -24,12 +23,12 @@ OPERATION: Final = "identity"
 ASK_S: Final = 2.0
 FIRST_S: Final = 1.0
 KEEP_S: Final = 60.0
-KEYS_BYTES_MAX: Final = 8 * 1024  # of names and fingerprints in one answer: nodes exchange small ones only
+KEYS_BYTES_MAX: Final = 8 * 1024  # of names and fingerprints in one answer: RPC answers must be small
 TEXT_MAX: Final = 255
 
 
 class IdentityNode(Protocol):
-    """What is needed of `cluster.Node`."""
+    """The part of `cluster.Node` that `Identities` uses."""
 
     def members(self) -> list[dict[str, object]]: ...
 
@@ -38,35 +37,54 @@ class IdentityNode(Protocol):
     ) -> dict[NodeId, object | None]: ...
 
 
-class Identities:
-    """For one node."""
+class MemberIdentityView(Struct):
+    """The hostname and DKIM keys of one member."""
+
+    id: str
+    address: str | None
+    hostname: Annotated[str | None, doc("The last known one if the member did not respond.")]
+    answers: Annotated[bool, doc("False if the member did not respond.")]
+    keys: Annotated[
+        dict[str, str] | None,
+        doc("A fingerprint of each public key, by DNS name; only the first ones if there are very many."),
+    ]
+    digest: Annotated[str | None, doc("A fingerprint of all its keys.")]
+
+
+class IdentitiesView(Struct):
+    """The identities of all members."""
+
+    nodes: list[MemberIdentityView]
+    records: Annotated[dict[str, str], doc("This node's public keys: the text of each DNS record, by its name.")]
+
+
+class Identities(Handlers):
+    """Collects the identities of all members, and reports this node's to the others."""
+
+    tag = "look"
 
     def __init__(
         self, node: IdentityNode, *, hostname: Callable[[], str], keys: Callable[[], Mapping[str, str]]
     ) -> None:
-        """`keys` returns the TXT records of our public keys by their names; it may take its time, in a thread."""
+        """`keys` returns the TXT records of this node's public keys, by name. It is called on a thread."""
         self._node = node
         self._hostname = hostname
         self._keys = keys
         self._names: dict[NodeId, str] = {}
 
     def names(self) -> Iterable[str]:
-        """Return the names of the other nodes, as far as they are known, and of this one."""
+        """Return this node's hostname and the known hostnames of the members."""
         return [self._hostname(), *self._names.values()]
 
-    def routes(self) -> list[web.RouteDef]:
-        """Return what to add to an application."""
-        return [web.get("/v1/identities", self._get)]
-
     async def own(self, arguments: Arguments) -> object:
-        """Return what this node says of itself; its keys only if `arguments` want them."""
+        """Answer the RPC of a member: this node's hostname and, if requested, its key fingerprints."""
         facts: JsonObject = {"hostname": self._hostname()}
         if arguments.get("keys"):
             facts |= fingerprints(await asyncio.to_thread(self._keys))
         return facts
 
     async def keep(self) -> None:
-        """Hear of the others now and then, for ever."""
+        """Refresh the members' hostnames periodically, until cancelled."""
         pause_s = FIRST_S
         while True:
             answers = await self._ask({})
@@ -74,37 +92,39 @@ class Identities:
             pause_s = KEEP_S if answers and all(answers.values()) else min(2 * pause_s, KEEP_S)
 
     async def _ask(self, arguments: Arguments) -> dict[NodeId, JsonObject]:
-        """Return the answer of each member, empty if there is none."""
+        """Return each member's answer, empty if it did not respond, and remember the hostnames."""
         try:
             found = await self._node.ask_members(OPERATION, arguments, timeout_s=ASK_S)
         except SmtpRaftError:
-            return {}  # the node starts or stops
+            return {}  # the node is starting or stopping
         answers = {node: answer if isinstance(answer, dict) else {} for node, answer in found.items()}
-        heard = {node: str(answer["hostname"])[:TEXT_MAX] for node, answer in answers.items() if answer.get("hostname")}
-        self._names = {node: name for node, name in (self._names | heard).items() if node in answers}
+        names = {node: str(answer["hostname"])[:TEXT_MAX] for node, answer in answers.items() if answer.get("hostname")}
+        self._names = {node: name for node, name in (self._names | names).items() if node in answers}
         return answers
 
-    async def _get(self, request: web.Request) -> web.Response:
+    @get("/v1/identities", AccessRole.READ)
+    async def get_identities(self) -> IdentitiesView:
+        """List each member's hostname and the fingerprints of its DKIM keys."""
         answers = await self._ask({"keys": True})
-        addresses = {str(member["id"]): member["address"] for member in self._node.members()}
+        addresses = {str(member["id"]): str(member["address"]) for member in self._node.members()}
         nodes = [
-            {
-                "id": node,
-                "address": addresses.get(node),
-                "hostname": self._names.get(node),
-                "answers": bool(answers[node]),
-                "keys": answers[node].get("keys"),
-                "digest": answers[node].get("digest"),
-            }
+            MemberIdentityView(
+                id=node,
+                address=addresses.get(node),
+                hostname=self._names.get(node),
+                answers=bool(answers[node]),
+                keys=answers[node].get("keys"),
+                digest=answers[node].get("digest"),
+            )
             for node in sorted(answers, key=node_order)
         ]
-        return web.json_response({"nodes": nodes, "records": dict(await asyncio.to_thread(self._keys))})
+        return IdentitiesView(nodes, dict(await asyncio.to_thread(self._keys)))
 
 
 def fingerprints(records: Mapping[str, str]) -> JsonObject:
-    """Return `keys`, a fingerprint of each record by its name, and `digest`, one of all.
+    """Return `keys`, a fingerprint of each record by name, and `digest`, a fingerprint of all records.
 
-    Of very many keys only the first are in `keys`, by their names.
+    `keys` is limited to `KEYS_BYTES_MAX`: it has the first records in the order of their names.
     """
     keys = {}
     room = KEYS_BYTES_MAX

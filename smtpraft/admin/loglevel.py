@@ -1,38 +1,50 @@
-"""`/v1/log/level`: what this node logs, read by GET and set by POST {"level": "debug"} until a reload or a restart."""
+"""The routes that read and set this node's log level."""
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass
+from typing import Annotated
 
-from aiohttp import web
+from msgspec import Struct
 
-from smtpraft.admin.answers import content, problem
+from smtpraft.admin.requests import FieldRule
+from smtpraft.admin.routes import AccessRole, Handlers, get, post
+from smtpraft.admin.views import choices
 from smtpraft.config import LOG_LEVELS
 
 log = logging.getLogger(__name__)
 
+_KNOWN_LEVEL = FieldRule(
+    f"level must be one of {', '.join(LOG_LEVELS)}", before=lambda level: level if level in LOG_LEVELS else None
+)
+
+
+class LogLevelView(Struct):
+    """The log level of a node."""
+
+    level: Annotated[str, choices(*LOG_LEVELS), _KNOWN_LEVEL]
+
 
 @dataclass(frozen=True, slots=True)
-class LogLevel:
-    """The level of a process: how to read it and how to set it."""
+class LogLevel(Handlers):
+    """Serves the log level through two callbacks: `now` reads it and `change` sets it."""
+
+    tag = "look"
 
     now: Callable[[], str]
     change: Callable[[str], None]
 
-    def routes(self) -> list[web.RouteDef]:
-        """Return what the API offers of it."""
-        return [web.get("/v1/log/level", self._get), web.post("/v1/log/level", self._post)]
+    @get("/v1/log/level", AccessRole.READ)
+    async def get_log_level(self) -> LogLevelView:
+        """Get this node's log level."""
+        return LogLevelView(self.now())
 
-    async def _get(self, request: web.Request) -> web.Response:
-        return web.json_response({"level": self.now()})
-
-    async def _post(self, request: web.Request) -> web.Response:
-        level = (await content(request)).get("level")
-        if not isinstance(level, str) or level not in LOG_LEVELS:
-            return problem(400, f"level must be one of {', '.join(LOG_LEVELS)}")
+    @post("/v1/log/level")
+    async def set_log_level(self, body: LogLevelView) -> LogLevelView:
+        """Set this node's log level, until the next reload or restart."""
         before = self.now()
-        self.change(level)
-        log.warning("log level changed from=%s to=%s", before, level)
-        return web.json_response({"level": level})
+        self.change(body.level)
+        log.warning("log level changed from=%s to=%s", before, body.level)
+        return body

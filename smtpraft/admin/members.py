@@ -1,37 +1,32 @@
-"""The members of the cluster and its leader over HTTP; any node may be asked, the leader does it.
+"""The routes that change the cluster's members and its leader. Any node takes them and forwards them to the leader.
 
-    GET  /v1/members            {"members": […]}; ?linearizable=0 is what this node knows
-    POST /v1/members/add        {"members": ["node-4=10.0.0.4:5001", …], "learner": false}
-    POST /v1/members/promote    {"node": "node-4", "force": false}
-    POST /v1/members/remove     likewise
-    POST /v1/members/replace    likewise, and "address": "HOST:PORT" if it is not what it was
-    POST /v1/leader/transfer    {"to": "node-2"} or {}
-    POST /v1/leader/step-down   {"seconds": 10}: hand over, and do not stand for election for so long
-    POST /v1/leader/forget      {}: this node forgets its leader, so that it may vote for another at once
-
-What is declined is a 409 with the reasons. A 503 with the code `outcome-unknown` may have taken effect: look first.
+A declined change is answered with 409 and the reasons. After 503 with the code `outcome-unknown`, the change may have
+been made.
 """
 
 from __future__ import annotations
 
 import logging
-from typing import Final, Protocol
+from typing import Annotated, Final, Protocol
 
-from aiohttp import web
+import msgspec
+from msgspec import UNSET, Meta, Struct, UnsetType
 
-from smtpraft.admin.answers import content, linearizable, problem
-from smtpraft.admin.views import JsonObject
+from smtpraft.admin.answers import ApiError
+from smtpraft.admin.requests import IGNORE_INVALID, FieldRule, ReadQuery
+from smtpraft.admin.routes import ALL_NODES_S, AccessRole, Handlers, get, post
+from smtpraft.admin.views import doc
 from smtpraft.cluster.base.status import NodeStatus
 from smtpraft.types import NodeId
 
 log = logging.getLogger(__name__)
 
 STEP_DOWN_S: Final = 10.0
-STEP_DOWN_S_MAX: Final = 3600.0
+STEP_DOWN_S_MAX: Final = 3600
 
 
 class MemberNode(Protocol):
-    """What these handlers need of `cluster.Node`."""
+    """The part of `cluster.Node` that these handlers use."""
 
     def status(self) -> NodeStatus: ...
 
@@ -44,75 +39,177 @@ class MemberNode(Protocol):
     def forget_leader(self) -> None: ...
 
 
-class MemberHandlers:
-    """Answers for one node."""
+def _not_a_voter(name: object) -> ApiError:
+    return ApiError(400, f"{name!r} is no voter of this cluster")
+
+
+def _node_name(name: object) -> str | None:
+    if name is None or isinstance(name, str):
+        return name
+    raise _not_a_voter(name)
+
+
+_Flag = Annotated[bool, FieldRule("$name must be true or false")]
+_STEP_DOWN_RANGE: Final = Meta(ge=0, le=STEP_DOWN_S_MAX)
+
+
+class AddMembersRequest(Struct, forbid_unknown_fields=True):
+    """The nodes to add."""
+
+    members: Annotated[
+        list[str],
+        Meta(min_length=1, description="Each as ID=HOST:PORT."),
+        FieldRule('send {"members": ["ID=HOST:PORT", …]}'),
+    ]
+    learner: Annotated[_Flag, doc("Do not promote them to voters when they have caught up.")] | UnsetType = UNSET
+
+
+class MemberRequest(Struct, forbid_unknown_fields=True):
+    """The member to change."""
+
+    node: Annotated[str, FieldRule('send {"node": "ID"}')]
+    force: Annotated[_Flag, doc("Make the change even if the leader considers it risky.")] | UnsetType = UNSET
+
+
+class ReplaceMemberRequest(MemberRequest):
+    """The member to replace."""
+
+    address: Annotated[str, doc("HOST:PORT, if the address has changed."), IGNORE_INVALID] | UnsetType = UNSET
+
+
+class TransferRequest(Struct):
+    """The new leader."""
+
+    to: Annotated[str | None, doc("A voter. By default the leader chooses one."), FieldRule(before=_node_name)] = None
+
+
+class StepDownRequest(Struct):
+    """The time for which the node does not stand for election."""
+
+    seconds: Annotated[
+        Annotated[int, _STEP_DOWN_RANGE] | Annotated[float, _STEP_DOWN_RANGE],
+        FieldRule(f"seconds must be a number, 0 to {STEP_DOWN_S_MAX}"),
+    ] = STEP_DOWN_S
+
+
+class EmptyRequest(Struct):
+    """A request without arguments."""
+
+
+class MemberView(Struct):
+    """A member of the cluster. The optional fields come from the leader, so only a linearizable list has them."""
+
+    id: str
+    address: str
+    incarnation: Annotated[str, doc("Identifies the member's data directory.")]
+    role: str
+    leader: bool
+    reachable: bool | UnsetType = UNSET
+    match_index: int | UnsetType | None = UNSET
+    lag: Annotated[int | None, doc("The number of the leader's log entries that it lacks.")] | UnsetType = UNSET
+    state: Annotated[str | None, doc("The state of replication to it.")] | UnsetType = UNSET
+    waits_for: Annotated[str | None, doc("The reason why a learner is not promoted yet.")] | UnsetType = UNSET
+
+
+class MembersView(Struct):
+    """The members of the cluster."""
+
+    members: list[MemberView]
+
+
+class MembersChangedView(Struct):
+    """The result of a membership change."""
+
+    operation: str
+    done: Annotated[object, doc("The id of the changed member; for `add`, a list of ids.")]
+    members: list[MemberView]
+
+
+class TransferView(Struct):
+    """The old and the new leader."""
+
+    from_: str | None = msgspec.field(name="from")
+    to: str
+
+
+class StepDownView(Struct):
+    """The node that stepped down, and its successor if there is one."""
+
+    from_: str = msgspec.field(name="from")
+    to: str | None
+    seconds: float
+
+
+class ForgottenLeaderView(Struct):
+    """This node, and the leader that it forgot."""
+
+    node: str
+    forgot: str | None
+
+
+class MemberHandlers(Handlers):
+    """Lists and changes the members, and moves leadership."""
+
+    tag = "cluster"
 
     def __init__(self, node: MemberNode) -> None:
         self._node = node
 
-    def routes(self) -> list[web.RouteDef]:
-        """Return what to add to an application."""
-        return [
-            web.get("/v1/members", self._list),
-            web.post("/v1/members/{operation:add|promote|remove|replace}", self._change),
-            web.post("/v1/leader/transfer", self._transfer),
-            web.post("/v1/leader/step-down", self._step_down),
-            web.post("/v1/leader/forget", self._forget),
-        ]
+    @get("/v1/members", AccessRole.READ, errors=(409,))
+    async def list_members(self, query: ReadQuery) -> MembersView:
+        """List the members."""
+        members = await self._node.change_members("list") if query.is_linearizable else self._node.members()
+        return MembersView(msgspec.convert(members, list[MemberView]))
 
-    async def _list(self, request: web.Request) -> web.Response:
-        members = await self._node.change_members("list") if linearizable(request) else self._node.members()
-        return web.json_response({"members": members})
+    @post("/v1/members/add", errors=(409,), timeout_s=ALL_NODES_S)
+    async def add_members(self, body: AddMembersRequest) -> MembersChangedView:
+        """Add nodes that were started with --join."""
+        return await self._change("add", body)
 
-    async def _change(self, request: web.Request) -> web.Response:
-        operation = request.match_info["operation"]
-        arguments = await content(request)
-        wanted = _checked(operation, arguments)
-        if isinstance(wanted, web.Response):
-            return wanted
-        done = await self._node.change_members(operation, **wanted)
-        log.info("member %s arguments=%s", operation, wanted)
-        return web.json_response({"operation": operation, "done": done, "members": self._node.members()})
+    @post("/v1/members/promote", errors=(409,), timeout_s=ALL_NODES_S)
+    async def promote_member(self, body: MemberRequest) -> MembersChangedView:
+        """Promote a learner to a voter."""
+        return await self._change("promote", body)
 
-    async def _transfer(self, request: web.Request) -> web.Response:
-        to = (await content(request)).get("to")
+    @post("/v1/members/remove", errors=(409,), timeout_s=ALL_NODES_S)
+    async def remove_member(self, body: MemberRequest) -> MembersChangedView:
+        """Remove a member permanently."""
+        return await self._change("remove", body)
+
+    @post("/v1/members/replace", errors=(409,), timeout_s=ALL_NODES_S)
+    async def replace_member(self, body: ReplaceMemberRequest) -> MembersChangedView:
+        """Admit a member that has lost its data directory and was started with a new one."""
+        return await self._change("replace", body)
+
+    async def _change(self, operation: str, body: Struct) -> MembersChangedView:
+        arguments = msgspec.to_builtins(body)
+        done = await self._node.change_members(operation, **arguments)
+        log.info("member %s arguments=%s", operation, arguments)
+        return MembersChangedView(operation, done, msgspec.convert(self._node.members(), list[MemberView]))
+
+    @post("/v1/leader/transfer", errors=(409,))
+    async def transfer_leadership(self, body: TransferRequest) -> TransferView:
+        """Transfer leadership to another voter."""
         before = self._node.status()
-        if to is not None and to not in before.voters:
-            return problem(400, f"{to!r} is no voter of this cluster")
-        chosen = await self._node.change_members("transfer", to=to)
+        if body.to is not None and body.to not in before.voters:
+            raise _not_a_voter(body.to)
+        chosen = await self._node.change_members("transfer", to=body.to)
         if not chosen:
-            return problem(503, "nobody took leadership over")
+            raise ApiError(503, "nobody took leadership over")
         log.info("leadership transferred from=%s to=%s", before.leader_id, chosen)
-        return web.json_response({"from": before.leader_id or None, "to": chosen})
+        return TransferView(from_=before.leader_id or None, to=str(chosen))
 
-    async def _step_down(self, request: web.Request) -> web.Response:
-        seconds = (await content(request)).get("seconds", STEP_DOWN_S)
-        if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not 0 <= seconds <= STEP_DOWN_S_MAX:
-            return problem(400, f"seconds must be a number, 0 to {STEP_DOWN_S_MAX:g}")
+    @post("/v1/leader/step-down", errors=(409,))
+    async def step_down(self, body: StepDownRequest) -> StepDownView:
+        """Make this node give up leadership and not stand for election for a while."""
         node = self._node.status().node_id
-        to = await self._node.step_down(float(seconds))
-        log.info("stepped down to=%s for_s=%g", to, seconds)
-        return web.json_response({"from": node, "to": to, "seconds": seconds})
+        to = await self._node.step_down(float(body.seconds))
+        log.info("stepped down to=%s for_s=%g", to, body.seconds)
+        return StepDownView(from_=node, to=to, seconds=body.seconds)
 
-    async def _forget(self, request: web.Request) -> web.Response:
-        await content(request)
+    @post("/v1/leader/forget", errors=(409,))
+    async def forget_leader(self, body: EmptyRequest) -> ForgottenLeaderView:
+        """Make this node forget its leader, so that it may vote for another at once."""
         before = self._node.status()
         self._node.forget_leader()
-        return web.json_response({"node": before.node_id, "forgot": before.leader_id})
-
-
-def _checked(operation: str, arguments: JsonObject) -> JsonObject | web.Response:
-    """Return what an operation is to be given, or why it cannot be."""
-    known = {"add": {"members", "learner"}, "replace": {"node", "address", "force"}}.get(operation, {"node", "force"})
-    if unknown := sorted(arguments.keys() - known):
-        return problem(400, f"{unknown[0]!r} is not known here; known: {', '.join(sorted(known))}")
-    for flag in ("force", "learner"):
-        if not isinstance(arguments.get(flag, False), bool):
-            return problem(400, f"{flag} must be true or false")
-    if operation == "add":
-        members = arguments.get("members")
-        if not isinstance(members, list) or not members or not all(isinstance(text, str) for text in members):
-            return problem(400, 'send {"members": ["ID=HOST:PORT", …]}')
-    elif not isinstance(arguments.get("node"), str):
-        return problem(400, 'send {"node": "ID"}')
-    return arguments
+        return ForgottenLeaderView(node=before.node_id, forgot=before.leader_id)

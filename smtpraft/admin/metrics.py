@@ -1,4 +1,4 @@
-"""Prometheus metrics: the parts count in plain integers, and this turns them into text when somebody asks."""
+"""Prometheus metrics. The node counts in plain integers, which are turned into metrics only at a scrape."""
 
 from __future__ import annotations
 
@@ -26,20 +26,20 @@ class _Families(Collector):
 
 
 def render(families: Sequence[Metric], data_dir: str = "") -> bytes:
-    """Return the text of `families`, of the process's own metrics, and how much room `data_dir` has.
+    """Return `families`, the process's metrics and the disk space of `data_dir` in Prometheus's text format.
 
     Reads /proc and the file system: call it on a thread.
     """
     registry = CollectorRegistry(auto_describe=False)
-    registry.register(_Families([*families, *_room(data_dir)]))
+    registry.register(_Families([*families, *_disk_space(data_dir)]))
     ProcessCollector(registry=registry)
     PlatformCollector(registry=registry)
     return generate_latest(registry)
 
 
-def _room(data_dir: str) -> Iterable[Metric]:
+def _disk_space(data_dir: str) -> Iterable[Metric]:
     if data_dir:
-        with contextlib.suppress(OSError):  # a disk that cannot even say this is told of elsewhere
+        with contextlib.suppress(OSError):  # the disk state reports such errors
             facts = os.statvfs(data_dir)
             yield gauge("disk_free_bytes", "Free space for the data directory.", facts.f_bavail * facts.f_frsize)
             yield gauge("disk_size_bytes", "Size of the data directory's file system.", facts.f_blocks * facts.f_frsize)
@@ -47,17 +47,17 @@ def _room(data_dir: str) -> Iterable[Metric]:
 
 
 def gauge(name: str, text: str, value: float) -> Metric:
-    """Return one value that goes up and down."""
+    """Return a gauge without labels."""
     return GaugeMetricFamily(f"smtpraft_{name}", text, value)
 
 
 def counter(name: str, text: str, value: float) -> Metric:
-    """Return one value that only grows; `name` goes without its `_total`."""
+    """Return a counter without labels. Give `name` without the suffix `_total`."""
     return CounterMetricFamily(f"smtpraft_{name}", text, value)
 
 
 def labelled(name: str, text: str, label: str, values: dict[str, float], *, counts: bool = False) -> Metric:
-    """Return one value per label value."""
+    """Return a gauge, or with `counts` a counter, that has one value for each value of `label`."""
     kind = CounterMetricFamily if counts else GaugeMetricFamily
     family = kind(f"smtpraft_{name}", text, labels=[label])
     for key, value in values.items():
@@ -66,14 +66,14 @@ def labelled(name: str, text: str, label: str, values: dict[str, float], *, coun
 
 
 def build_info(compiled: bool, loop: str) -> Metric:
-    """Return the version and how this process runs, as labels."""
+    """Return a metric whose labels are the version, the implementation and the event loop."""
     family = GaugeMetricFamily("smtpraft_build_info", "Version and build.", labels=["version", "compiled", "loop"])
     family.add_metric([__version__, "yes" if compiled else "no", loop], 1)
     return family
 
 
 def raft_metrics(status: NodeStatus) -> list[Metric]:
-    """Return what the consensus of this node says."""
+    """Return this node's Raft metrics."""
     peers = status.peers
     matches = {str(peer.id): float(peer.match_index) for peer in peers if peer.match_index is not None}
     return [
@@ -112,7 +112,7 @@ def raft_metrics(status: NodeStatus) -> list[Metric]:
 
 
 def queue_metrics(counts: dict[str, int], states: Sequence[str]) -> list[Metric]:
-    """Return what the mail queue says: the cluster's, the same on every node, but for `owned`."""
+    """Return the queue's metrics. All but `owned` describe the whole cluster, and are the same on every node."""
     return [
         labelled(
             "queue_messages", "Messages in the queue.", "state", {state: counts.get(state, 0) for state in states}

@@ -1,22 +1,27 @@
-"""The whole cluster at one glance: every member is asked for its facts, and what it says is laid side by side.
+"""The overview of the cluster: the state of every member, collected by RPC and combined.
 
-A node answers for itself (`facts`); whoever wants the overview has this node ask all of them, at most once a second
-however many want it, and every twenty seconds when nobody does.
+`facts` answers that RPC for this node. The overview is cached for about a second however many clients request it, and
+is refreshed every twenty seconds even if none does.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Any, Final, Protocol
+from typing import Annotated, Any, Final, Protocol
+
+import msgspec
+from msgspec import UNSET, Struct, UnsetType
+from msgspec.structs import asdict
 
 from smtpraft._version import __version__
-from smtpraft.admin.events.history import SLOT_S, SLOTS, History, Past, Slot, quantile
-from smtpraft.admin.events.moment import Moment, epoch_of
-from smtpraft.admin.events.watch import Watch
-from smtpraft.admin.views import QUEUE_STATES, JsonObject
+from smtpraft.admin.events.history import SLOT_S, SLOTS, ClusterHistory, History, Slot, quantile
+from smtpraft.admin.events.watch import Moment, Watch, epoch_of
+from smtpraft.admin.routes import AccessRole, Handlers, get
+from smtpraft.admin.views import QUEUE_STATES, DiskStateName, Time, doc, from_member
 from smtpraft.cluster.base.status import NodeStatus
 from smtpraft.cluster.network.rpc import Arguments
 from smtpraft.types import NodeId, node_order
@@ -24,18 +29,18 @@ from smtpraft.types import NodeId, node_order
 OPERATION: Final = "facts"
 ASK_S: Final = 0.7
 FRESH_S: Final = 0.9
-ROOM_S: Final = 5.0
+DISK_SPACE_S: Final = 5.0
 KEEP_S: Final = 20.0
-RECENT_SLOTS: Final = 4  # what the figures of "now" are of: 12 seconds
+RECENT_SLOTS: Final = 4  # the current rates are averages over 12 seconds
 DESTINATIONS_MAX: Final = 20
 TEXT_MAX: Final = 200
 
 Destination = tuple[str, int, int, str]
-"""What it is called, messages that wait here, connections, and the reply that says why it is down ("": it is not)."""
+"""Name, messages waiting on this node, connections, and the reason why it is down ("" if it is not)."""
 
 
 class OverviewNode(Protocol):
-    """What is needed of `cluster.Node`."""
+    """The part of `cluster.Node` that `Overview` uses."""
 
     def status(self) -> NodeStatus: ...
 
@@ -47,8 +52,137 @@ class OverviewNode(Protocol):
     ) -> dict[NodeId, object | None]: ...
 
 
-class Overview:
-    """For one node."""
+class NodeFacts(Struct, kw_only=True):
+    """The part of a member's RPC answer that the overview shows unchanged."""
+
+    id: str
+    version: str
+    role: str
+    term: int
+    leader_id: str | None
+    leader_since: Time | None
+    last_index: int
+    commit_index: int
+    applied_index: int
+    durable_index: int
+    disk: DiskStateName
+    abstains: bool
+    has_quorum: bool
+    lease: bool
+    draining: bool
+    uptime_s: float
+    free_bytes: Annotated[int, doc("Free space in the file system of its data directory.")]
+    size_bytes: Annotated[int, doc("The size of that file system.")]
+    sync_p50_ms: float | None
+    sync_p99_ms: float | None
+    loop_lag_ms: float
+    clear_text_peers: Annotated[list[str], doc("Peers to which it has an unencrypted connection.")] | UnsetType = UNSET
+    connections: Annotated[int, doc("Open SMTP connections.")]
+    owned: Annotated[int, doc("Messages that it has to deliver.")]
+
+
+class UpMemberView(NodeFacts, kw_only=True, tag_field="state", tag="up"):
+    """A member that responded."""
+
+    address: Annotated[str | None, doc("null for the node that made the overview.")]
+    voter: bool
+    lag: Annotated[int, doc("Committed entries that it has not applied.")]
+    unsynced: Annotated[int, doc("Committed entries that are not on its disk.")]
+    round_trip_ms: Annotated[float | None, doc("Measured by the leader.")]
+
+
+class UnreachableMemberView(Struct, tag_field="state", tag="unreachable"):
+    """A member to which this node has no connection."""
+
+    id: str
+    address: str | None
+    voter: bool
+    since: Annotated[float | None, doc("The time at which the connection was lost, in seconds since 1970.")]
+    round_trip_ms: float | None
+
+
+class SilentMemberView(UnreachableMemberView, tag="silent"):
+    """A member that is connected but did not respond in time."""
+
+
+class ClusterView(Struct):
+    """The state of the cluster as a whole."""
+
+    id: str
+    voters: list[str]
+    up: Annotated[int, doc("The number of members that responded.")]
+    has_quorum: bool
+    leader_id: str | None
+    leader_since: Time | None
+    term: int
+    commit_index: int
+
+
+class QueueSummaryView(Struct):
+    """The size of the queue."""
+
+    queued: int
+    deferred: int
+    held: int
+    recipients: Annotated[int, doc("Recipients that wait for delivery.")]
+    bytes: int
+    poison: Annotated[int, doc("Held messages whose processing fails.")]
+    oldest_age_s: Annotated[float | None, doc("null if the disk did not respond in time.")]
+
+
+class DestinationView(Struct):
+    """A delivery destination, summed over all members."""
+
+    name: str
+    waiting: int
+    connections: int
+    down: Annotated[str | None, doc("The reason why it is down; null if it is not.")]
+    next_try: Annotated[float | None, doc("If it is down: the time of the next attempt.")]
+    suspended: Annotated[str | None, doc("The reason why an operator suspended it; null if none did.")]
+
+
+class RecentRatesView(Struct):
+    """Rates per second and latencies over the last `seconds`."""
+
+    seconds: int
+    accepted: float
+    delivered: float
+    failed: float
+    ack_p50_ms: float | None
+    ack_p99_ms: float | None
+
+
+class HistoryView(Struct):
+    """Rates per second and latencies over the last five minutes: one value for each step, oldest first."""
+
+    step_s: int
+    end: Annotated[int, doc("The end of the last step, in seconds since 1970.")]
+    accepted: list[float]
+    delivered: list[float]
+    failed: list[float]
+    ack_p50_ms: Annotated[list[float | None], doc("The time from the final dot to the 250 reply.")]
+    ack_p99_ms: list[float | None]
+    now: RecentRatesView
+
+
+class OverviewView(Struct):
+    """The state of all members, as collected by one node."""
+
+    time: Time
+    node_id: str
+    version: str
+    cluster: ClusterView
+    nodes: list[UpMemberView | SilentMemberView | UnreachableMemberView]
+    queue: QueueSummaryView
+    totals: dict[str, int]
+    destinations: Annotated[list[DestinationView], doc("The suspended destinations, then the busiest.")]
+    history: HistoryView
+
+
+class Overview(Handlers):
+    """Builds and caches the overview, and reports this node's state to other members."""
+
+    tag = "look"
 
     def __init__(
         self,
@@ -79,200 +213,199 @@ class Overview:
         self._sync_bounds = sync_bounds
         self._data_dir = data_dir
         self._started = Moment()
-        self._room: tuple[int, int] = (0, 0)
-        self._room_at = -ROOM_S
+        self._disk_space = (0, 0)  # free and total bytes
+        self._disk_space_at = -DISK_SPACE_S
         self.draining = False
-        self._last: JsonObject = {}
+        self._last: OverviewView | None = None
         self._last_at = -FRESH_S
         self._one_at_a_time = asyncio.Lock()
-        self._past = Past()
+        self._cluster_history = ClusterHistory()
 
     # ---- this node --------------------------------------------------------------------------------------------------
 
     async def facts(self, arguments: Arguments) -> object:
-        """Return what this node says of itself: numbers of one moment, and its slots."""
+        """Answer the RPC of a member: this node's `NodeFacts`, its destinations and its history."""
         status = self._node.status()
         recent = self._history.recent(RECENT_SLOTS)
-        await self._look_at_disk()
+        await self._refresh_disk_space()
         waiting = sorted(self._destinations(), key=lambda found: (-found[1], found[0]))[:DESTINATIONS_MAX]
-        return {
-            "id": status.node_id,
-            "version": __version__,
-            "role": status.role,
-            "term": status.term,
-            "leader_id": status.leader_id or None,
-            "leader_since": epoch_of(self._watch.leader_since),
-            "last_index": status.last_index,
-            "commit_index": status.commit_index,
-            "applied_index": status.applied_index,
-            "durable_index": status.durable_index,
-            "disk": status.disk,
-            "abstains": status.abstains,
-            "has_quorum": status.has_quorum,
-            "lease": status.lease_held,
-            "draining": self.draining,
-            "uptime_s": round(self._started.age_s, 1),
-            "free_bytes": self._room[0],
-            "size_bytes": self._room[1],
-            "sync_p50_ms": _ms(quantile(recent.syncs, self._sync_bounds, 0.5)),
-            "sync_p99_ms": _ms(quantile(recent.syncs, self._sync_bounds, 0.99)),
-            "loop_lag_ms": round(self._node.loop_lag_s * 1000, 2),
+        facts = NodeFacts(
+            id=status.node_id,
+            version=__version__,
+            role=status.role,
+            term=status.term,
+            leader_id=status.leader_id or None,
+            leader_since=epoch_of(self._watch.leader_since),
+            last_index=status.last_index,
+            commit_index=status.commit_index,
+            applied_index=status.applied_index,
+            durable_index=status.durable_index,
+            disk=status.disk,
+            abstains=status.abstains,
+            has_quorum=status.has_quorum,
+            lease=status.lease_held,
+            draining=self.draining,
+            uptime_s=round(self._started.age_s, 1),
+            free_bytes=self._disk_space[0],
+            size_bytes=self._disk_space[1],
+            sync_p50_ms=_ms(quantile(recent.syncs, self._sync_bounds, 0.5)),
+            sync_p99_ms=_ms(quantile(recent.syncs, self._sync_bounds, 0.99)),
+            loop_lag_ms=round(self._node.loop_lag_s * 1000, 2),
+            clear_text_peers=[peer.id for peer in status.peers if peer.encrypted is False],
+            connections=self._connections(),
+            owned=self._counts().get("owned", 0),
+        )
+        return msgspec.to_builtins(facts) | {
             "round_trips": {peer.id: peer.round_trip_ms for peer in status.peers if peer.round_trip_ms is not None},
-            "clear_text_peers": [peer.id for peer in status.peers if peer.encrypted is False],
-            "connections": self._connections(),
-            "owned": self._counts().get("owned", 0),
             "destinations": [[name[:TEXT_MAX], count, links, why[:TEXT_MAX]] for name, count, links, why in waiting],
             "next_tries": {name: round(at, 1) for name, at in self._next_tries().items()},
             "slot": History.slot_now(),
             "slots": [slot.packed() for slot in self._history.slots],
         }
 
-    async def _look_at_disk(self) -> None:
+    async def _refresh_disk_space(self) -> None:
         now = time.monotonic()
-        if self._data_dir and now - self._room_at >= ROOM_S:
-            self._room_at = now
+        if self._data_dir and now - self._disk_space_at >= DISK_SPACE_S:
+            self._disk_space_at = now
             try:
                 facts = await asyncio.to_thread(os.statvfs, self._data_dir)
             except OSError:
-                return  # told of by the state of the disk
-            self._room = facts.f_bavail * facts.f_frsize, facts.f_blocks * facts.f_frsize
+                return  # the disk state reports such errors
+            self._disk_space = facts.f_bavail * facts.f_frsize, facts.f_blocks * facts.f_frsize
 
-    # ---- all of them ------------------------------------------------------------------------------------------------
+    # ---- all members ------------------------------------------------------------------------------------------------
 
-    async def get(self, *, fresh: bool = False) -> JsonObject:
-        """Return the overview: not older than a second, or (`fresh`) made now."""
+    @get("/v1/overview", AccessRole.READ)
+    async def get_overview(self) -> OverviewView:
+        """Get the state of all members, at most a second old."""
+        return await self.current()
+
+    async def current(self, *, fresh: bool = False) -> OverviewView:
+        """Return an overview that is at most a second old or, with `fresh`, was completed after this call began."""
         asked_at = time.monotonic()
         async with self._one_at_a_time:
-            if time.monotonic() - self._last_at > FRESH_S or (fresh and self._last_at < asked_at):
+            is_stale = time.monotonic() - self._last_at > FRESH_S or (fresh and self._last_at < asked_at)
+            if self._last is None or is_stale:
                 self._last = await self._make()
                 self._last_at = time.monotonic()
             return self._last
 
     async def keep(self) -> None:
-        """Hear of the others now and then, for ever: when one of them is lost, its last minutes are known."""
+        """Refresh the overview periodically, so that a member's recent history is known if it is lost."""
         while True:
             await asyncio.sleep(KEEP_S)
-            await self.get()
+            await self.current()
 
-    async def _make(self) -> JsonObject:
+    async def _make(self) -> OverviewView:
         status = self._node.status()
         answers, age_s = await asyncio.gather(self._node.ask_members(OPERATION, {}, timeout_s=ASK_S), self._age_s())
         now = time.time()
-        commit = status.commit_index
-        nodes = []
-        suspended = self._suspended()
-        destinations: dict[str, list[Any]] = {name: [0, 0, ""] for name in suspended}
-        next_tries: dict[str, float] = {}
-        addresses = {peer.id: peer for peer in status.peers}
-        for node in sorted(answers, key=node_order):
-            facts = answers[node]
-            peer = addresses.get(node)
-            row: JsonObject = {"id": node, "state": "up", "address": peer.address if peer else None}
-            row["voter"] = node in status.voters
-            if isinstance(facts, dict):
-                own = {str(key): value for key, value in facts.items()}
-                self._merge(node, own.pop("slot", 0), own.pop("slots", []), own.pop("destinations", []), destinations)
-                commit = max(commit, int(own.get("commit_index", 0)))
-                tries = own.pop("next_tries", {})
-                if isinstance(tries, dict):
-                    next_tries |= {str(name): at for name, at in tries.items() if isinstance(at, float | int)}
-                row |= own
-            else:
-                row["state"] = "silent" if peer is not None and peer.reachable else "unreachable"
-                row["since"] = epoch_of(self._watch.lost_since.get(node))
-            nodes.append(row)
-        for row in nodes:
-            if row["state"] == "up":
-                row["lag"] = max(0, commit - int(row["applied_index"]))
-                row["unsynced"] = max(0, commit - int(row["durable_index"]))
-        leader = next((row for row in nodes if row.get("role") == "leader" and row["term"] >= status.term), None)
-        trips: dict[str, float] = (leader or {}).get("round_trips") or {}
-        for row in nodes:
-            row.pop("round_trips", None)
-            row["round_trip_ms"] = trips.get(row["id"])
+        members = sorted(answers, key=node_order)
+        facts = {node: found for node in members if (found := from_member(answers[node], NodeFacts)) is not None}
+        reports = {node: answer for node in facts if isinstance(answer := answers[node], dict)}
+        commit = max([status.commit_index, *(each.commit_index for each in facts.values())])
+        leader = next((each for each in facts.values() if each.role == "leader" and each.term >= status.term), None)
+        trips = reports[NodeId(leader.id)].get("round_trips") or {} if leader else {}
+        destinations = self._merge(reports)
         counts = self._counts()
-        return {
-            "time": round(now, 3),
-            "node_id": status.node_id,
-            "version": __version__,
-            "cluster": {
-                "id": status.cluster_id,
-                "voters": list(status.voters),
-                "up": sum(row["state"] == "up" for row in nodes),
-                "has_quorum": status.has_quorum,
-                "leader_id": status.leader_id or None,
-                "leader_since": leader["leader_since"] if leader else epoch_of(self._watch.leader_since),
-                "term": status.term,
-                "commit_index": commit,
-            },
-            "nodes": nodes,
-            "queue": {state: counts.get(state, 0) for state in QUEUE_STATES}
-            | {name: counts.get(name, 0) for name in ("recipients", "bytes", "poison")}
-            | {"oldest_age_s": age_s},
-            "totals": {
+        return OverviewView(
+            time=round(now, 3),
+            node_id=status.node_id,
+            version=__version__,
+            cluster=ClusterView(
+                id=status.cluster_id,
+                voters=list(status.voters),
+                up=len(facts),
+                has_quorum=status.has_quorum,
+                leader_id=status.leader_id or None,
+                leader_since=leader.leader_since if leader else epoch_of(self._watch.leader_since),
+                term=status.term,
+                commit_index=commit,
+            ),
+            nodes=[self._member_view(node, facts.get(node), status, commit, trips.get(node)) for node in members],
+            queue=QueueSummaryView(
+                **{name: counts.get(name, 0) for name in (*QUEUE_STATES, "recipients", "bytes", "poison")},
+                oldest_age_s=age_s,
+            ),
+            totals={
                 name: counts.get(name, 0)
                 for name in ("accepted", "delivered", "deferrals", "failed", "expired", "bounces", "deleted", "moved")
             },
-            "destinations": [
-                {
-                    "name": name,
-                    "waiting": found[0],
-                    "connections": found[1],
-                    "down": found[2] or None,
-                    "next_try": next_tries.get(name) if found[2] else None,
-                    "suspended": suspended.get(name),
-                }
-                for name, found in sorted(
-                    destinations.items(), key=lambda pair: (pair[0] not in suspended, -pair[1][0], pair[0])
-                )
-            ][:DESTINATIONS_MAX],
-            "history": self._curves(self._past.total()),
-        }
+            destinations=destinations,
+            history=self._curves(self._cluster_history.total()),
+        )
+
+    def _member_view(
+        self, node: NodeId, facts: NodeFacts | None, status: NodeStatus, commit: int, round_trip_ms: float | None
+    ) -> UpMemberView | UnreachableMemberView:
+        peer = next((peer for peer in status.peers if peer.id == node), None)
+        address, voter = peer.address if peer else None, node in status.voters
+        if facts is None:
+            view = SilentMemberView if peer is not None and peer.reachable else UnreachableMemberView
+            return view(node, address, voter, epoch_of(self._watch.lost_since.get(node)), round_trip_ms)
+        return UpMemberView(
+            **asdict(facts),
+            address=address,
+            voter=voter,
+            lag=max(0, commit - facts.applied_index),
+            unsynced=max(0, commit - facts.durable_index),
+            round_trip_ms=round_trip_ms,
+        )
 
     async def _age_s(self) -> float | None:
         try:
             async with asyncio.timeout(ASK_S):
                 return round(await self._oldest_age_s(), 1)
         except TimeoutError:
-            return None  # the disk hangs: then the rest is wanted all the more
+            return None  # if the disk hangs, still report the rest
 
-    def _merge(self, node: NodeId, slot_now: Any, packed: Any, destinations: Any, found: dict[str, list[Any]]) -> None:
-        """Add what one node says."""
-        try:
-            self._past.hear(node, int(slot_now), map(Slot.unpacked, packed))
-            for name, waiting, connections, why in destinations:
-                row = found.setdefault(str(name), [0, 0, ""])
-                row[0] += int(waiting)
-                row[1] += int(connections)
-                row[2] = row[2] or str(why)
-        except (TypeError, ValueError, LookupError):
-            return  # a node of another release says it otherwise
+    def _merge(self, reports: Mapping[NodeId, Mapping[str, Any]]) -> list[DestinationView]:
+        """Add the members' slots to the cluster's history, and return the sum of their destinations."""
+        suspended = self._suspended()
+        views = {name: DestinationView(name, 0, 0, None, None, why) for name, why in suspended.items()}
+        next_tries: dict[str, float] = {}
+        for node, report in reports.items():
+            if isinstance(tries := report.get("next_tries"), dict):
+                next_tries |= {str(name): at for name, at in tries.items() if isinstance(at, float | int)}
+            with contextlib.suppress(TypeError, ValueError, LookupError):  # another release may use another format
+                slots = map(Slot.unpacked, report.get("slots", []))
+                self._cluster_history.update(node, int(report.get("slot", 0)), slots)
+                for name, waiting, connections, why in report.get("destinations", []):
+                    view = views.setdefault(str(name), DestinationView(str(name), 0, 0, None, None, None))
+                    view.waiting += int(waiting)
+                    view.connections += int(connections)
+                    view.down = view.down or str(why) or None
+        for view in views.values():
+            if view.down:
+                view.next_try = next_tries.get(view.name)
+        ordered = sorted(views.values(), key=lambda view: (view.suspended is None, -view.waiting, view.name))
+        return ordered[:DESTINATIONS_MAX]
 
-    def _curves(self, slots: dict[int, Slot]) -> JsonObject:
-        """Return five minutes of whole slots, the oldest first."""
+    def _curves(self, slots: dict[int, Slot]) -> HistoryView:
+        """Return the completed slots of the last five minutes as rates and latencies."""
         end = History.slot_now()
         rows = [slots.get(number, Slot(number)) for number in range(end - SLOTS, end)]
         recent = Slot(0)
         for slot in rows[-RECENT_SLOTS:]:
             recent.merge(slot)
         seconds = RECENT_SLOTS * SLOT_S
-        return {
-            "step_s": SLOT_S,
-            "end": end * SLOT_S,
-            "accepted": [round(slot.accepted / SLOT_S, 2) for slot in rows],
-            "delivered": [round(slot.delivered / SLOT_S, 2) for slot in rows],
-            "failed": [round(slot.failed / SLOT_S, 2) for slot in rows],
-            "ack_p50_ms": [_ms(quantile(slot.acks, self._ack_bounds, 0.5)) for slot in rows],
-            "ack_p99_ms": [_ms(quantile(slot.acks, self._ack_bounds, 0.99)) for slot in rows],
-            "now": {
-                "seconds": seconds,
-                "accepted": round(recent.accepted / seconds, 2),
-                "delivered": round(recent.delivered / seconds, 2),
-                "failed": round(recent.failed / seconds, 2),
-                "ack_p50_ms": _ms(quantile(recent.acks, self._ack_bounds, 0.5)),
-                "ack_p99_ms": _ms(quantile(recent.acks, self._ack_bounds, 0.99)),
-            },
-        }
+        return HistoryView(
+            step_s=SLOT_S,
+            end=end * SLOT_S,
+            accepted=[round(slot.accepted / SLOT_S, 2) for slot in rows],
+            delivered=[round(slot.delivered / SLOT_S, 2) for slot in rows],
+            failed=[round(slot.failed / SLOT_S, 2) for slot in rows],
+            ack_p50_ms=[_ms(quantile(slot.acks, self._ack_bounds, 0.5)) for slot in rows],
+            ack_p99_ms=[_ms(quantile(slot.acks, self._ack_bounds, 0.99)) for slot in rows],
+            now=RecentRatesView(
+                seconds=seconds,
+                accepted=round(recent.accepted / seconds, 2),
+                delivered=round(recent.delivered / seconds, 2),
+                failed=round(recent.failed / seconds, 2),
+                ack_p50_ms=_ms(quantile(recent.acks, self._ack_bounds, 0.5)),
+                ack_p99_ms=_ms(quantile(recent.acks, self._ack_bounds, 0.99)),
+            ),
+        )
 
 
 def _ms(seconds: float | None) -> float | None:

@@ -1,38 +1,27 @@
-"""Who may send, which addresses stand for others, and who is locked out.
+"""The routes that manage users, their grants, aliases and bans.
 
-    GET  /v1/users                        {"users": [{"name", "has_password", "app_passwords", "created", "has_account",
-                                          "grants"}], "next"}; users of Dovecot are listed if they have a grant
-    POST /v1/users/add                    {"name", "password"}; without a password only app passwords log in
-    POST /v1/users/password               {"name", "password"}
-    POST /v1/users/delete                 {"name"}
-    POST /v1/users/app-passwords/add      {"name", "label"}: makes one, and no other answer ever shows it
-    POST /v1/users/app-passwords/delete   {"name", "label"}
-    POST /v1/users/grant                  {"name", "address"}: may send as this address, or `@domain`
-    POST /v1/users/revoke                 {"name", "address"}
-    GET  /v1/aliases                      {"aliases": [{"name", "targets"}], "next"}
-    POST /v1/aliases/put                  {"name", "targets"}: these and no others
-    POST /v1/aliases/add                  {"name", "targets"}: these too
-    POST /v1/aliases/delete               {"name"}, or with "targets" only these
-    GET  /v1/bans                         {"bans": [{"network", "since", "until", "failures", "times"}], "next"}
-    POST /v1/bans/delete                  {"network"}
-
-Any node answers. Lists come in pages (`limit`, `after`), and `match` leaves out what lacks a text. All of it is for
-operators (`access`), since it names people. Passwords come in and are never answered, logged or quoted.
+All of them require the role `operate`, since they reveal the names of people. Passwords in requests are never returned,
+logged or quoted in errors.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import heapq
 import logging
-from collections.abc import Awaitable, Callable, Sequence
-from itertools import islice
-from typing import Final
+import operator
+from bisect import bisect_right
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from itertools import groupby, islice
+from typing import Annotated, Final, TypeVar
 
-from aiohttp import web
+from msgspec import UNSET, Meta, Struct, UnsetType
 
-from smtpraft.admin.answers import content, linearizable, problem, refusal
-from smtpraft.admin.names import SortedNames
-from smtpraft.admin.views import JsonObject
+from smtpraft.admin.answers import ApiError
+from smtpraft.admin.requests import FieldRule, PageQuery
+from smtpraft.admin.routes import AccessRole, Handlers, get, post
+from smtpraft.admin.views import Cursor, Time, choices, doc
 from smtpraft.config import Config, ListenerRole, parse_listener
 from smtpraft.logins.bans import Ban, BanError, Bans, UnknownBan
 from smtpraft.logins.users import UnknownUser, UserError, UserExists, Users
@@ -44,13 +33,202 @@ from smtpraft.spool.recordclient import NotYet
 
 log = logging.getLogger(__name__)
 
-PAGE: Final = 100
-PAGE_MAX: Final = 1000
-TRIES: Final = 5  # of a change of an alias that others change at the same time
+TRIES: Final = 5  # attempts to change an alias that other clients change concurrently
+RUN_NAMES: Final = 2048  # one call of `sorted` holds the GIL, for a few milliseconds at this size
+
+_Item = TypeVar("_Item", bound=Struct)
 
 
-class PeopleHandlers:
-    """Answers of one node."""
+def _unicode(text: str) -> str:
+    """Return `text` unless it has a lone surrogate, which JSON allows. The error does not quote it."""
+    try:
+        text.encode()
+    except UnicodeEncodeError:
+        raise ValueError("$name is no Unicode text") from None
+    return text
+
+
+_TEXT_ERROR: Final = "send $name, a text"
+_Text = Annotated[str, Meta(min_length=1), FieldRule(_TEXT_ERROR, after=_unicode)]
+_Login = Annotated[
+    str,
+    Meta(min_length=1, examples=["ann@example.org"]),
+    FieldRule(_TEXT_ERROR, after=lambda name: canonical_address(repaired(_unicode(name)))),
+]
+_PASSWORD: Final = Meta(examples=["correct horse battery"], extra_json_schema={"format": "password"})
+_AliasName = Annotated[_Text, Meta(examples=["sales@example.org"])]
+_Targets = Annotated[
+    list[Annotated[str, Meta(extra_json_schema={"minLength": 1})]],  # `Aliases` refuses an empty address
+    Meta(min_length=1, examples=[["ann@example.org", "bert@example.com"]]),
+    FieldRule("send $name, a list of addresses", after=lambda targets: list(map(_unicode, targets))),
+]
+_Grants = Annotated[list[str], doc("Addresses and @domains that the user may also send as, in canonical form.")]
+
+
+class PeopleQuery(PageQuery, kw_only=True):
+    """The query of the lists of users, aliases and bans."""
+
+    match: Annotated[str, doc("List only entries that contain this text, ignoring case.")] = ""
+
+
+class UserRequest(Struct):
+    """A user."""
+
+    name: _Login
+
+
+class AddUserRequest(UserRequest):
+    """A new user. Without a password, only app passwords can log in."""
+
+    password: Annotated[str, _PASSWORD, FieldRule(_TEXT_ERROR, after=_unicode)] = ""
+
+
+class PasswordRequest(UserRequest):
+    """A user and the new password."""
+
+    password: Annotated[_Text, _PASSWORD]
+
+
+class AppPasswordRequest(UserRequest):
+    """A user and the label of an app password."""
+
+    label: Annotated[_Text, Meta(examples=["phone"])]
+
+
+class GrantRequest(UserRequest):
+    """A user and an address, or @domain for all addresses of a domain."""
+
+    address: Annotated[_Text, Meta(examples=["sales@example.org", "@example.org"])]
+
+
+class AliasRequest(Struct):
+    """An alias and targets."""
+
+    name: _AliasName
+    targets: _Targets
+
+
+class DeleteAliasRequest(Struct):
+    """An alias and the targets to remove from it. Without `targets`, the whole alias is deleted."""
+
+    name: _AliasName
+    targets: _Targets | UnsetType = UNSET
+
+
+class BannedNetwork(Struct):
+    """A banned address or network."""
+
+    network: Annotated[_Text, Meta(examples=["192.0.2.1"])]
+
+
+class SubmissionPortView(Struct):
+    """A port on which users can log in."""
+
+    port: int
+    tls: Annotated[str, choices("implicit", "starttls")]
+
+
+class SubmissionView(Struct):
+    """The settings for a mail client. If there are no ports, nobody can log in yet."""
+
+    server: Annotated[
+        str, doc("A name for all nodes (mail, smtp or submission in the certificate), or else this node's hostname.")
+    ]
+    ports: list[SubmissionPortView]
+
+
+class ChangedUserView(Struct):
+    """The user that was changed."""
+
+    name: str
+
+
+class AddedUserView(ChangedUserView):
+    """The new user, and how to log in."""
+
+    submission: SubmissionView
+
+
+class ChangedAppPasswordView(ChangedUserView):
+    """The app password that was changed."""
+
+    label: str
+
+
+class AddedAppPasswordView(ChangedAppPasswordView):
+    """The new app password, and how to log in."""
+
+    password: Annotated[str, doc("Shown only in this response.")]
+    submission: SubmissionView
+
+
+class ChangedGrantView(ChangedUserView):
+    """The grant that was changed, and the user's grants after the change."""
+
+    address: str
+    grants: _Grants
+
+
+class AppPasswordView(Struct):
+    """An app password, without the password itself."""
+
+    label: str
+    created: Time
+
+
+class UserView(Struct):
+    """A user."""
+
+    name: Annotated[str, doc("A full address, which is also the login name.")]
+    has_password: Annotated[bool, doc("If false, only app passwords can log in.")]
+    app_passwords: list[AppPasswordView]
+    created: Annotated[float | None, doc("Seconds since 1970; null without an account.")]
+    has_account: Annotated[bool, doc("False for a Dovecot user, who is listed only for the grants.")]
+    grants: _Grants
+
+
+class AliasView(Struct):
+    """An address whose mail goes to other addresses."""
+
+    name: Annotated[str, doc("A full address, or @domain for all otherwise unknown addresses of a domain.")]
+    targets: list[str]
+
+
+class BanView(Struct):
+    """A network that may not log in because of too many wrong passwords."""
+
+    network: Annotated[str, doc("An IPv4 address, or the /64 of an IPv6 address.")]
+    since: Time
+    until: Time
+    failures: Annotated[int, doc("The number of wrong passwords that caused the ban.")]
+    times: Annotated[int, doc("The number of consecutive bans. Each lasts twice as long as the last, up to a day.")]
+
+
+class UserPageView(Struct):
+    """A page of users."""
+
+    users: list[UserView]
+    next: Cursor
+
+
+class AliasPageView(Struct):
+    """A page of aliases."""
+
+    aliases: list[AliasView]
+    next: Cursor
+
+
+class BanPageView(Struct):
+    """A page of bans."""
+
+    bans: list[BanView]
+    next: Cursor
+
+
+class PeopleHandlers(Handlers):
+    """Lists and changes users, grants, aliases and bans."""
+
+    tag = "people"
 
     def __init__(
         self,
@@ -60,12 +238,12 @@ class PeopleHandlers:
         bans: Bans,
         *,
         catch_up: Callable[[], Awaitable[None]],
-        submission: Callable[[], JsonObject],
+        submission: Callable[[], SubmissionView],
         elsewhere: str = "",
     ) -> None:
-        """`catch_up` returns once this node knows what any node had changed before; `submission`: `submission_of`.
+        """`catch_up` returns once this node has applied all changes that were committed before the call.
 
-        `elsewhere`: whom `auth.users` asks instead of the cluster, if so; people are added there.
+        `elsewhere` is the value of `auth.users` if accounts are kept outside the cluster, and otherwise empty.
         """
         self._users = users
         self._aliases = aliases
@@ -76,253 +254,214 @@ class PeopleHandlers:
         self._submission = submission
         self._elsewhere = elsewhere
 
-    def routes(self) -> list[web.RouteDef]:
-        """Return what to add to an application."""
-        return [
-            web.get("/v1/users", self._list_users),
-            web.post("/v1/users/add", self._add_user),
-            web.post("/v1/users/password", self._change_password),
-            web.post("/v1/users/delete", self._delete_user),
-            web.post("/v1/users/app-passwords/add", self._add_app_password),
-            web.post("/v1/users/app-passwords/delete", self._delete_app_password),
-            web.post("/v1/users/grant", self._grant),
-            web.post("/v1/users/revoke", self._revoke),
-            web.get("/v1/aliases", self._list_aliases),
-            web.post("/v1/aliases/put", self._put_alias),
-            web.post("/v1/aliases/add", self._add_to_alias),
-            web.post("/v1/aliases/delete", self._delete_alias),
-            web.get("/v1/bans", self._list_bans),
-            web.post("/v1/bans/delete", self._delete_ban),
-        ]
+    # ---- users ------------------------------------------------------------------------------------------------------
 
-    # ---- people -----------------------------------------------------------------------------------------------------
+    @get("/v1/users", AccessRole.OPERATE)
+    async def list_users(self, query: PeopleQuery) -> UserPageView:
+        """List the users. Dovecot users are listed if they have a grant."""
+        await self._catch_up_if_asked(query)
+        names = (self._users.names(), self._grants.names())
+        return UserPageView(*await self._page(query, "users", names, self._user_view))
 
-    async def _list_users(self, request: web.Request) -> web.Response:
-        await self._catch_up_if_asked(request)
-        return await self._page(request, "users", (self._users.names(), self._grants.names()), self._user_view)
+    @post("/v1/users/add", errors=(404, 409))
+    async def add_user(self, body: AddUserRequest) -> AddedUserView:
+        """Add a user."""
+        with _api_errors():
+            self._check_accounts_are_here()
+            await self._users.add(body.name, body.password)
+        log.info("user added name=%r", body.name)
+        return AddedUserView(body.name, self._submission())
 
-    async def _add_user(self, request: web.Request) -> web.Response:
-        body = await content(request)
-        name, password = _login(body), _text(body, "password", "")
+    @post("/v1/users/password", errors=(404, 409))
+    async def change_password(self, body: PasswordRequest) -> ChangedUserView:
+        """Change a user's password. App passwords stay valid."""
+        with _api_errors():
+            self._check_accounts_are_here()
+            await self._users.change_password(body.name, body.password)
+        log.info("user has another password name=%r", body.name)
+        return ChangedUserView(body.name)
 
-        async def add() -> JsonObject:
-            self._check_place()
-            await self._users.add(name, password)
-            log.info("user added name=%r", name)
-            return {"name": name, "submission": self._submission()}
-
-        return await _answer(add())
-
-    async def _change_password(self, request: web.Request) -> web.Response:
-        body = await content(request)
-        name, password = _login(body), _text(body, "password")
-
-        async def change() -> JsonObject:
-            self._check_place()
-            await self._users.change_password(name, password)
-            log.info("user has another password name=%r", name)
-            return {"name": name}
-
-        return await _answer(change())
-
-    async def _delete_user(self, request: web.Request) -> web.Response:
-        name = _login(await content(request))
-
-        async def delete() -> JsonObject:
+    @post("/v1/users/delete", errors=(404, 409))
+    async def delete_user(self, body: UserRequest) -> ChangedUserView:
+        """Delete a user and the user's grants."""
+        with _api_errors():
             try:
-                await self._users.delete(name)
+                await self._users.delete(body.name)
             except UnknownUser:
-                if not self._grants.of(name):
+                if not self._grants.of(body.name):
                     raise
-                await self._grants.revoke_all(name)  # all that the cluster keeps of a user of Dovecot
-            log.info("user deleted name=%r", name)
-            return {"name": name}
+                await self._grants.revoke_all(body.name)  # of a Dovecot user, the cluster stores only grants
+        log.info("user deleted name=%r", body.name)
+        return ChangedUserView(body.name)
 
-        return await _answer(delete())
+    @post("/v1/users/app-passwords/add", errors=(404, 409), headers={"Cache-Control": "no-store"})
+    async def add_app_password(self, body: AppPasswordRequest) -> AddedAppPasswordView:
+        """Generate a password for one program or device."""
+        label = body.label.strip()
+        with _api_errors():
+            self._check_accounts_are_here()
+            password = await self._users.add_app_password(body.name, label)
+        log.info("app password added name=%r label=%r", body.name, label)
+        return AddedAppPasswordView(body.name, label, password, self._submission())
 
-    async def _add_app_password(self, request: web.Request) -> web.Response:
-        body = await content(request)
-        name, label = _login(body), _text(body, "label").strip()
+    @post("/v1/users/app-passwords/delete", errors=(404, 409))
+    async def delete_app_password(self, body: AppPasswordRequest) -> ChangedAppPasswordView:
+        """Delete an app password."""
+        label = body.label.strip()
+        with _api_errors():
+            await self._users.delete_app_password(body.name, label)
+        log.info("app password deleted name=%r label=%r", body.name, label)
+        return ChangedAppPasswordView(body.name, label)
 
-        async def add() -> JsonObject:
-            self._check_place()
-            password = await self._users.add_app_password(name, label)
-            log.info("app password added name=%r label=%r", name, label)
-            return {"name": name, "label": label, "password": password, "submission": self._submission()}
-
-        response = await _answer(add())
-        response.headers["Cache-Control"] = "no-store"
-        return response
-
-    async def _delete_app_password(self, request: web.Request) -> web.Response:
-        body = await content(request)
-        name, label = _login(body), _text(body, "label").strip()
-
-        async def delete() -> JsonObject:
-            await self._users.delete_app_password(name, label)
-            log.info("app password deleted name=%r label=%r", name, label)
-            return {"name": name, "label": label}
-
-        return await _answer(delete())
-
-    async def _grant(self, request: web.Request) -> web.Response:
-        body = await content(request)
-        name, address = _login(body), _text(body, "address")
-
-        async def grant() -> JsonObject:
+    @post("/v1/users/grant", errors=(404, 409))
+    async def grant_address(self, body: GrantRequest) -> ChangedGrantView:
+        """Allow a user to send as an address or @domain, without receiving its mail."""
+        name = body.name
+        with _api_errors():
             await self._catch_up()
             if self._lacks_account(name):
                 raise UnknownUser(f"there is no user {name}: add it first")
-            granted = await self._grants.grant(name, address)
+            granted = await self._grants.grant(name, body.address)
             if self._lacks_account(name):  # a later account of this name must not inherit the grant
                 await self._grants.revoke_all(name)
                 raise UnknownUser(f"{name} was deleted meanwhile")
-            log.info("address granted name=%r address=%r", name, granted)
-            return {"name": name, "address": granted, "grants": [*self._grants.of(name)]}
+        log.info("address granted name=%r address=%r", name, granted)
+        return ChangedGrantView(name, granted, [*self._grants.of(name)])
 
-        return await _answer(grant())
-
-    async def _revoke(self, request: web.Request) -> web.Response:
-        body = await content(request)
-        name, address = _login(body), _text(body, "address")
-
-        async def revoke() -> JsonObject:
-            revoked = await self._grants.revoke(name, address)
-            log.info("grant revoked name=%r address=%r", name, revoked)
-            return {"name": name, "address": revoked, "grants": [*self._grants.of(name)]}
-
-        return await _answer(revoke())
+    @post("/v1/users/revoke", errors=(404, 409))
+    async def revoke_address(self, body: GrantRequest) -> ChangedGrantView:
+        """Revoke a grant. This applies to open sessions too."""
+        with _api_errors():
+            revoked = await self._grants.revoke(body.name, body.address)
+        log.info("grant revoked name=%r address=%r", body.name, revoked)
+        return ChangedGrantView(body.name, revoked, [*self._grants.of(body.name)])
 
     def _lacks_account(self, name: str) -> bool:
-        """True if `name` cannot log in. Of Dovecot's users we cannot tell."""
+        """True if `name` has no account. Always False with Dovecot, whose accounts the cluster does not know."""
         return not self._elsewhere and self._users.get(name) is None
 
-    def _check_place(self) -> None:
+    def _check_accounts_are_here(self) -> None:
         if self._elsewhere:
             raise UserError(f"auth.users asks {self._elsewhere} who may log in: change people and passwords there")
 
     # ---- aliases ----------------------------------------------------------------------------------------------------
 
-    async def _list_aliases(self, request: web.Request) -> web.Response:
-        await self._catch_up_if_asked(request)
-        return await self._page(request, "aliases", (self._aliases.names(),), self._alias_view, self._alias_texts)
+    @get("/v1/aliases", AccessRole.OPERATE)
+    async def list_aliases(self, query: PeopleQuery) -> AliasPageView:
+        """List the aliases. `match` searches their targets too."""
+        await self._catch_up_if_asked(query)
+        names = (self._aliases.names(),)
+        return AliasPageView(*await self._page(query, "aliases", names, self._alias_view, self._alias_texts))
 
-    async def _put_alias(self, request: web.Request) -> web.Response:
-        body = await content(request)
-        name, targets = _text(body, "name"), _texts(body, "targets")
-        return await _answer(self._change_alias(name, lambda _: targets))
+    @post("/v1/aliases/put", errors=(404, 409))
+    async def put_alias(self, body: AliasRequest) -> AliasView:
+        """Create an alias, or replace its targets."""
+        return await self._change_alias(body.name, lambda _: body.targets)
 
-    async def _add_to_alias(self, request: web.Request) -> web.Response:
-        body = await content(request)
-        name, more = _text(body, "name"), _texts(body, "targets")
-        return await _answer(self._change_alias(name, lambda targets: [*targets, *more]))
+    @post("/v1/aliases/add", errors=(404, 409))
+    async def add_to_alias(self, body: AliasRequest) -> AliasView:
+        """Create an alias, or add targets to it."""
+        return await self._change_alias(body.name, lambda targets: [*targets, *body.targets])
 
-    async def _delete_alias(self, request: web.Request) -> web.Response:
-        body = await content(request)
-        name = _text(body, "name")
-        if "targets" not in body:
-            return await _answer(self._change_alias(name, lambda _: []))
-        gone = {canonical_address(target) for target in _texts(body, "targets")}
+    @post("/v1/aliases/delete", errors=(404, 409))
+    async def delete_alias(self, body: DeleteAliasRequest) -> AliasView:
+        """Delete an alias, or some of its targets."""
+        if body.targets is UNSET:
+            return await self._change_alias(body.name, lambda _: [])
+        removed = {canonical_address(target) for target in body.targets}
 
         def without(targets: Sequence[str]) -> list[str]:
-            left = [target for target in targets if canonical_address(target) not in gone]
-            if len(targets) - len(left) < len(gone):
-                strangers = gone - {canonical_address(target) for target in targets}
-                raise UnknownAlias(f"{name} does not lead to {', '.join(sorted(strangers))}")
+            left = [target for target in targets if canonical_address(target) not in removed]
+            if len(targets) - len(left) < len(removed):
+                unknown = removed - {canonical_address(target) for target in targets}
+                raise UnknownAlias(f"{body.name} does not lead to {', '.join(sorted(unknown))}")
             return left
 
-        return await _answer(self._change_alias(name, without))
+        return await self._change_alias(body.name, without)
 
-    async def _change_alias(self, name: str, change: Callable[[Sequence[str]], list[str]]) -> JsonObject:
-        """Have an alias lead to what `change` makes of its targets; without any it goes."""
-        for _ in range(TRIES):
-            await self._catch_up()
-            alias = self._aliases.get(name)
-            targets = change(alias.targets if alias is not None else ())
-            try:
-                if targets:
-                    await self._aliases.put(name, targets)
-                else:
-                    await self._aliases.delete(name)
-            except KeyConflict as conflict:  # another operator's change came in between
-                refused = conflict
-                continue
-            return self._alias_changed(name)
-        raise refused
-
-    def _alias_changed(self, name: str) -> JsonObject:
-        alias = self._aliases.get(name) or Alias(name, [])
-        log.info("alias changed name=%r targets=%d", alias.name, len(alias.targets))
-        return {"name": alias.name, "targets": alias.targets}
+    async def _change_alias(self, name: str, change: Callable[[Sequence[str]], list[str]]) -> AliasView:
+        """Replace the alias's targets by `change(targets)`. If none are left, delete the alias."""
+        with _api_errors():
+            for _ in range(TRIES):
+                await self._catch_up()
+                alias = self._aliases.get(name)
+                targets = change(alias.targets if alias is not None else ())
+                try:
+                    if targets:
+                        await self._aliases.put(name, targets)
+                    else:
+                        await self._aliases.delete(name)
+                except KeyConflict as conflict:  # another client changed the alias since it was read
+                    refused = conflict
+                    continue
+                alias = self._aliases.get(name) or Alias(name, [])
+                log.info("alias changed name=%r targets=%d", alias.name, len(alias.targets))
+                return AliasView(alias.name, alias.targets)
+            raise refused
 
     # ---- bans -------------------------------------------------------------------------------------------------------
 
-    async def _list_bans(self, request: web.Request) -> web.Response:
-        await self._catch_up_if_asked(request)
+    @get("/v1/bans", AccessRole.OPERATE)
+    async def list_bans(self, query: PeopleQuery) -> BanPageView:
+        """List the networks that are banned for guessing passwords."""
+        await self._catch_up_if_asked(query)
         bans = {ban.network: ban for ban in await asyncio.to_thread(self._bans.list)}
-        return await self._page(request, "bans", (tuple(bans),), lambda network: _ban_view(bans[network]))
+        return BanPageView(*await self._page(query, "bans", (tuple(bans),), lambda network: _ban_view(bans[network])))
 
-    async def _delete_ban(self, request: web.Request) -> web.Response:
-        network = _text(await content(request), "network")
-
-        async def delete() -> JsonObject:
-            await self._bans.delete(network)
-            log.info("ban lifted network=%r", network)
-            return {"network": network}
-
-        return await _answer(delete())
+    @post("/v1/bans/delete", errors=(404, 409))
+    async def delete_ban(self, body: BannedNetwork) -> BannedNetwork:
+        """Lift a ban."""
+        with _api_errors():
+            await self._bans.delete(body.network)
+        log.info("ban lifted network=%r", body.network)
+        return body
 
     # ---- pages ------------------------------------------------------------------------------------------------------
 
-    async def _catch_up_if_asked(self, request: web.Request) -> None:
-        if linearizable(request):
+    async def _catch_up_if_asked(self, query: PeopleQuery) -> None:
+        if query.is_linearizable:
             await self._catch_up()
 
     async def _page(
         self,
-        request: web.Request,
+        query: PeopleQuery,
         kind: str,
         names: Sequence[Sequence[str]],
-        view: Callable[[str], JsonObject | None],
+        view: Callable[[str], _Item | None],
         texts: Callable[[str], Sequence[str]] = lambda name: (name,),
-    ) -> web.Response:
-        """Answer with what `view` returns of one name after the other; `texts` are those that `match` looks through."""
-        text = request.query.get("limit", str(PAGE))
-        limit = int(text) if text.isascii() and text.isdigit() and len(text) < 6 else 0
-        if not 1 <= limit <= PAGE_MAX:
-            return problem(400, f"limit must be 1 to {PAGE_MAX}")
-        after, match = request.query.get("after", ""), request.query.get("match", "").lower()
+    ) -> tuple[list[_Item], str | None]:
+        """Return the views of one page of `names`, and the cursor of the next page.
 
-        def page() -> JsonObject:
-            """Runs in a thread: there may be 100,000."""
-            later = self._sorted[kind].after(after, names)
+        `texts` returns the texts of an entry that `query.match` is searched in.
+        """
+        limit, match = query.limit, query.match.lower()
+
+        def page() -> tuple[list[_Item], str | None]:
+            later = self._sorted[kind].after(query.after, names)
             matching = (name for name in later if not match or any(match in text.lower() for text in texts(name)))
             found = list(islice(matching, limit + 1))
-            views = [view(name) for name in found[:limit]]
-            return {
-                kind: [one for one in views if one is not None],  # None: deleted a moment ago
-                "next": found[limit - 1] if len(found) > limit else None,
-            }
+            views = [one for one in map(view, found[:limit]) if one is not None]  # None: deleted a moment ago
+            return views, found[limit - 1] if len(found) > limit else None
 
-        return web.json_response(await asyncio.to_thread(page))
+        return await asyncio.to_thread(page)  # there may be 100,000 names
 
-    def _user_view(self, name: str) -> JsonObject | None:
+    def _user_view(self, name: str) -> UserView | None:
         person, grants = self._users.get(name), self._grants.of(name)
         if person is None and not grants:
             return None
         apps = person.app_passwords if person else []
-        return {
-            "name": name,
-            "has_password": person is not None and person.has_password,
-            "app_passwords": [{"label": one.label, "created": one.created_ms / 1000} for one in apps],
-            "created": person.created_ms / 1000 if person else None,
-            "has_account": person is not None,
-            "grants": [*grants],
-        }
+        return UserView(
+            name=name,
+            has_password=person is not None and person.has_password,
+            app_passwords=[AppPasswordView(one.label, one.created_ms / 1000) for one in apps],
+            created=person.created_ms / 1000 if person else None,
+            has_account=person is not None,
+            grants=[*grants],
+        )
 
-    def _alias_view(self, name: str) -> JsonObject | None:
+    def _alias_view(self, name: str) -> AliasView | None:
         alias = self._aliases.get(name)
-        return None if alias is None else {"name": alias.name, "targets": alias.targets}
+        return None if alias is None else AliasView(alias.name, alias.targets)
 
     def _alias_texts(self, name: str) -> Sequence[str]:
         try:
@@ -331,71 +470,59 @@ class PeopleHandlers:
             return ()  # deleted a moment ago
 
 
-def submission_of(config: Config, server: str) -> JsonObject:
-    """Return what a mail program is told to log in: `server`, and `ports`, each with its kind of `tls`."""
+def submission_of(config: Config, server: str) -> SubmissionView:
+    """Return the settings with which a mail client logs in at `server`."""
     found = {}
     for listener in map(parse_listener, config.smtp.listen):
         role = listener.role_with(has_certificate=bool(config.tls.cert_file))
         if role.takes_logins:
             found[listener.address.port] = "implicit" if role is ListenerRole.SUBMISSIONS else "starttls"
-    return {
-        "server": server,
-        "ports": [{"port": port, "tls": tls} for port, tls in sorted(found.items())],
-    }
+    return SubmissionView(server, [SubmissionPortView(port, tls) for port, tls in sorted(found.items())])
 
 
-async def _answer(change: Awaitable[JsonObject]) -> web.Response:
-    """Answer with the result of a change, or say why there is none."""
+@contextlib.contextmanager
+def _api_errors() -> Iterator[None]:
+    """Translate the errors of a change into `ApiError`."""
     try:
-        return web.json_response(await change)
+        yield
     except NotYet as error:
-        return problem(503, str(error), "older-release")
+        raise ApiError(503, str(error), "older-release") from None
     except (UnknownUser, UnknownAlias, UnknownGrant, UnknownBan) as error:
-        return problem(404, str(error), "not-there")
+        raise ApiError(404, str(error), "not-there") from None
     except UserExists as error:
-        return problem(409, str(error), "exists")
+        raise ApiError(409, str(error), "exists") from None
     except KeyConflict:
-        return problem(409, "somebody else changed it at this moment: look at it, and try again", "conflict")
+        raise ApiError(409, "somebody else changed it at this moment: look at it, and try again", "conflict") from None
     except (UserError, AliasError, GrantError, BanError) as error:
-        return problem(400, str(error))
+        raise ApiError(400, str(error)) from None
 
 
-def _text(body: JsonObject, key: str, default: str | None = None) -> str:
-    """Return a text of a request. No error quotes it: it may be a password."""
-    value = body.get(key, default)
-    if not isinstance(value, str) or (not value and default is None):
-        raise refusal(web.HTTPBadRequest, f"send {key}, a text")
-    return _sound(key, value)
+def _ban_view(ban: Ban) -> BanView:
+    return BanView(ban.network, ban.since_ms / 1000, ban.until_ms / 1000, ban.failures, ban.times)
 
 
-def _login(body: JsonObject) -> str:
-    """Return the canonical form of a request's user name."""
-    try:
-        return canonical_address(repaired(_text(body, "name")))
-    except ValueError as error:
-        raise refusal(web.HTTPBadRequest, str(error)) from None
+class SortedNames:
+    """Caches the sorted union of sequences of names, for all pages of a list. Thread-safe; use it off the loop."""
+
+    def __init__(self) -> None:
+        self._cached: tuple[Sequence[Sequence[str]], list[str]] = ((), [])
+
+    def after(self, name: str, sources: Sequence[Sequence[str]]) -> Iterator[str]:
+        """Yield the names that follow `name`, ordered by domain and then local part.
+
+        `sources` are immutable. They are sorted again only if one is not the same object as in the last call.
+        """
+        known, names = self._cached
+        if len(known) != len(sources) or not all(map(operator.is_, known, sources)):
+            runs = [
+                sorted(source[start : start + RUN_NAMES], key=_order)
+                for source in sources
+                for start in range(0, len(source), RUN_NAMES)
+            ]
+            names = [each for each, _ in groupby(heapq.merge(*runs, key=_order))]
+            self._cached = sources, names
+        return map(names.__getitem__, range(bisect_right(names, _order(name), key=_order), len(names)))
 
 
-def _texts(body: JsonObject, key: str) -> list[str]:
-    value = body.get(key)
-    if not isinstance(value, list) or not value or not all(isinstance(one, str) for one in value):
-        raise refusal(web.HTTPBadRequest, f"send {key}, a list of addresses")
-    return [_sound(key, one) for one in value]
-
-
-def _sound(key: str, text: str) -> str:
-    try:
-        text.encode()
-    except UnicodeEncodeError:
-        raise refusal(web.HTTPBadRequest, f"{key} is no Unicode text") from None
-    return text
-
-
-def _ban_view(ban: Ban) -> JsonObject:
-    return {
-        "network": ban.network,
-        "since": ban.since_ms / 1000,
-        "until": ban.until_ms / 1000,
-        "failures": ban.failures,
-        "times": ban.times,
-    }
+def _order(name: str) -> tuple[str, ...]:
+    return name.rpartition("@")[::-1]

@@ -1,42 +1,34 @@
-"""What a person or a watcher looks at: the page, the overview, the events, one message's life.
-
-    GET /                    the status page; /page.css, /page.js, /people.js
-    GET /openapi.json        what all of this API is
-    GET /v1/overview         every member at one glance
-    GET /v1/events           server-sent events: ?topics=cluster,queue,overview ?after=ID
-    GET /v1/queue/ID/trace   a message's life; ID is the queue id, or the one in its `Received:` line
-    GET /v1/queue/ID/where   which nodes have it; likewise
-    GET /v1/queue/ID/headers its header, decoded
-
-A stream ends with the event `dropped` for who reads too slowly, and with `closing` when the node stops.
-"""
+"""The status page, the API description, and two routes that the page uses: events and decoded headers."""
 
 from __future__ import annotations
 
 import asyncio
 import importlib.resources
-import json
 import logging
-from collections.abc import Iterable
-from typing import Final
+from collections.abc import Iterable, Sequence
+from typing import Annotated, Final
 
 from aiohttp import web
+from msgspec import UNSET, Meta, Struct, UnsetType
 from prometheus_client import Metric
 
-from smtpraft.admin.answers import message_id, problem, stream
-from smtpraft.admin.events.feed import TOPICS, Event, EventListener, Feed, TooManyListeners
-from smtpraft.admin.events.watch import Watch
+from smtpraft.admin.answers import ApiError, to_json
+from smtpraft.admin.events.feed import TOPICS, Event, EventListener, EventView, Feed, TooManyListeners
 from smtpraft.admin.headers import readable_fields
 from smtpraft.admin.metrics import counter, gauge
+from smtpraft.admin.openapi import describe
 from smtpraft.admin.overview import Overview
-from smtpraft.admin.tracing import Tracing
+from smtpraft.admin.queue import QUEUE_ID, message_id
+from smtpraft.admin.requests import FieldRule, decimal
+from smtpraft.admin.routes import JSON, AccessRole, Handlers, Route, get
+from smtpraft.admin.views import doc
 from smtpraft.spool.client import SpoolClient
 
 log = logging.getLogger(__name__)
 
 PING_S: Final = 10.0
 OVERVIEW_S: Final = 1.0
-WRITE_S: Final = 10.0  # a reader that takes nothing for so long is gone
+WRITE_S: Final = 10.0  # a client that reads nothing for this long is disconnected
 HEADER_BYTES_MAX: Final = 64 * 1024
 _POLICY: Final = (
     "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src 'self' data:; "
@@ -48,95 +40,147 @@ _SAFE: Final = {
     "Referrer-Policy": "no-referrer",
     "Cache-Control": "no-cache",
 }
-_FILES: Final = {
-    "/": ("page/index.html", "text/html"),
-    "/page.css": ("page/page.css", "text/css"),
-    "/page.js": ("page/page.js", "text/javascript"),
-    "/people.js": ("page/people.js", "text/javascript"),
-    "/openapi.json": ("openapi.json", "application/json"),
-}
+_FILES: Final = ("index.html", "page.css", "page.js", "people.js")
+_EVENT_ID_DIGITS: Final = 18
+_EVENT_ID_ERROR: Final = "after must be the id of an event"
 
 
-class StatusPages:
-    """For one node."""
+class DescriptionHandlers(Handlers):
+    """Serves the API description, which is generated at the first request."""
 
-    def __init__(self, feed: Feed, watch: Watch, overview: Overview, tracing: Tracing, client: SpoolClient) -> None:
-        self._feed = feed
-        self._watch = watch
-        self._overview = overview
-        self._tracing = tracing
-        self._client = client
-        room = importlib.resources.files("smtpraft.admin")
-        self._files = {path: (room.joinpath(name).read_bytes(), kind) for path, (name, kind) in _FILES.items()}
+    tag = "page"
 
-    def routes(self) -> list[web.RouteDef]:
-        """Return what to add to an application."""
-        return [
-            *(web.get(path, self._get_file) for path in self._files),
-            web.get("/v1/overview", self._get_overview),
-            web.get("/v1/events", self._get_events),
-            web.get("/v1/queue/{id}/trace", self._get_trace),
-            web.get("/v1/queue/{id}/where", self._get_where),
-            web.get("/v1/queue/{id}/headers", self._get_headers),
+    def __init__(self, routes: Sequence[Route]) -> None:
+        self._classes = {type(self), *(type(route.handlers) for route in routes)}
+        self._document = b""
+        self._generating = asyncio.Lock()
+
+    @get("/openapi.json", AccessRole.NOBODY, answers={200: {JSON: dict}}, timeout_s=None)
+    async def get_open_api(self) -> web.Response:
+        """Get this description of the API."""
+        async with self._generating:
+            if not self._document:
+                self._document = await asyncio.to_thread(describe, self._classes)
+        return web.Response(body=self._document, headers=_SAFE, content_type=JSON, charset="utf-8")
+
+
+def _event_id(text: str) -> int | None:
+    return decimal(text, _EVENT_ID_DIGITS)
+
+
+def _check_topics(text: str) -> str:
+    if unknown := set(text.split(",")) - {*TOPICS, "overview", ""}:
+        raise ValueError(f"no topic {min(unknown)!r}; there are cluster, queue, overview")
+    return text
+
+
+class EventsQuery(Struct):
+    """The query of the event stream."""
+
+    topics: Annotated[str, doc("Comma-separated: cluster, queue, overview."), FieldRule(after=_check_topics)] = (
+        "cluster"
+    )
+    after: (
+        Annotated[
+            int,
+            Meta(ge=0, le=10**_EVENT_ID_DIGITS - 1),
+            doc("First send the stored `cluster` events after this id. The header Last-Event-ID does the same."),
+            FieldRule(_EVENT_ID_ERROR, before=_event_id),
         ]
+        | UnsetType
+    ) = UNSET
+
+
+class HeadersView(Struct):
+    """The decoded header section of a message."""
+
+    headers: list[Annotated[list[str], Meta(min_length=2, max_length=2, description="A field's name and value.")]]
+    complete: Annotated[bool, doc("False if the end of the header section was not found within the size limit.")]
+
+
+class StatusPages(Handlers):
+    """Serves the files of the status page, the event stream and decoded headers."""
+
+    tag = "page"
+
+    def __init__(self, feed: Feed, overview: Overview, client: SpoolClient) -> None:
+        self._feed = feed
+        self._overview = overview
+        self._client = client
+        package = importlib.resources.files("smtpraft.admin")
+        self._files = {name: package.joinpath(f"page/{name}").read_bytes() for name in _FILES}
 
     def metrics(self) -> Iterable[Metric]:
-        """Yield what the streams have done."""
+        """Yield the metrics of the event streams."""
         yield gauge("event_listeners", "Open streams of events.", len(self._feed.listeners))
         yield counter(
             "event_listeners_dropped", "Streams ended because their reader was too slow.", self._feed.dropped_listeners
         )
 
-    async def _get_file(self, request: web.Request) -> web.Response:
-        content, kind = self._files[request.path]
-        return web.Response(body=content, headers=_SAFE, content_type=kind, charset="utf-8")
+    @get("/", AccessRole.NOBODY, answers={200: {"text/html": str}})
+    async def get_page(self) -> web.Response:
+        """Get the status page."""
+        return self._file("index.html", "text/html")
 
-    async def _get_overview(self, request: web.Request) -> web.Response:
-        return web.json_response(await self._overview.get())
+    @get("/page.css", AccessRole.NOBODY, answers={200: {"text/css": str}})
+    async def get_page_style(self) -> web.Response:
+        """Get the status page's style sheet."""
+        return self._file("page.css", "text/css")
 
-    async def _get_trace(self, request: web.Request) -> web.StreamResponse:
-        message = await self._tracing.identify(request.match_info["id"])
-        found = await self._tracing.trace(message)
-        if found is None:
-            return problem(404, "neither in the queue nor among the last 10,000 that left it", "no-such-message")
-        return await stream(request, [found], "application/json")
+    @get("/page.js", AccessRole.NOBODY, answers={200: {"text/javascript": str}})
+    async def get_page_script(self) -> web.Response:
+        """Get the status page's main script."""
+        return self._file("page.js", "text/javascript")
 
-    async def _get_where(self, request: web.Request) -> web.Response:
-        return web.json_response(await self._tracing.where(await self._tracing.identify(request.match_info["id"])))
+    @get("/people.js", AccessRole.NOBODY, answers={200: {"text/javascript": str}})
+    async def get_people_script(self) -> web.Response:
+        """Get the status page's script for users, aliases and bans."""
+        return self._file("people.js", "text/javascript")
 
-    async def _get_headers(self, request: web.Request) -> web.Response:
+    def _file(self, name: str, content_type: str) -> web.Response:
+        return web.Response(body=self._files[name], headers=_SAFE, content_type=content_type, charset="utf-8")
+
+    @get("/v1/queue/{id}/headers", AccessRole.OPERATE, parameters=QUEUE_ID, errors=(404,), tag="queue")
+    async def get_message_headers(self, request: web.Request) -> HeadersView:
+        """Get the decoded header fields of a message."""
         parts = await self._client.body(message_id(request), parts_max=1)
         block = b"".join(parts)[:HEADER_BYTES_MAX]
         end = block.find(b"\r\n\r\n")
         fields = await asyncio.to_thread(readable_fields, block if end < 0 else block[:end])
-        return web.json_response({"headers": fields, "complete": end >= 0})
+        return HeadersView(headers=fields, complete=end >= 0)
 
-    # ---- events -----------------------------------------------------------------------------------------------------
+    @get(
+        "/v1/events",
+        AccessRole.READ,
+        answers={200: {"text/event-stream": EventView}},
+        timeout_s=None,
+        tag="look",
+    )
+    async def get_events(self, request: web.Request, query: EventsQuery) -> web.StreamResponse:
+        """Stream server-sent events.
 
-    async def _get_events(self, request: web.Request) -> web.StreamResponse:
-        asked = [topic for topic in request.query.get("topics", "cluster").split(",") if topic]
-        after = request.query.get("after", request.headers.get("Last-Event-ID"))
-        if unknown := sorted(set(asked) - {*TOPICS, "overview"}):
-            return problem(400, f"no topic {unknown[0]!r}; there are cluster, queue, overview")
-        if after is not None and (not after.isascii() or not after.isdigit() or len(after) > 18):
-            return problem(400, "after must be the id of an event")
+        The events `cluster` and `queue` carry an Event. `overview` carries an Overview, once a second. The stream ends
+        with `dropped` if the client reads too slowly, and with `closing` when the node stops.
+        """
+        topics = query.topics.split(",")
+        after = _last_event_id(request) if query.after is UNSET else query.after
         if request.method == "HEAD":
             return web.Response(headers={"Content-Type": "text/event-stream"})
         try:
-            listener = self._feed.listen(asked, None if after is None else int(after))
+            listener = self._feed.listen(topics, after)
         except TooManyListeners as error:
-            return problem(503, str(error), "too-many-listeners")
+            raise ApiError(503, str(error), "too-many-listeners") from None
         response = web.StreamResponse(
             headers={"Content-Type": "text/event-stream", "Cache-Control": "no-store", "X-Accel-Buffering": "no"}
         )
         try:
             await response.prepare(request)
-            await self._stream(response, listener, "overview" in asked)
+            await self._stream(response, listener, "overview" in topics)
         except (ConnectionError, TimeoutError):
             if request.transport is not None:
                 request.transport.abort()
         finally:
-            self._feed.forget(listener)
+            self._feed.remove(listener)
         return response
 
     async def _stream(self, response: web.StreamResponse, listener: EventListener, overview: bool) -> None:
@@ -148,7 +192,7 @@ class StatusPages:
         while not listener.closed:
             now = loop.time()
             if now >= overview_at or (overview and changed):
-                view = await self._overview.get(fresh=changed)
+                view = await self._overview.current(fresh=changed)
                 await self._write(response, _sse("overview", view))
                 overview_at = loop.time() + OVERVIEW_S
                 ping_at = loop.time() + PING_S
@@ -172,9 +216,18 @@ class StatusPages:
             await response.write(text.encode())
 
 
+def _last_event_id(request: web.Request) -> int | None:
+    text = request.headers.get("Last-Event-ID")
+    if text is None:
+        return None
+    if (number := _event_id(text)) is None:
+        raise ApiError(400, _EVENT_ID_ERROR)
+    return number
+
+
 def _event(event: Event) -> str:
     return f"id: {event.number}\n" + _sse(event.topic, event.view())
 
 
 def _sse(name: str, value: object) -> str:
-    return f"event: {name}\ndata: {json.dumps(value)}\n\n"  # ASCII, in one line whatever a stranger wrote
+    return f"event: {name}\ndata: {to_json(value)}\n\n"  # always one line, whatever the value contains

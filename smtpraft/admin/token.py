@@ -1,4 +1,4 @@
-"""The bearer token of the admin API: needed as soon as other machines can reach it."""
+"""Read a bearer token of the admin API from its file."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ _HINT: Final = "make one with `openssl rand -hex 32`"
 
 
 def read_token(path: str, setting: str = "token_file") -> bytes:
-    """Return the token in the file at `path`, without white space around it.
+    """Return the token in the file at `path`, without surrounding white space.
 
     Raises:
-        ConfigError: the file cannot be read, or holds no token. The text never holds the token.
+        ConfigError: the file cannot be read, or has no valid token. The error never quotes the token.
     """
     try:
         token = Path(path).read_bytes().strip()

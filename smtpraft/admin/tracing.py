@@ -1,7 +1,9 @@
-"""Where a message is, and what became of it: each member answers for its own log, disk and queue.
+"""The routes that trace a message.
 
-where   which nodes have the message: in the log, synced, applied, in the queue
-trace   its life: accepted, taken over, tried, ended; from the replicated state, with each node's `where`
+    where   which members have the message: in the log, synced, applied, in the queue. Each member reports for itself.
+    trace   the same, and the message's history from the replicated state: accepted, taken over, attempted, finished.
+
+Both take a queue id, or the id in the message's `Received:` line.
 """
 
 from __future__ import annotations
@@ -9,14 +11,23 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
-from typing import Final, Protocol
+import re
+from typing import Annotated, Final, Protocol
 
-from smtpraft.admin.received import find_received, is_received_id
-from smtpraft.admin.views import JsonObject
+import msgspec
+from aiohttp import web
+from msgspec import UNSET, Struct, UnsetType
+from msgspec.structs import asdict
+
+from smtpraft.admin.answers import ApiError, stream, to_json
+from smtpraft.admin.routes import ALL_NODES_S, JSON, AccessRole, Handlers, get
+from smtpraft.admin.views import MessageView, Time, doc, from_member
 from smtpraft.cluster.base.status import NodeStatus
 from smtpraft.cluster.network.rpc import Arguments
 from smtpraft.errors import NotReplicated
+from smtpraft.spool import commands
 from smtpraft.spool.client import SpoolClient
+from smtpraft.spool.commands import AcceptHeader, ChunkHeader, NewerCommand, Refusal
 from smtpraft.spool.types import (
     ORDINAL_BITS,
     EndedMessage,
@@ -24,6 +35,7 @@ from smtpraft.spool.types import (
     MessageInfo,
     MessageNotFound,
     Recipient,
+    id_of_entry,
     index_of,
     parse_message_id,
 )
@@ -31,10 +43,18 @@ from smtpraft.types import NodeId, node_order
 
 OPERATION: Final = "where"
 ASK_S: Final = 2.0
+SEARCH_S: Final = 8.0
+STEPS: Final = 50  # small entries between two yields to the loop
+SMALL_BYTES: Final = 32 * 1024  # a larger entry gets a turn of the loop to itself
+PAGE_MESSAGES: Final = 500
+LINE_BYTES: Final = 2048
+
+_RECEIVED_ID: Final = re.compile(r"[0-9a-f]{4,16}-[0-9a-f]{1,16}")
+_ANY_ID: Final = {"id": "A queue id, or the id in the message's `Received:` line."}
 
 
 class TracingNode(Protocol):
-    """What is needed of `cluster.Node`."""
+    """The part of `cluster.Node` that `Tracing` uses."""
 
     def status(self) -> NodeStatus: ...
 
@@ -45,23 +65,99 @@ class TracingNode(Protocol):
     ) -> dict[NodeId, object | None]: ...
 
 
-class Tracing:
-    """For one node."""
+class CopyReport(Struct):
+    """A member's answer to the RPC."""
+
+    index: int | UnsetType = UNSET
+    in_log: Annotated[bool, doc("True if all entries of the message are in its log.")] | UnsetType = UNSET
+    synced: bool | UnsetType = UNSET
+    applied: bool | UnsetType = UNSET
+    queued: bool | UnsetType = UNSET
+    state: str | UnsetType | None = UNSET
+    owner: str | UnsetType | None = UNSET
+    durable_index: int | UnsetType = UNSET
+    applied_index: int | UnsetType = UNSET
+    role: str | UnsetType = UNSET
+
+
+class MemberCopyView(CopyReport, kw_only=True):
+    """One member's copy of a message. If the member did not respond, there are only `id` and `answers`."""
+
+    id: str
+    answers: bool
+
+
+class WhereView(Struct):
+    """The copies of a message on all members."""
+
+    id: str
+    index: int
+    voters: list[str]
+    synced_on: Annotated[list[str], doc("The members that have the message on disk.")]
+    nodes: list[MemberCopyView]
+
+
+class TraceStepView(Struct):
+    """One event in the history of a message."""
+
+    time: Time | None
+    what: str
+    node: str | None
+    text: str
+    index: Annotated[int, doc("The log entry that recorded the event.")] | UnsetType = UNSET
+    attempts: Annotated[int, doc("For a delivery attempt: the number of attempts so far.")] | UnsetType = UNSET
+
+
+class TraceView(WhereView):
+    """The copies and the history of a message."""
+
+    steps: list[TraceStepView]
+    message: Annotated[MessageView | None, doc("null if the message has left the queue.")]
+
+
+class Tracing(Handlers):
+    """Traces messages, and reports this node's copy of a message to other members."""
+
+    tag = "queue"
 
     def __init__(self, node: TracingNode, client: SpoolClient) -> None:
         self._node = node
         self._client = client
 
-    async def identify(self, text: str) -> MessageId:
-        """Return the queue id that somebody means by `text`: that id, or the one in a `Received:` line.
+    @get("/v1/queue/{id}/where", AccessRole.READ, parameters=_ANY_ID, errors=(404,), timeout_s=ALL_NODES_S)
+    async def where_is_message(self, request: web.Request) -> WhereView:
+        """Show which members have a message: in the log, synced, applied, queued."""
+        return await self._where(await self._resolve(request.match_info["id"]))
+
+    @get(
+        "/v1/queue/{id}/trace",
+        AccessRole.READ,
+        parameters=_ANY_ID,
+        answers={200: {JSON: TraceView}},
+        errors=(404,),
+        timeout_s=ALL_NODES_S,
+    )
+    async def trace_message(self, request: web.Request) -> web.StreamResponse:
+        """Get the history of a queued message, or of one of the last 10,000 that left the queue."""
+        message = await self._resolve(request.match_info["id"])
+        where = await self._where(message)
+        info = await self._client.get(message, linearizable=False)
+        ended = None if info else await self._client.ended(message)
+        if info is None and ended is None:
+            raise ApiError(404, "neither in the queue nor among the last 10,000 that left it", "no-such-message")
+        shown = await self._client.shown(message, linearizable=False) if info else None
+        return await stream(request, [await asyncio.to_thread(_encode_trace, where, shown, info, ended)], JSON)
+
+    async def _resolve(self, text: str) -> MessageId:
+        """Return the queue id for `text`, which is a queue id or the id in a `Received:` line.
 
         Raises:
-            MessageNotFound: it is neither, or the message is not known any more.
+            MessageNotFound: it is neither, or no message with that `Received:` line was found.
         """
-        if is_received_id(text.strip()):
+        if _is_received_id(text.strip()):
             status = self._node.status()
             first, last = status.first_index, status.commit_index
-            found = await find_received(self._node, self._client, text.strip(), first, last)
+            found = await _find_received(self._node, self._client, text.strip(), first, last)
             if found is None:
                 raise MessageNotFound
             return found
@@ -71,10 +167,10 @@ class Tracing:
             raise MessageNotFound from None
 
     async def here(self, arguments: Arguments) -> object:
-        """Return what this node has of the message `arguments["id"]`.
+        """Answer the RPC of a member: report this node's copy of the message `arguments["id"]`.
 
         Raises:
-            ValueError: that is no id.
+            ValueError: that is not a queue id.
         """
         message = parse_message_id(str(arguments.get("id")))
         status = self._node.status()
@@ -82,57 +178,51 @@ class Tracing:
         ended = None if info else await self._client.ended(message)
         index = index_of(message)
         parts = [part.number >> ORDINAL_BITS for part in info.parts] if info else [index]
-        return {
-            "index": index,
-            "in_log": all(status.first_index <= part <= status.last_index for part in parts),
-            "synced": status.durable_index >= index,
-            "applied": status.applied_index >= index,
-            "queued": info is not None,
-            "state": info.state if info else ended.how if ended else None,
-            "owner": info.owner if info else None,
-            "durable_index": status.durable_index,
-            "applied_index": status.applied_index,
-            "role": status.role,
-        }
+        report = CopyReport(
+            index=index,
+            in_log=all(status.first_index <= part <= status.last_index for part in parts),
+            synced=status.durable_index >= index,
+            applied=status.applied_index >= index,
+            queued=info is not None,
+            state=info.state if info else ended.how if ended else None,
+            owner=info.owner if info else None,
+            durable_index=status.durable_index,
+            applied_index=status.applied_index,
+            role=status.role,
+        )
+        return msgspec.to_builtins(report)
 
-    async def where(self, message: MessageId) -> JsonObject:
-        """Return what every member has of `message`."""
-        with contextlib.suppress(NotReplicated):  # without a majority: what they know is wanted all the more
-            await self._client.get(message)  # what was answered with 250 is applied here after it
+    async def _where(self, message: MessageId) -> WhereView:
+        # After a linearizable read, this node has applied every message that was answered with 250. Without a
+        # majority, still report what the reachable members have.
+        with contextlib.suppress(NotReplicated):
+            await self._client.get(message)
         answers = await self._node.ask_members(OPERATION, {"id": message}, timeout_s=ASK_S)
-        nodes: list[JsonObject] = []
+        nodes = []
         for node in sorted(answers, key=node_order):
-            facts = answers[node]
-            row: JsonObject = {"id": node, "answers": isinstance(facts, dict)}
-            nodes.append(row | facts if isinstance(facts, dict) else row)
-        return {
-            "id": message,
-            "index": index_of(message),
-            "voters": list(self._node.status().voters),
-            "synced_on": [row["id"] for row in nodes if row.get("synced")],
-            "nodes": nodes,
-        }
-
-    async def trace(self, message: MessageId) -> bytes | None:
-        """Return the life of `message` as JSON; None: neither the queue nor the last 10,000 that left it know of it."""
-        where = await self.where(message)
-        info = await self._client.get(message, linearizable=False)
-        ended = None if info else await self._client.ended(message)
-        if info is None and ended is None:
-            return None
-        shown = await self._client.shown(message, linearizable=False) if info else None
-        return await asyncio.to_thread(_told, where, shown, info, ended)
+            report = from_member(answers[node], CopyReport)
+            nodes.append(MemberCopyView(id=node, answers=report is not None, **asdict(report or CopyReport())))
+        return WhereView(
+            id=message,
+            index=index_of(message),
+            voters=list(self._node.status().voters),
+            synced_on=[copy.id for copy in nodes if copy.synced is True],
+            nodes=nodes,
+        )
 
 
-def _told(where: JsonObject, shown: bytes | None, info: MessageInfo | None, ended: EndedMessage | None) -> bytes:
-    """For a thread: a message may have thousands of recipients, each with steps of its own."""
-    life = _end(ended) if ended else _life(info) if info else []
-    life.sort(key=lambda step: (step["time"] is None, step["time"] or 0))
-    text = json.dumps(where | {"steps": life}).encode()
-    return b'%s, "message": %s}' % (text[:-1], shown or b"null")
+def _encode_trace(where: WhereView, shown: bytes | None, info: MessageInfo | None, ended: EndedMessage | None) -> bytes:
+    """Return a `TraceView` as JSON. Runs on a thread: a message may have thousands of recipients, each with steps.
+
+    `shown` is the JSON of the message. It replaces the null in the last field without being parsed.
+    """
+    steps = _ended_steps(ended) if ended else _queued_steps(info) if info else []
+    steps.sort(key=lambda step: (step.time is None, step.time or 0))
+    text = to_json(TraceView(**asdict(where), steps=steps, message=None)).encode()
+    return text.removesuffix(b"null}") + (shown or b"null") + b"}"
 
 
-def _life(info: MessageInfo) -> list[JsonObject]:
+def _queued_steps(info: MessageInfo) -> list[TraceStepView]:
     steps = [
         _step(info.accepted_ms, "accepted", info.accepted_by, f"from <{info.sender}> by {info.client_host or 'itself'}")
     ]
@@ -140,7 +230,7 @@ def _life(info: MessageInfo) -> list[JsonObject]:
         steps.append(
             _step(0, "taken over", info.owner, f"owned by {info.owner} since index {info.epoch}", index=info.epoch)
         )
-    steps += [_tried(recipient, info.owner) for recipient in info.recipients if recipient.last_attempt_ms]
+    steps += [_attempt_step(recipient, info.owner) for recipient in info.recipients if recipient.last_attempt_ms]
     if info.held:
         steps.append(_step(0, "held", info.owner, "not delivered until it is released"))
     for recipient in info.recipients:
@@ -150,17 +240,95 @@ def _life(info: MessageInfo) -> list[JsonObject]:
     return steps
 
 
-def _end(ended: EndedMessage) -> list[JsonObject]:
+def _ended_steps(ended: EndedMessage) -> list[TraceStepView]:
     steps = [_step(ended.accepted_ms, "accepted", None, f"from <{ended.sender}>")]
-    steps += [_tried(recipient, ended.node) for recipient in ended.recipients if recipient.last_attempt_ms]
+    steps += [_attempt_step(recipient, ended.node) for recipient in ended.recipients if recipient.last_attempt_ms]
     text = "left the queue" if ended.how == "done" else "deleted by an operator"
     return [*steps, _step(ended.ended_ms, ended.how, ended.node, text, index=ended.ended_index)]
 
 
-def _tried(recipient: Recipient, node: NodeId) -> JsonObject:
+def _attempt_step(recipient: Recipient, node: NodeId) -> TraceStepView:
     text = f"<{recipient.address}>: {recipient.last_status} {recipient.last_reply}".rstrip()
     return _step(recipient.last_attempt_ms, str(recipient.state.value), node, text, attempts=recipient.attempts)
 
 
-def _step(time_ms: int, what: str, node: NodeId | None, text: str, **facts: object) -> JsonObject:
-    return {"time": time_ms / 1000 if time_ms else None, "what": what, "node": node, "text": text, **facts}
+def _step(time_ms: int, what: str, node: NodeId | None, text: str, **details: int) -> TraceStepView:
+    return TraceStepView(time_ms / 1000 if time_ms else None, what, node, text, **details)
+
+
+def _is_received_id(text: str) -> bool:
+    """True if `text` has the format of the id in our `Received:` lines."""
+    return _RECEIVED_ID.fullmatch(text) is not None
+
+
+async def _find_received(
+    node: TracingNode, client: SpoolClient, received: str, first: int, last: int
+) -> MessageId | None:
+    """Return the queue id of the message whose `Received:` line has the id `received`, or None if not found.
+
+    That id is assigned before the queue id exists. The line is part of the committed content, so any node can search:
+    first the log, from index `last` back to `first`, then the queued messages that are older than the log. For a
+    message that has left both, only the log line written by `Reception` connects the two ids.
+    """
+    wanted = re.compile(rb"^Received: [^;]{0,1000}? id %s(;|\r\n)" % re.escape(received.encode()))
+    try:
+        async with asyncio.timeout(SEARCH_S):
+            return await _in_log(node, wanted, received.encode(), first, last) or await _in_queue(client, wanted, first)
+    except TimeoutError:
+        return None
+
+
+async def _in_log(node: TracingNode, wanted: re.Pattern[bytes], word: bytes, first: int, last: int) -> MessageId | None:
+    for index in range(last, max(first, 1) - 1, -1):
+        command = await _command(node, index)
+        if word not in command or (decoded := _decoded(command)) is None:
+            continue
+        header, at = decoded
+        if not wanted.match(command[at : at + LINE_BYTES]):
+            continue  # the message only quotes the id
+        if isinstance(header, AcceptHeader):
+            return id_of_entry(index)
+        if isinstance(header, ChunkHeader):  # the first chunk of a large message; its id is that of its last entry
+            for later in range(index + 1, last + 1):
+                follows = _decoded(await _command(node, later))
+                if follows and isinstance(follows[0], AcceptHeader) and follows[0].upload == header.upload:
+                    return id_of_entry(later)
+    return None
+
+
+async def _command(node: TracingNode, index: int) -> bytes:
+    """Return the command at `index`, or b"" if there is none."""
+    try:
+        command = await node.read_entry(index)
+    except LookupError:
+        command = b""  # an internal entry of the cluster, or already compacted
+    if index % STEPS == 0 or len(command) > SMALL_BYTES:
+        await asyncio.sleep(0)
+    return command
+
+
+def _decoded(command: bytes) -> tuple[commands.Header, int] | None:
+    try:
+        decoded = commands.decode(command)
+    except NewerCommand:
+        return None
+    return None if isinstance(decoded, Refusal) else decoded[1:]
+
+
+async def _in_queue(client: SpoolClient, wanted: re.Pattern[bytes], first: int) -> MessageId | None:
+    after: MessageId | None = None
+    while True:
+        page = await client.listing(limit=PAGE_MESSAGES, after=after, recipients_max=0, linearizable=False)
+        for text in page.messages:
+            message = MessageId(json.loads(text)["id"])
+            if index_of(message) >= first:
+                return None  # newer messages were already searched in the log
+            try:
+                parts = await client.body(message, parts_max=1)
+            except MessageNotFound:
+                continue
+            if parts and wanted.match(parts[0][:LINE_BYTES]):
+                return message
+        after = page.following
+        if after is None:
+            return None

@@ -1,80 +1,83 @@
-"""The JSON that the admin API answers with: values in, plain objects out."""
+"""Response types that several handlers share, and helpers to declare such types.
+
+A view is a `msgspec.Struct` that is sent as JSON. Its docstring and field descriptions appear in `/openapi.json`, under
+its class name without the suffix `View`. A field whose value is `UNSET` is left out of the JSON.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any
+from typing import Annotated, Any, Final, TypeVar
 
-from smtpraft._version import __version__
-from smtpraft.cluster.base.status import NodeStatus, PeerStatus
+import msgspec
+from msgspec import Meta, Struct
 
-QUEUE_STATES = ("queued", "deferred", "held")
+QUEUE_STATES: Final = ("queued", "deferred", "held")
 
 JsonObject = dict[str, Any]
 
-
-def status_view(
-    status: NodeStatus,
-    counts: dict[str, int],
-    digest: tuple[str, int],
-    compiled: bool,
-    compiled_parts: Mapping[str, bool],
-) -> JsonObject:
-    """Return what `GET /v1/status` says. `digest` is of the state at `digest_index`."""
-    digest_value, digest_index = digest
-    return {
-        "node_id": status.node_id,
-        "cluster_id": status.cluster_id,
-        "version": __version__,
-        "compiled": compiled,
-        "compiled_parts": dict(compiled_parts),
-        "role": status.role,
-        "term": status.term,
-        "leader_id": status.leader_id or None,
-        "has_quorum": status.has_quorum,
-        "abstains": status.abstains,
-        "receiving_snapshot": _progress_view(status.snapshot),
-        "disk": status.disk,
-        "election": status.election,
-        "first_index": status.first_index,
-        "last_index": status.last_index,
-        "durable_index": status.durable_index,
-        "commit_index": status.commit_index,
-        "applied_index": status.applied_index,
-        "digest": digest_value,
-        "digest_index": digest_index,
-        "voters": list(status.voters),
-        "nodes_up": list(status.nodes_up),
-        "level": status.level,
-        "level_waits_for": list(status.level_waits_for),
-        "peers": {peer.id: _peer_view(peer) for peer in status.peers},
-        "queue": {state: counts.get(state, 0) for state in QUEUE_STATES},
-        "totals": {name: count for name, count in counts.items() if name not in QUEUE_STATES},
-        "lease": {"held": status.lease_held, "expires_ms": status.lease_expires_in_ms},
-        "proposals_pending": status.proposals_pending,
-        "elections_started": status.elections_started,
-        "leader_changes": status.leader_changes,
-    }
+_View = TypeVar("_View", bound=Struct)
 
 
-def _peer_view(peer: PeerStatus) -> JsonObject:
-    return {
-        "address": peer.address,
-        "reachable": peer.reachable,
-        "encrypted": peer.encrypted,
-        "match_index": peer.match_index,
-        "next_index": peer.next_index,
-        "state": peer.state,
-        "applied_index": peer.applied_index,
-        "round_trip_ms": peer.round_trip_ms,
-        "disk_lag_ms": peer.disk_lag_ms,
-        "disk_full": peer.disk_full,
-        "sending_snapshot": _progress_view(peer.snapshot),
-    }
+def doc(description: str) -> Meta:
+    """Return the annotation that describes a field."""
+    return Meta(description=description)
 
 
-def _progress_view(progress: tuple[int, int] | None) -> JsonObject | None:
-    if progress is None:
+def choices(*values: str) -> Meta:
+    """Return the annotation that lists the values of a string field. Unlike `Literal`, it is not enforced."""
+    return Meta(extra_json_schema={"enum": list(values)})
+
+
+def from_member(answer: object, kind: type[_View]) -> _View | None:
+    """Return a member's RPC answer as a `kind`, or None if there was no answer or it has another format.
+
+    Unknown fields are ignored. A field that older releases do not send must have a default.
+    """
+    try:
+        return msgspec.convert(answer, kind)
+    except msgspec.ValidationError:
         return None
-    done, size = progress
-    return {"bytes": done, "of_bytes": size, "percent": done * 100 // size if size else 100}
+
+
+Time = Annotated[float, doc("Seconds since 1970.")]
+Cursor = Annotated[str | None, doc("Send this as `after` to get the next page. null on the last page.")]
+DiskStateName = Annotated[str, choices("ok", "slow", "full", "read-only")]
+
+
+# For speed, the JSON of these two is written by SQLite and `spool/listing.py`, and sent without being parsed.
+# tests/integration/test_admin_openapi.py checks that it has exactly these fields.
+
+
+class RecipientView(Struct):
+    """The delivery state of one recipient."""
+
+    address: str
+    state: Annotated[str, choices("queued", "deferred", "delivered", "failed", "expired")]
+    attempts: int
+    next_attempt: Time | None
+    last_attempt: Time | None
+    last_status: Annotated[str | None, doc("The enhanced status code of the last attempt (RFC 3463).")]
+    last_reply: str | None
+
+
+class MessageView(Struct):
+    """A queued message, without its content."""
+
+    id: Annotated[str, doc("The queue id.")]
+    index: Annotated[int, doc("The index of the log entry that created the message.")]
+    state: Annotated[str, choices(*QUEUE_STATES)]
+    is_poison: Annotated[bool, doc("True if the message is held because processing it fails; see `last_reply`.")]
+    owner: Annotated[str, doc("The node that delivers the message.")]
+    epoch: Annotated[int, doc("The log index at which that node became the owner.")]
+    sender: str
+    size_bytes: int
+    arrival_time: Time
+    accepted_by: str
+    client: str
+    helo: str
+    is_bounce: bool
+    attempts: int
+    next_attempt: Time | None
+    last_reply: str | None
+    recipient_count: Annotated[int, doc("The number of all recipients, even if the request asked for fewer.")]
+    recipients: list[RecipientView]

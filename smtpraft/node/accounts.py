@@ -1,4 +1,4 @@
-"""What a node knows of people and addresses, put together: who logs in, who is banned, whom mail is for."""
+"""Assemble the parts of a node that deal with users and addresses: logins, bans, aliases and recipient lookup."""
 
 from __future__ import annotations
 
@@ -7,9 +7,8 @@ from collections.abc import Callable, Sequence
 from time import monotonic
 from typing import Final
 
-from aiohttp import web
-
 from smtpraft.admin.people import PeopleHandlers, submission_of
+from smtpraft.admin.routes import Route
 from smtpraft.config import Config
 from smtpraft.delivery.smtp.mailboxes import Mailboxes
 from smtpraft.logins.node import NodeLogins
@@ -19,19 +18,19 @@ from smtpraft.smtp.workers.rpc import People
 from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.recordclient import Records
 
-BANNED_S: Final = 5.0  # bans end by themselves
+BANNED_S: Final = 5.0  # bans expire without a notification, so the list is refreshed this often
 
 
 class Accounts:
-    """One for a node: make it before the node starts, `start` it after."""
+    """The users and addresses of a node. Create it before the node starts, and call `start` afterwards."""
 
     def __init__(
         self, config: Config, records: Records, client: SpoolClient, *, name_for_people: Callable[[str], str]
     ) -> None:
-        """`name_for_people` returns the server name for mail programs, given that of this node.
+        """`name_for_people` returns the server name for mail clients, given this node's hostname.
 
         Raises:
-            ConfigError: `auth.users` is no source of users, or a route is wrong.
+            ConfigError: `auth.users` is invalid, or a delivery route is.
         """
         self._config = config
         self.logins = NodeLogins(config, records, now_ms=client.now_ms)
@@ -57,17 +56,17 @@ class Accounts:
             elsewhere="" if config.auth.users == "cluster" else config.auth.users,
         )
 
-    def routes(self) -> Sequence[web.RouteDef]:
-        """Return what operators ask."""
+    def routes(self) -> Sequence[Route]:
+        """Return the admin API's routes for users, aliases and bans."""
         return self._handlers.routes()
 
     def for_workers(self) -> tuple[tuple[str, ...], bool, frozenset[str]]:
-        """Return what SMTP workers must know at every moment, the last three fields of their `State`. Asked often."""
+        """Return the last three fields of the SMTP workers' `State`. Called often, so it must be cheap."""
         self._refresh_bans()
         return self.logins.logins.mechanisms, self._recipients.is_needed, self._banned
 
     def _refresh_bans(self) -> None:
-        """List the bans in a thread. Workers may learn of one a moment late: the node refuses its logins at once."""
+        """Refresh the bans on a thread. Workers may learn of a ban late, but the node itself enforces it at once."""
         if self._listing is not None and self._listing.done():
             self._banned, self._listing = self._listing.result(), None
         now = monotonic()
@@ -81,17 +80,17 @@ class Accounts:
         self._banned_until = 0.0
 
     def reload(self, config: Config) -> None:
-        """Follow new settings."""
+        """Apply new settings."""
         self._config = config
         self.logins.reload(config)
         self.book.reload(config)
 
     def start(self) -> None:
-        """Begin."""
+        """Start the background work of logins."""
         self.logins.start()
 
     async def close(self) -> None:
-        """Ask nobody any more."""
+        """Stop all lookups and close their connections."""
         self._recipients.close()
         await self.logins.close()
         await self._mailboxes.close()

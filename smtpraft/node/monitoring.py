@@ -1,4 +1,4 @@
-"""The parts of a node that only look: events, history, overview; put together from what each part counts."""
+"""Assemble the monitoring parts of a node: events, history, overview and tracing."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ import time
 from collections.abc import Iterable
 from typing import Final
 
-from aiohttp import web
 from prometheus_client import Metric
 
 from smtpraft.admin import overview, tracing
@@ -17,6 +16,7 @@ from smtpraft.admin.events.feed import Feed
 from smtpraft.admin.events.history import SAMPLE_S, History, Sample
 from smtpraft.admin.events.watch import Watch
 from smtpraft.admin.overview import Destination, Overview
+from smtpraft.admin.routes import Route
 from smtpraft.admin.site import StatusPages
 from smtpraft.admin.tracing import Tracing
 from smtpraft.cluster.node import Node
@@ -32,7 +32,7 @@ _NOT_DELIVERED: Final = ("deferred", "bounced", "expired")
 
 
 class Monitoring:
-    """For one node. A bug in here is said and costs the page, not the mail."""
+    """Runs the monitoring tasks of a node. If one fails, the error is logged and mail is not affected."""
 
     def __init__(
         self, node: Node, client: SpoolClient, smtp: SmtpServer | SmtpWorkers, delivery: Delivery, data_dir: str
@@ -61,19 +61,24 @@ class Monitoring:
             data_dir=data_dir,
         )
         self._tracing = Tracing(node, client)
-        self._site = StatusPages(self.feed, self._watch, self._overview, self._tracing, client)
+        self._site = StatusPages(self.feed, self._overview, client)
         destinations = DestinationHandlers(delivery.destination, delivery.suspend)
-        self.routes: list[web.RouteDef] = [*self._site.routes(), *destinations.routes()]
+        self.routes: list[Route] = [
+            *self._site.routes(),
+            *self._overview.routes(),
+            *self._tracing.routes(),
+            *destinations.routes(),
+        ]
 
     def start(self) -> None:
-        """Begin to look; the node has started."""
+        """Start the tasks. Call it after the node has started."""
         self._client.subscribe(self._watch.queue_changed)
         self._node.member_facts.answer(overview.OPERATION, self._overview.facts)
         self._node.member_facts.answer(tracing.OPERATION, self._tracing.here)
         loop = asyncio.get_running_loop()
         for work, name in (
             (self._watch.run(), "watch"),
-            (self._remember(), "history"),
+            (self._record_history(), "history"),
             (self._overview.keep(), "overview"),
         ):
             task = loop.create_task(work, name=f"observing-{name}")
@@ -81,25 +86,25 @@ class Monitoring:
             self._tasks.append(task)
 
     async def close(self) -> None:
-        """End the streams, look no more."""
+        """End the event streams and stop the tasks."""
         self.feed.close()
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     def draining(self) -> None:
-        """The node begins to stop: say so."""
+        """Report in the overview and as an event that the node is stopping."""
         self._overview.draining = True
         self.feed.publish("cluster", "draining", f"{self._node.id} is stopping", node=self._node.id)
 
     def metrics(self) -> Iterable[Metric]:
-        """Yield what the looking itself counts."""
+        """Yield the metrics of the event streams."""
         return self._site.metrics()
 
-    async def _remember(self) -> None:
+    async def _record_history(self) -> None:
         while True:
             await asyncio.sleep(SAMPLE_S)
-            self._history.look()
+            self._history.take_sample()
 
     @staticmethod
     def _ended(task: asyncio.Task[None]) -> None:
@@ -118,7 +123,7 @@ class Monitoring:
         )
 
     def _next_tries(self) -> dict[str, float]:
-        """Return when those are tried again that are down, of the ones in `_destinations`."""
+        """Return the time of the next attempt, in seconds since 1970, for each busy destination that is down."""
         since = time.time() - asyncio.get_running_loop().time()
         busiest = self._delivery.busiest(overview.DESTINATIONS_MAX)
         return {str(queue.destination): queue.outage.retry_at + since for queue, _ in busiest if queue.outage}

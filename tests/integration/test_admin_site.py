@@ -5,16 +5,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
-import re
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
 import aiohttp
-import pytest
 
-from smtpraft.admin.access import AccessRole, needed
 from smtpraft.admin.events import feed as feeds
+from smtpraft.admin.openapi import all_handlers, describe
 from smtpraft.config import (
     AdminSettings,
     AuthSettings,
@@ -31,8 +29,6 @@ from smtpraft.spool.types import Envelope
 from tests.waiting import LIMIT_S
 
 from .logging_kept import logging_as_it_was
-
-OPENAPI = Path(__file__).parents[2] / "smtpraft" / "admin" / "openapi.json"
 
 
 @contextlib.asynccontextmanager
@@ -146,38 +142,34 @@ async def test_a_reader_that_is_too_slow_is_told_so_and_let_go(tmp_path: Path) -
 
 
 async def test_the_description_has_every_route_and_no_other(tmp_path: Path) -> None:
-    described = {
-        (method.upper(), path)
-        for path, methods in json.loads(OPENAPI.read_text())["paths"].items()
-        for method in methods
-    }
-    async with daemon(tmp_path) as (node, session):
-        served = {(method, path) for method, path in node.admin.routes() if method != "HEAD"}
-        described = {
-            (method, re.sub(r"(queue|members)/[a-z]+$", r"\1/ACTION", path) if method == "POST" else path)
-            for method, path in described
-        }
-        served = {(method, re.sub(r"\{(action|operation)\}", "ACTION", path)) for method, path in served}
-        assert served == described
-        async with session.get("/openapi.json") as answer:
-            assert await answer.json() == json.loads(OPENAPI.read_text())
+    """A node serves the same description as the documentation's site, which is generated without a node."""
+    async with daemon(tmp_path) as (node, session), session.get("/openapi.json") as answer:
+        assert await answer.read() == describe(all_handlers())
+        paths = (await answer.json())["paths"]
+        served = [(method.lower(), path) for method, path in node.admin.routes() if method != "HEAD"]
+        assert sorted(served) == sorted((method, path) for path, methods in paths.items() for method in methods)
 
 
-@pytest.mark.parametrize(
-    ("method", "path", "role"),
-    [
-        ("GET", "/readyz", AccessRole.NOBODY),
-        ("GET", "/", AccessRole.NOBODY),
-        ("POST", "/readyz", AccessRole.OPERATE),
-        ("GET", "/v1/status", AccessRole.READ),
-        ("GET", "/v1/queue/000000001000/body", AccessRole.OPERATE),
-        ("GET", "/v1/snapshot", AccessRole.OPERATE),
-        ("GET", "/v1/users", AccessRole.OPERATE),
-        ("HEAD", "/v1/aliases", AccessRole.OPERATE),
-        ("GET", "/v1/bans", AccessRole.OPERATE),
-        ("POST", "/v1/queue/hold", AccessRole.OPERATE),
-        ("DELETE", "/v1/status", AccessRole.OPERATE),
-    ],
-)
-def test_what_changes_something_or_shows_mail_needs_an_operator(method: str, path: str, role: AccessRole) -> None:
-    assert needed(method, path) is role
+async def test_changes_and_reads_of_mail_or_users_need_an_operator(tmp_path: Path) -> None:
+    (tmp_path / "read").write_text("r" * 32)
+    cases = [  # the status without a token, and with the read token
+        ("GET", "/livez", 200, 200),
+        ("GET", "/", 200, 200),
+        ("POST", "/readyz", 401, 403),
+        ("GET", "/v1/status", 401, 200),
+        ("GET", "/v1/nothing", 401, 404),
+        ("GET", "/v1/kv/a/body", 401, 404),
+        ("GET", "/v1/queue/000000001000/body", 401, 403),
+        ("GET", "/v1/queue/000000001000/headers", 401, 403),
+        ("GET", "/v1/snapshot", 401, 403),
+        ("GET", "/v1/users", 401, 403),
+        ("HEAD", "/v1/aliases", 401, 403),
+        ("GET", "/v1/bans", 401, 403),
+        ("POST", "/v1/queue/hold", 401, 403),
+        ("DELETE", "/v1/status", 401, 403),
+    ]
+    async with daemon(tmp_path / "data", b"t" * 32, str(tmp_path / "read")) as (_, session):
+        for method, path, *statuses in cases:
+            for headers, status in zip(({}, {"Authorization": "Bearer " + "r" * 32}), statuses, strict=True):
+                async with session.request(method, path, headers=headers) as answer:
+                    assert answer.status == status, (method, path, headers)

@@ -1,10 +1,9 @@
-"""The API as it is described, tried by schemathesis on a live node; and its doors: tokens, certificates, the socket."""
+"""Test a live node: its API against the description, with schemathesis, and access by token, certificate and socket."""
 
 from __future__ import annotations
 
 import asyncio
 import http.client
-import json
 import socket
 import ssl
 import subprocess
@@ -21,16 +20,8 @@ from .programs import needed
 
 pytestmark = [pytest.mark.ops, pytest.mark.timeout(240)]
 
-DESCRIPTION: Final = Path(__file__).parents[2] / "smtpraft" / "admin" / "openapi.json"
-# What would take the node away from under the test, or goes on for ever.
+# These would disable the node under test, or never end.
 LEFT_OUT: Final = ("/v1/members/remove", "/v1/leader/step-down", "/v1/events", "/v1/members/add", "/v1/members/replace")
-
-
-@pytest.mark.quick
-def test_the_description_is_openapi() -> None:
-    from openapi_spec_validator import OpenAPIV31SpecValidator, validate
-
-    validate(json.loads(DESCRIPTION.read_text()), cls=OpenAPIV31SpecValidator)
 
 
 @pytest.mark.nodes
@@ -121,10 +112,10 @@ async def test_certificates_tokens_and_the_socket_give_the_roles_that_they_stand
         )
         path = node.directory / "data" / "admin.sock"
         await until(path.exists, "the node listens")
-        await asyncio.to_thread(_doors, tmp_path, node.admin_port, path)
+        await asyncio.to_thread(_check_roles, tmp_path, node.admin_port, path)
 
 
-def _doors(tmp_path: Path, port: int, path: Path) -> None:
+def _check_roles(tmp_path: Path, port: int, path: Path) -> None:
     def https(name: str = "") -> http.client.HTTPSConnection:
         context = ssl.create_default_context(cafile=str(tmp_path / "ca.pem"))
         if name:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import subprocess
 from pathlib import Path
@@ -27,6 +28,8 @@ def test_the_site_builds_without_a_warning_and_needs_nothing_from_elsewhere(tmp_
         check=False,
     )
     assert done.returncode == 0, done.stdout + done.stderr
+    assert "/v1/status" in json.loads((site / "openapi.json").read_text())["paths"]
+    assert 'href="openapi.json"' in (site / "api.html").read_text("utf-8")
     pages = sorted(site.glob("*.html"))
     assert {page.stem for page in DOCS.glob("*.md")} <= {page.stem for page in pages}
     for page in pages:

@@ -1,1 +1,1 @@
-"""What has changed lately, as one node saw it: for the page, for `smtpraft events` and `top`."""
+"""Recent events and rates as one node saw them, for the status page, `smtpraft events` and `smtpraft top`."""

@@ -1,7 +1,7 @@
-"""Events: what has changed in the cluster and in the queue, as one node saw it, told to whoever listens.
+"""Publish events of the cluster and the queue to listeners.
 
-A node keeps its last events, and each listener has a queue of its own, bounded: who reads too slowly is told so, and
-let go. Nothing here waits for a listener.
+The feed stores the latest cluster events. Each listener has its own bounded queue, and is dropped when that overflows,
+so publishing never waits for a listener.
 """
 
 from __future__ import annotations
@@ -11,7 +11,12 @@ import time
 from collections import deque
 from collections.abc import Collection
 from dataclasses import dataclass
-from typing import Final
+from typing import Annotated, Final
+
+from msgspec import Struct
+from msgspec.structs import asdict
+
+from smtpraft.admin.views import Time, choices, doc
 
 KEPT_EVENTS: Final = 500
 WAITING_EVENTS_MAX: Final = 1000
@@ -19,9 +24,19 @@ LISTENERS_MAX: Final = 64
 TOPICS: Final = ("cluster", "queue")
 
 
+class EventView(Struct):
+    """The fields that every event has. Each kind of event adds its own."""
+
+    id: int
+    time: Time
+    topic: Annotated[str, choices(*TOPICS)]
+    kind: str
+    text: Annotated[str, doc("A description for people.")]
+
+
 @dataclass(frozen=True, slots=True)
 class Event:
-    """Something that happened. `facts` go to programs, `text` to people; `at` is seconds since 1970 by our clock."""
+    """An event. `facts` are the fields of its kind; `at` is in seconds since 1970."""
 
     number: int
     at: float
@@ -31,30 +46,23 @@ class Event:
     facts: dict[str, object]
 
     def view(self) -> dict[str, object]:
-        """Return what is sent."""
-        return {
-            "id": self.number,
-            "time": round(self.at, 3),
-            "topic": self.topic,
-            "kind": self.kind,
-            "text": self.text,
-            **self.facts,
-        }
+        """Return the JSON object that clients get."""
+        return asdict(EventView(self.number, round(self.at, 3), self.topic, self.kind, self.text)) | self.facts
 
 
 class TooManyListeners(Exception):
-    """There are as many as there may be."""
+    """The feed already has `LISTENERS_MAX` listeners."""
 
 
 class EventListener:
-    """One reader's queue. Made by `Feed.listen`; closed by the reader."""
+    """The event queue of one client. Create it with `Feed.listen`, and release it with `Feed.remove`."""
 
     def __init__(self, topics: Collection[str]) -> None:
         self.topics = frozenset(topics)
         self.missed = 0
-        """Events that found the queue full. Above 0: nothing more comes."""
+        """The number of events lost to a full queue. After the first, all later events are lost too."""
         self.closed = False
-        """The node stops."""
+        """True if the node is stopping."""
         self._waiting: deque[Event] = deque()
         self._news = asyncio.Event()
 
@@ -67,19 +75,19 @@ class EventListener:
         self._news.set()
 
     def close(self) -> None:
-        """Nothing more comes."""
+        """Mark the end of the stream."""
         self.closed = True
         self._news.set()
 
     def take(self) -> list[Event]:
-        """Return what waits."""
+        """Remove and return the queued events."""
         taken = list(self._waiting)
         self._waiting.clear()
         self._news.clear()
         return taken
 
     async def wait(self, timeout_s: float) -> None:
-        """Return when there is something, or it is over, or the time is."""
+        """Wait for an event or for `close`, at most `timeout_s`."""
         try:
             async with asyncio.timeout(timeout_s):
                 await self._news.wait()
@@ -88,22 +96,22 @@ class EventListener:
 
 
 class Feed:
-    """All events of one node. On the loop's thread.
+    """The events of one node. Not thread-safe.
 
-    Events are numbered from the microsecond on at which this run began: who goes on after the last event of the run
-    before hears all of this one. A browser keeps such numbers exactly until the year 2255.
+    Event numbers start at the process's start time in microseconds, so a client that resumes after an event of the
+    previous process gets all stored events of this one. JavaScript represents such numbers exactly until the year 2255.
     """
 
     def __init__(self) -> None:
         self.kept: deque[Event] = deque(maxlen=KEPT_EVENTS)
-        """The last ones of the cluster; those of messages are not kept."""
+        """The latest events of the topic `cluster`. Queue events are not stored."""
         self.listeners: set[EventListener] = set()
         self.dropped_listeners = 0
-        """Listeners that were let go because they read too slowly."""
+        """The number of listeners that were dropped for reading too slowly."""
         self._number = time.time_ns() // 1000
 
     def publish(self, topic: str, kind: str, text: str, **facts: object) -> None:
-        """Tell those who listen to `topic`."""
+        """Send an event to the listeners of `topic`."""
         self._number += 1
         event = Event(self._number, time.time(), topic, kind, text, facts)
         if topic == "cluster":
@@ -113,11 +121,11 @@ class Feed:
                 listener.offer(event)
 
     def wanted(self, topic: str) -> bool:
-        """True if `topic` has a subscriber."""
+        """True if `topic` has a listener."""
         return any(topic in listener.topics for listener in self.listeners)
 
     def listen(self, topics: Collection[str], after: int | None = None) -> EventListener:
-        """Begin to listen; with `after`, first to what is kept of later numbers.
+        """Add a listener. With `after`, it first gets the stored events with higher numbers.
 
         Raises:
             TooManyListeners: there are `LISTENERS_MAX` already.
@@ -127,19 +135,19 @@ class Feed:
         listener = EventListener(topics)
         if after is not None:
             if after > self._number:
-                after = 0  # of a run whose clock was ahead
+                after = 0  # the number is from an earlier process whose clock was ahead
             for event in self.kept:
                 if event.number > after and event.topic in listener.topics:
                     listener.offer(event)
         self.listeners.add(listener)
         return listener
 
-    def forget(self, listener: EventListener) -> None:
-        """A reader has gone."""
+    def remove(self, listener: EventListener) -> None:
+        """Remove a listener whose stream has ended."""
         self.listeners.discard(listener)
         self.dropped_listeners += bool(listener.missed)
 
     def close(self) -> None:
-        """The node stops: tell all listeners."""
+        """End all streams because the node is stopping."""
         for listener in self.listeners:
             listener.close()

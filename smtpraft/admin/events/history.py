@@ -1,7 +1,7 @@
-"""The last minutes of one node in small numbers: a sample a second, kept as slots of three seconds.
+"""The last five minutes of a node's rates and latencies: sampled once a second, stored in slots of three seconds.
 
-Only differences of counters that exist anyway are kept. Slots are numbered by the wall clock, so that those of several
-nodes can be laid on each other; a clock that is off moves a node's curve, and nothing else.
+A slot holds differences of counters that the node keeps anyway. Slots are numbered by the wall clock, so that those of
+several nodes can be added up. A wrong clock only shifts that node's curve.
 """
 
 from __future__ import annotations
@@ -18,20 +18,20 @@ SLOTS: Final = 100  # five minutes
 
 
 class Sample(NamedTuple):
-    """Counters since the start of the process. Histograms count by bucket, the last for what is above all bounds."""
+    """Counters since the start of the process. A histogram's last bucket counts values above all bounds."""
 
     accepted: int
     delivered: int
     failed: int
-    """Attempts that ended in anything else."""
+    """Delivery attempts with any other result."""
     ack_counts: Sequence[int]
-    """Final dot to 250."""
+    """The histogram of the time from the final dot to the 250 reply."""
     sync_counts: Sequence[int]
 
 
 @dataclass(slots=True)
 class Slot:
-    """What happened in the seconds `number * SLOT_S` to the next slot's."""
+    """The counts of the `SLOT_S` seconds that begin at `number * SLOT_S` since 1970."""
 
     number: int
     accepted: int = 0
@@ -41,7 +41,7 @@ class Slot:
     syncs: dict[int, int] = field(default_factory=dict)
 
     def add(self, before: Sample, now: Sample) -> None:
-        """Count what came between two samples."""
+        """Add the difference between two samples."""
         self.accepted += now.accepted - before.accepted
         self.delivered += now.delivered - before.delivered
         self.failed += now.failed - before.failed
@@ -49,7 +49,7 @@ class Slot:
         add_differences(self.syncs, before.sync_counts, now.sync_counts)
 
     def merge(self, other: Slot) -> None:
-        """Count what another node did in the same seconds."""
+        """Add the counts of `other`, except its syncs."""
         self.accepted += other.accepted
         self.delivered += other.delivered
         self.failed += other.failed
@@ -58,35 +58,35 @@ class Slot:
 
     @property
     def size(self) -> int:
-        """Return how much has been counted."""
+        """The sum of the counts."""
         return self.accepted + self.delivered + self.failed
 
     def packed(self) -> list[object]:
-        """Return what travels: no syncs, these are asked of each node by itself."""
+        """Return the slot for an RPC answer, without `syncs`: each node reports its own sync quantiles."""
         return [self.number, self.accepted, self.delivered, self.failed, [list(pair) for pair in self.acks.items()]]
 
     @classmethod
     def unpacked(cls, value: Any) -> Slot:
-        """Return what `packed` gave.
+        """Return the slot that `packed` encoded.
 
         Raises:
-            ValueError, TypeError, LookupError: it is no slot.
+            ValueError, TypeError, LookupError: `value` is not a packed slot.
         """
         head, acks = [int(part) for part in value[:4]], {int(bucket): int(count) for bucket, count in value[4]}
         return cls(head[0], head[1], head[2], head[3], acks)
 
 
 def add_differences(into: dict[int, int], before: Sequence[int], now: Sequence[int]) -> None:
-    """Add by how much each bucket has grown."""
+    """Add the growth of each histogram bucket to `into`."""
     for bucket, (old, new) in enumerate(zip(before, now, strict=True)):
         if new != old:
             into[bucket] = into.get(bucket, 0) + new - old
 
 
 def quantile(counts: dict[int, int], bounds: Sequence[float], share: float) -> float | None:
-    """Return the value below which `share` of what was counted lies, by straight line within its bucket; None: nothing.
+    """Return the quantile `share` of a histogram, interpolated linearly within its bucket, or None if it is empty.
 
-    What is above all bounds is given the last bound.
+    Values above all bounds count as the last bound.
     """
     total = sum(counts.values())
     if not total:
@@ -104,27 +104,27 @@ def quantile(counts: dict[int, int], bounds: Sequence[float], share: float) -> f
     raise AssertionError("the last bucket reaches the total")
 
 
-class Past:
-    """The slots that all nodes have told of: one that is gone, or began anew, still did what it did.
+class ClusterHistory:
+    """The slots that all members have reported. They are kept when a member is lost or restarts.
 
-    Kept by each node's own numbers, and moved by what its clock was off when it last answered.
+    Slots are stored under each member's own numbers, and shifted by the clock offset of its last report.
     """
 
     def __init__(self) -> None:
         self._slots: dict[str, dict[int, Slot]] = {}
         self._shifts: dict[str, int] = {}
 
-    def hear(self, node: str, slot_now: int, slots: Iterable[Slot]) -> None:
-        """Take in what `node` says, whose clock is in slot `slot_now`."""
+    def update(self, node: str, slot_now: int, slots: Iterable[Slot]) -> None:
+        """Store the slots reported by `node`, whose clock is in slot `slot_now`."""
         known = self._slots.setdefault(node, {})
         self._shifts[node] = History.slot_now() - slot_now
         for slot in slots:
             before = known.get(slot.number)
-            if before is None or slot.size >= before.size:  # less: it was restarted in those seconds
+            if before is None or slot.size >= before.size:  # a smaller count means a restart within the slot
                 known[slot.number] = slot
 
     def total(self) -> dict[int, Slot]:
-        """Return what all nodes did in each slot, by our numbers; what is older than `SLOTS` is forgotten."""
+        """Return the sum of all members for each slot, by this node's numbers. Drops slots older than `SLOTS`."""
         first = History.slot_now() - SLOTS
         total: dict[int, Slot] = {}
         for node, known in self._slots.items():
@@ -137,7 +137,7 @@ class Past:
 
 
 class History:
-    """Of one node. `sample` reads its counters."""
+    """The slots of this node. `sample` reads the node's counters."""
 
     def __init__(self, sample: Callable[[], Sample]) -> None:
         self._sample = sample
@@ -149,8 +149,8 @@ class History:
         """Return the number of the slot that is being filled."""
         return int(time.time()) // SLOT_S
 
-    def look(self) -> None:
-        """Take a sample: about once a second."""
+    def take_sample(self) -> None:
+        """Add the counts since the last sample to the current slot. Call it about once a second."""
         now = self._sample()
         number = self.slot_now()
         if not self.slots or self.slots[-1].number < number:
@@ -159,7 +159,7 @@ class History:
         self._last = now
 
     def recent(self, count: int) -> Slot:
-        """Return the sum of the last `count` whole slots."""
+        """Return the sum of the last `count` completed slots."""
         total = Slot(0)
         first = self.slot_now() - count
         for slot in self.slots:

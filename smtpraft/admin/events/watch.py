@@ -1,48 +1,75 @@
-"""Watches a node and its queue, and makes events of what changes.
+"""Turn changes of the node and of its queue into events.
 
-The node is looked at ten times a second: what came and went in between is known by its counters, and said. The queue
-tells of its changes once a batch; they become events only while somebody listens to them.
+The node's status is polled ten times a second; leader changes between two polls are detected by a counter. The queue
+reports its changes once per applied batch, and they become events only while that topic has a listener.
 """
 
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable
 from typing import Final
 
 from smtpraft.admin.events.feed import Feed
-from smtpraft.admin.events.moment import Moment
 from smtpraft.cluster.base.status import NodeStatus
 from smtpraft.spool.types import Changes, MessageInfo
 
-LOOK_S: Final = 0.1
-BATCH_EVENTS_MAX: Final = 200  # of one applied batch, fewer of large messages; the others are counted
+POLL_S: Final = 0.1
+BATCH_EVENTS_MAX: Final = 200  # per applied batch, weighted by `_weight`; the rest is only counted
+CLOCK_STEP_S: Final = 1.0  # a smaller change of the wall clock is drift, and must not change a reported time
+
+
+class Moment:
+    """The time at which this object was created. Stays correct if the wall clock is set later."""
+
+    def __init__(self) -> None:
+        self._at_s = time.monotonic()
+        self._reported_s = time.time()
+
+    @property
+    def age_s(self) -> float:
+        """The seconds that have passed since."""
+        return time.monotonic() - self._at_s
+
+    @property
+    def epoch_s(self) -> float:
+        """The moment in seconds since 1970, by the current wall clock."""
+        epoch_s = time.time() - self.age_s
+        if abs(epoch_s - self._reported_s) > CLOCK_STEP_S:
+            self._reported_s = epoch_s
+        return self._reported_s
+
+
+def epoch_of(moment: Moment | None) -> float | None:
+    """Return `moment` in seconds since 1970, or None for None."""
+    return None if moment is None else moment.epoch_s
 
 
 class Watch:
-    """Of one node. `leader_since` says when it heard of its present leader."""
+    """Publishes the events of one node. `leader_since` is when the node learned of its current leader."""
 
     def __init__(self, feed: Feed, status: Callable[[], NodeStatus]) -> None:
         self._feed = feed
         self._status = status
         self.leader_since: Moment | None = None
         self.lost_since: dict[str, Moment] = {}
-        """Peers that cannot be reached, and since when."""
+        """The time at which each unreachable peer was lost."""
         self.changed = asyncio.Event()
-        """Set when there was something new; whoever waits for it clears it."""
+        """Set at each cluster event. The waiter must clear it."""
 
     async def run(self) -> None:
-        """Look, for ever."""
+        """Poll the node's status until cancelled."""
         before = self._status()
         self.leader_since = Moment() if before.leader_id else None
         while True:
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)
             now = self._status()
             if now != before:
                 self._compare(before, now)
                 before = now
 
-    def _say(self, kind: str, text: str, **facts: object) -> None:
+    def _publish(self, kind: str, text: str, **facts: object) -> None:
         self._feed.publish("cluster", kind, text, **facts)
         self.changed.set()
 
@@ -51,53 +78,55 @@ class Watch:
         if now.leader_id != before.leader_id or (now.leader_id and now.leader_changes != before.leader_changes):
             self._leader(before, now)
         if now.role != before.role:
-            self._say("role", f"{me} is {now.role} in term {now.term}", node=me, role=now.role, term=now.term)
+            self._publish("role", f"{me} is {now.role} in term {now.term}", node=me, role=now.role, term=now.term)
         if now.has_quorum != before.has_quorum:
             text = f"{me} can commit again" if now.has_quorum else f"{me} cannot commit: no majority in contact"
-            self._say("quorum", text, node=me, quorum=now.has_quorum)
+            self._publish("quorum", text, node=me, quorum=now.has_quorum)
         reached = {peer.id: peer.reachable for peer in before.peers}
         for peer in now.peers:
             if peer.reachable == reached.get(peer.id):
                 continue
             if peer.reachable:
                 self.lost_since.pop(peer.id, None)
-                self._say("peer-up", f"{me} reaches {peer.id}", node=me, peer=peer.id)
+                self._publish("peer-up", f"{me} reaches {peer.id}", node=me, peer=peer.id)
             elif peer.id in reached:
                 self.lost_since[peer.id] = Moment()
-                self._say("peer-lost", f"{me} cannot reach {peer.id}", node=me, peer=peer.id)
+                self._publish("peer-lost", f"{me} cannot reach {peer.id}", node=me, peer=peer.id)
         if now.voters != before.voters or {p.id for p in now.peers} != reached.keys():
             text = f"members: {', '.join(sorted([me, *(peer.id for peer in now.peers)]))}"
-            self._say("members", f"{text}; voters: {', '.join(now.voters)}", node=me, voters=list(now.voters))
+            self._publish("members", f"{text}; voters: {', '.join(now.voters)}", node=me, voters=list(now.voters))
         for node in sorted(set(before.nodes_up) - set(now.nodes_up)):
-            self._say("taken-over", f"{node} is down: others deliver what it had", node=me, peer=node)
+            self._publish("taken-over", f"{node} is down: others deliver what it had", node=me, peer=node)
         for node in sorted(set(now.nodes_up) - set(before.nodes_up)):
-            self._say("delivers", f"{node} takes part in delivery", node=me, peer=node)
+            self._publish("delivers", f"{node} takes part in delivery", node=me, peer=node)
         if now.disk != before.disk:
-            self._say("disk", f"the disk of {me} is {now.disk}, was {before.disk}", node=me, disk=now.disk)
+            self._publish("disk", f"the disk of {me} is {now.disk}, was {before.disk}", node=me, disk=now.disk)
         if now.lease_held != before.lease_held:
             text = f"{me} holds its lease" if now.lease_held else f"{me} lost its lease: it delivers nothing"
-            self._say("lease", text, node=me, held=now.lease_held)
+            self._publish("lease", text, node=me, held=now.lease_held)
         if now.abstains != before.abstains:
             text = f"{me} {'does not vote: its log is damaged' if now.abstains else 'votes again: its log is healed'}"
-            self._say("abstains", text, node=me, abstains=now.abstains)
+            self._publish("abstains", text, node=me, abstains=now.abstains)
 
     def _leader(self, before: NodeStatus, now: NodeStatus) -> None:
         facts: dict[str, object] = {"node": now.node_id, "leader": now.leader_id, "term": now.term}
         if not now.leader_id:
             self.leader_since = None
-            self._say("leader-lost", f"no leader in term {now.term}: {now.leader_lost}", why=now.leader_lost, **facts)
+            self._publish(
+                "leader-lost", f"no leader in term {now.term}: {now.leader_lost}", why=now.leader_lost, **facts
+            )
             return
         self.leader_since = Moment()
         changes = now.leader_changes - before.leader_changes
-        more = f" ({changes} changes within {LOOK_S:g} s)" if changes > 1 else ""
-        why = now.leader_lost if before.leader_id else ""  # else it was said when the leader was lost
+        more = f" ({changes} changes within {POLL_S:g} s)" if changes > 1 else ""
+        why = now.leader_lost if before.leader_id else ""  # otherwise `leader-lost` gave the reason
         text = f"{now.leader_id} leads in term {now.term}{more}{why and f': {why}'}"
-        self._say("leader", text, changes=changes, why=now.leader_lost, **facts)
+        self._publish("leader", text, changes=changes, why=now.leader_lost, **facts)
 
     # ---- the queue --------------------------------------------------------------------------------------------------
 
     def queue_changed(self, changes: Changes) -> None:
-        """Hear of an applied batch: what it means for this node's messages."""
+        """Publish the changes that an applied batch made to this node's messages."""
         if not self._feed.wanted("queue"):
             return
         left = BATCH_EVENTS_MAX
@@ -163,5 +192,5 @@ class Watch:
 
 
 def _weight(info: MessageInfo) -> int:
-    """Return as how many events a message counts: what is told of one with a thousand recipients takes longer."""
+    """Return how many events a message counts as: one with many recipients takes longer to publish."""
     return 1 + len(info.recipients) // 20

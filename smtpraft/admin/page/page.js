@@ -1,5 +1,5 @@
-// The status page: reads the node's event stream and draws what it says. All text goes in as text, never as markup:
-// addresses, subjects and replies were written by strangers.
+// The status page: renders the node's event stream. All text is inserted as text, never as markup, because
+// addresses, subjects and replies are untrusted.
 "use strict";
 
 const QUEUE_EVERY_MS = 3000;
@@ -28,7 +28,7 @@ function svg(name, attributes, text) {
 }
 const fill = (id, nodes) => $(id).replaceChildren(...nodes);
 
-// ---- numbers for people ----
+// ---- number formatting ----
 const whole = (n) => Math.round(n).toLocaleString("en").replaceAll(",", "\u202f");
 const rate = (n) => (n >= 100 ? whole(n) : n >= 10 ? n.toFixed(1) : n.toFixed(n ? 2 : 0));
 const ms = (n) => (n === null || n === undefined ? "–" : n === 0 ? "0" : n >= 100 ? whole(n) : n >= 10 ? n.toFixed(1) : n.toFixed(2));
@@ -48,7 +48,7 @@ function span(seconds) {
 }
 const clock = (time) => new Date(time * 1000).toLocaleTimeString("en-GB");
 
-// ---- the parts ----
+// ---- sections of the page ----
 function drawVerdict(view) {
   const { cluster, nodes } = view;
   const up = cluster.up, all = nodes.length;
@@ -60,7 +60,7 @@ function drawVerdict(view) {
   else if (troubled.length) { tone = "warn"; text = `${troubled.map((node) => node.id).join(", ")} ${troubled.length === 1 ? "needs" : "need"} a look`; }
   const heading = $("verdict");
   heading.className = tone;
-  if (heading.textContent !== text) heading.textContent = text;  // spoken only when it changes
+  if (heading.textContent !== text) heading.textContent = text;  // so that screen readers announce only changes
   document.title = `${tone === "good" ? "" : "⚠ "}smtpraft · ${up}/${all}`;
   if (cluster.leader_id) {
     const since = cluster.leader_since ? ["for ", el("b", {}, span(view.time - cluster.leader_since)), ", since ", clock(cluster.leader_since)] : [];
@@ -111,14 +111,14 @@ function drawChart(id, history, series, show, unit) {
     one.values.forEach((value, at) => {
       if (value === null) { pen = false; return; }
       path += `${pen ? "L" : "M"}${x(at).toFixed(1)} ${y(value).toFixed(1)}`;
-      if (!pen) { path += "h.01"; first = first || at; }  // a lone value is a dot
+      if (!pen) { path += "h.01"; first = first || at; }  // draw an isolated value as a dot
       pen = true; lastAt = at;
     });
     if (number === 0 && one.area) chart.append(svg("path", { class: "area", d: `${path}L${x(lastAt).toFixed(1)} ${y(0)}L${x(first).toFixed(1)} ${y(0)}Z` }));
     chart.append(svg("path", { class: `s${one.colour}`, d: path }));
   });
   for (const [at, down, text, anchor] of labels) {
-    // The drawing is stretched to the card; text is squeezed back.
+    // The chart is stretched to the width of the card; scale the text back.
     const label = svg("text", { x: 0, y: 0, "text-anchor": anchor, transform: `translate(${at} ${down}) scale(${(W / wide).toFixed(4)} 1)` }, text);
     chart.append(label);
   }
@@ -186,7 +186,7 @@ function drawQueue(view) {
 function drawMessages(messages) {
   const now = Date.now() / 1000;
   const cell = (label, attributes, ...content) => el("td", { "data-label": label, ...attributes }, ...content);
-  // Who walks through the list by keyboard keeps the place: on the same message, or on the one that is there now.
+  // Keep the keyboard focus on the same message, or on the one that took its row.
   const buttons = () => [...$("message-rows").querySelectorAll("button")];
   const place = buttons().indexOf(document.activeElement), held = place < 0 ? "" : document.activeElement.textContent;
   fill("message-rows", messages.length ? messages.map((message) => {
@@ -233,7 +233,7 @@ async function showMessage(id) {
   );
 }
 
-// ---- what the node says ----
+// ---- the event stream ----
 async function ask(path) {
   try {
     const answer = await fetch(path, { headers: token ? { Authorization: `Bearer ${token}` } : {}, cache: "no-store" });
@@ -246,7 +246,7 @@ function live(on, text) {
   if ($("live").lastElementChild.textContent !== text) $("live").lastElementChild.textContent = text;
   document.querySelector("main").classList.toggle("old", !on);
   if (on) return;
-  // What is drawn is of the past, and nothing of it may look healthy.
+  // The displayed data is stale, so none of it may look healthy.
   const heading = $("verdict"), told = last ? `Not known: ${last.node_id} does not answer since ${clock(last.time)}` : `Not known: ${text}`;
   heading.className = "bad";
   if (heading.textContent !== told) heading.textContent = told;
@@ -282,12 +282,12 @@ async function listen() {
         if (fields.data) heard(fields.event, JSON.parse(fields.data), fields.id);
       }
     }
-  } catch { /* it is gone: said below */ } finally { clearInterval(guard); }
+  } catch { /* the connection was lost; reported below */ } finally { clearInterval(guard); }
   live(false, "this node does not answer");
   return RETRY_MS;
 }
 async function run() {
-  if (running) return;  // an operator's token came while a reader's was good enough for this
+  if (running) return;  // the stream is already open with a read token
   running = true;
   for (;;) {
     heardAt = Date.now();

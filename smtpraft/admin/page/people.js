@@ -1,5 +1,5 @@
-// People, aliases and bans. They name people, so they are asked for only while their part of the page is open, and
-// only operators get them. All text goes in as text, as in page.js, whose helpers this uses.
+// Users, aliases and bans. These lists reveal names, so they need the role operate and are fetched only while their
+// section is open. All text is inserted as text, with the helpers of page.js.
 "use strict";
 
 const PEOPLE_EVERY_MS = 10000;
@@ -7,7 +7,7 @@ const FIND_MS = 250;
 const ROWS_SHOWN = 50;
 let finding = 0;
 
-// Returns what a node answers, with `ok`; the page asks for a token if one is missing.
+// Sends a request and returns the JSON response, with `ok` added. Prompts for a token if one is missing.
 async function talk(path, body) {
   try {
     const headers = { ...(token ? { Authorization: `Bearer ${token}` } : {}), ...(body ? { "Content-Type": "application/json" } : {}) };
@@ -22,12 +22,12 @@ async function showPeople() {
   const query = `?limit=${ROWS_SHOWN}&match=${encodeURIComponent($("find").value.trim())}`, mine = ++finding;
   const users = await talk(`/v1/users${query}`);
   const [aliases, bans] = users.ok ? await Promise.all([talk(`/v1/aliases${query}`), talk(`/v1/bans${query}`)]) : [users, users];
-  if (mine !== finding) return;  // somebody types: a newer question is under way
+  if (mine !== finding) return;  // the search text has changed, and a newer request is in flight
   const failed = [users, aliases, bans].find((answer) => !answer.ok);
   $("people-lists").hidden = Boolean(failed);
   $("people-problem").replaceChildren(...(failed ? problemOf(failed) : []));
   if (failed) return;
-  // Who walks through the lists by keyboard keeps the place.
+  // Keep the keyboard focus on the same control.
   const held = document.activeElement.dataset.key;
   fill("user-rows", rows(users, "users", userRow, 6, "Nobody can log in."));
   fill("alias-rows", rows(aliases, "aliases", aliasRow, 3, "No address stands for another."));
@@ -79,7 +79,7 @@ function banRow(ban) {
 // ---- changes ----
 let submit = null;
 
-// Opens the dialog. `run(values)` returns an answer of `talk`; `done(answer)` what to show after it, nothing to close.
+// Opens the dialog. `run(values)` returns a result of `talk`; `done(answer)` returns what to show next, or nothing to close.
 function change({ title, note, fields = [], button, run, done = () => null }) {
   $("change-title").textContent = title;
   $("change-note").textContent = note || "";
@@ -114,7 +114,7 @@ function change({ title, note, fields = [], button, run, done = () => null }) {
 }
 function closeChange() {
   $("change").close();
-  $("change-fields").replaceChildren();  // no password stays in the page
+  $("change-fields").replaceChildren();  // remove passwords from the page
 }
 function mailProgram(answer, password) {
   const { server, ports } = answer.submission;
@@ -159,7 +159,7 @@ function addApp(user) {
 function deleteApp(user, app) {
   change({ title: `Delete the app password ${app.label}?`, note: `${app.label} cannot log in as ${user.name} any more.`, button: "Delete", run: () => talk("/v1/users/app-passwords/delete", { name: user.name, label: app.label }) });
 }
-// Without a name it asks for one: users of Dovecot have no row before their first grant.
+// Prompts for the name if none is given: a Dovecot user has no row before the first grant.
 function grant(name) {
   change({
     title: name ? `Let ${name} send as` : "Grant an address", note: "@example.org stands for every address of that domain. The user gets no copy of its mail.", button: "Grant",
@@ -183,7 +183,7 @@ function addAlias() {
 function changeAlias(alias) {
   change({
     title: alias.name, button: "Change", fields: [{ ...to, value: alias.targets.join("\n") }],
-    run: async ({ targets }) => {  // only what is different, so that another operator's change of today stays
+    run: async ({ targets }) => {  // send only the differences, to keep concurrent changes by others
       const wanted = addresses(targets), more = wanted.filter((one) => !alias.targets.includes(one)), gone = alias.targets.filter((one) => !wanted.includes(one));
       if (!wanted.length) return { ok: false, error: "It must lead to somebody; or delete it." };
       const added = more.length ? await talk("/v1/aliases/add", { name: alias.name, targets: more }) : { ok: true };
@@ -200,7 +200,7 @@ function liftBan(ban) {
 
 $("change-form").addEventListener("submit", (event) => { event.preventDefault(); submit(); });
 $("change-cancel").addEventListener("click", closeChange);
-$("change").addEventListener("close", () => { if (!$("change").open) closeChange(); });  // Escape; it is told of late
+$("change").addEventListener("close", () => { if (!$("change").open) closeChange(); });  // closed by Escape; the event fires late
 $("add-user").addEventListener("click", addUser);
 $("add-grant").addEventListener("click", () => grant());
 $("add-alias").addEventListener("click", addAlias);

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from smtpraft.admin.events.history import SLOTS, History, Past, Sample, Slot, quantile
+from smtpraft.admin.events.history import SLOTS, ClusterHistory, History, Sample, Slot, quantile
 
 BOUNDS = (1.0, 2.0, 4.0)
 
@@ -18,7 +18,7 @@ def test_only_differences_count() -> None:
     samples = [Sample(10, 5, 1, (1, 0), (0, 0)), Sample(13, 9, 1, (1, 3), (2, 0))]
     numbers = iter(samples)
     history = History(lambda: next(numbers))
-    history.look()
+    history.take_sample()
     (slot,) = history.slots
     assert (slot.accepted, slot.delivered, slot.failed, slot.acks, slot.syncs) == (3, 4, 0, {1: 3}, {0: 2})
 
@@ -33,12 +33,12 @@ def test_slots_travel_and_are_laid_on_each_other() -> None:
 
 def test_the_past_of_a_node_that_is_gone_stays_and_is_counted_once() -> None:
     """Told again and again, by a clock that is off, and from anew after a restart in the same seconds."""
-    past, now = Past(), History.slot_now()
+    past, now = ClusterHistory(), History.slot_now()
     for _ in range(3):
-        past.hear("node-1", now, [Slot(now - 2, accepted=5), Slot(now - 1, accepted=7)])
-        past.hear("node-2", now + 1000, [Slot(now + 999, accepted=10)])
-    past.hear("node-1", now, [Slot(now - 1, accepted=1), Slot(now, accepted=2)])
-    past.hear("node-1", now, [Slot(now - SLOTS - 5, accepted=100)])
+        past.update("node-1", now, [Slot(now - 2, accepted=5), Slot(now - 1, accepted=7)])
+        past.update("node-2", now + 1000, [Slot(now + 999, accepted=10)])
+    past.update("node-1", now, [Slot(now - 1, accepted=1), Slot(now, accepted=2)])
+    past.update("node-1", now, [Slot(now - SLOTS - 5, accepted=100)])
     counted = past.total()
     assert sum(slot.accepted for slot in counted.values()) == 5 + 7 + 10 + 2
     assert counted[now - 1].accepted == 17

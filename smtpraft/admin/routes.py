@@ -1,0 +1,142 @@
+"""Declare the routes of the admin API. Routing, access control and `/openapi.json` all use the same declaration.
+
+A route is a method of a `Handlers` class, decorated with `get` or `post`:
+
+    @post("/v1/bans/delete", errors=(404, 409))
+    async def delete_ban(self, body: BanRequest) -> DeletedBanView:
+        '''Lift a ban.'''
+
+    method name    the operation id, in camel case
+    docstring      the summary (first line) and the description
+    `body`         optional: the JSON body, parsed into the annotated struct
+    `query`        optional: the query string, likewise
+    `request`      optional: aiohttp's request
+    return value   a struct, sent as JSON with status 200; or an aiohttp response, described by `answers=`
+
+A handler reports an error by raising `ApiError`. Annotations are resolved at first use, to keep start-up fast.
+"""
+
+from __future__ import annotations
+
+import enum
+import typing
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import Any, ClassVar, Final, TypedDict, TypeVar, Unpack
+
+from aiohttp import web
+from msgspec import Struct
+
+from smtpraft.admin.answers import json_response
+from smtpraft.admin.requests import parse_body, parse_query
+
+ANSWER_S: Final = 4.0  # below the five seconds that the command line waits
+ALL_NODES_S: Final = 14.0  # for requests that involve all nodes: below the fifteen that `smtpraft member` waits
+
+JSON: Final = "application/json"
+TEXT: Final = {"text/plain": str}
+
+_Method = TypeVar("_Method", bound=Callable[..., Awaitable[Struct | web.StreamResponse]])
+
+
+class AccessRole(enum.IntEnum):
+    """The permissions of a client, or those that a route requires. Each role includes the lower ones."""
+
+    NOBODY = 0
+    READ = 1
+    OPERATE = 2
+
+
+@dataclass(frozen=True)
+class Endpoint:
+    """The declaration of one route."""
+
+    method: str
+    path: str
+    """In aiohttp's syntax: `{name}` or `{name:regex}` is a path parameter."""
+    role: AccessRole
+    function: Callable[..., Awaitable[Struct | web.StreamResponse]]
+    parameters: Mapping[str, str] = field(default_factory=dict)
+    """The description of each path parameter."""
+    errors: tuple[int, ...] = ()
+    """Error statuses of this route, besides those that `openapi.py` derives from its method and role."""
+    answers: Mapping[int, Mapping[str, object]] = field(default_factory=dict)
+    """For a handler that builds its own response: the body's type, by status and media type."""
+    headers: Mapping[str, str] | None = None
+    """Extra header fields, for a handler that returns a struct."""
+    timeout_s: float | None = ANSWER_S
+    """None for a handler that streams, or that limits each of its steps itself."""
+    tag: str = ""
+    """The route's group in the API description, if not that of its class."""
+
+    @cached_property
+    def types(self) -> dict[str, Any]:
+        """The handler's annotations by parameter name, with its result under "return"."""
+        return typing.get_type_hints(self.function)
+
+
+class EndpointOptions(TypedDict, total=False):
+    """The optional fields of `Endpoint`."""
+
+    parameters: Mapping[str, str]
+    errors: tuple[int, ...]
+    answers: Mapping[int, Mapping[str, object]]
+    headers: Mapping[str, str]
+    timeout_s: float | None
+    tag: str
+
+
+def get(path: str, role: AccessRole, **options: Unpack[EndpointOptions]) -> Callable[[_Method], _Method]:
+    """Declare a handler of GET and HEAD. It must not change anything."""
+    return _declare("GET", path, role, options)
+
+
+def post(path: str, **options: Unpack[EndpointOptions]) -> Callable[[_Method], _Method]:
+    """Declare a handler of POST, which always requires the role `OPERATE`."""
+    return _declare("POST", path, AccessRole.OPERATE, options)
+
+
+def _declare(method: str, path: str, role: AccessRole, options: EndpointOptions) -> Callable[[_Method], _Method]:
+    def decorate(function: _Method) -> _Method:
+        vars(function)["endpoint"] = Endpoint(method, path, role, function, **options)
+        return function
+
+    return decorate
+
+
+class Handlers:
+    """The base of a class with routes."""
+
+    tag: ClassVar[str]
+    """The group of its routes in the API description: a key of `openapi.TAGS`."""
+
+    @classmethod
+    def endpoints(cls) -> list[Endpoint]:
+        """Return the declarations of this class's routes."""
+        return [member.endpoint for member in vars(cls).values() if hasattr(member, "endpoint")]
+
+    def routes(self) -> list[Route]:
+        """Return the routes, bound to this instance."""
+        return [Route(endpoint, self) for endpoint in self.endpoints()]
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Route:
+    """An endpoint and the object that serves it."""
+
+    endpoint: Endpoint
+    handlers: Handlers
+
+    async def handle(self, request: web.Request) -> web.StreamResponse:
+        """Parse the request, call the handler and encode its result."""
+        types = self.endpoint.types
+        arguments: dict[str, object] = {}
+        if "request" in types:
+            arguments["request"] = request
+        if "query" in types:
+            arguments["query"] = parse_query(request, types["query"])
+        if "body" in types:
+            arguments["body"] = await parse_body(request, types["body"])
+        result = await self.endpoint.function(self.handlers, **arguments)
+        return json_response(result, headers=self.endpoint.headers) if isinstance(result, Struct) else result

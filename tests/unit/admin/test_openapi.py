@@ -1,0 +1,78 @@
+"""The generated API description is valid OpenAPI, and has everything that release d13857e described."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from functools import cache
+from pathlib import Path
+from typing import Any, Final
+
+from openapi_spec_validator import OpenAPIV31SpecValidator, validate
+
+from smtpraft.admin.openapi import all_handlers, describe
+
+RELEASED: Final = Path(__file__).parents[2] / "data" / "api-d13857e.txt"
+
+
+@cache
+def description() -> dict[str, Any]:
+    return dict(json.loads(describe(all_handlers())))
+
+
+def test_the_description_is_valid_openapi() -> None:
+    validate(description(), cls=OpenAPIV31SpecValidator)
+
+
+def test_every_operation_has_a_summary_of_one_line() -> None:
+    for path, methods in description()["paths"].items():
+        for operation in methods.values():
+            assert len(operation["summary"].splitlines()) == 1, path
+
+
+def test_released_operations_keep_their_ids_codes_parameters_and_fields() -> None:
+    now = outline(description())
+    lines = [line.split() for line in RELEASED.read_text().splitlines() if not line.startswith("#")]
+    assert len(lines) == 54
+    missing = {(method, path): set(words) - set(now.get((method, path), ())) for method, path, *words in lines}
+    assert {operation: words for operation, words in missing.items() if words} == {}
+
+
+def test_only_these_reads_are_public_or_need_an_operator() -> None:
+    """Every other GET has the role `read`. Decide whether a new one reveals mail content or users."""
+    paths = description()["paths"]
+    roles = {path: methods["get"].get("x-role") for path, methods in paths.items() if "get" in methods}
+    assert {path for path, role in roles.items() if role is None} == {
+        *("/livez", "/readyz", "/healthz", "/leader", "/follower"),
+        *("/", "/page.css", "/page.js", "/people.js", "/openapi.json"),
+    }
+    assert {path for path, role in roles.items() if role == "operate"} == {
+        *("/v1/queue/{id}/body", "/v1/queue/{id}/headers", "/v1/snapshot"),
+        *("/v1/users", "/v1/aliases", "/v1/bans"),
+    }
+
+
+def outline(document: dict[str, Any]) -> dict[tuple[str, str], list[str]]:
+    """Return each operation as a list of words, in the notation of the file `RELEASED`."""
+    found = {}
+    for path, methods in document["paths"].items():
+        for method, operation in methods.items():
+            words = [operation["operationId"], *sorted(operation["responses"])]
+            words += [f"?{parameter['name']}" for parameter in operation.get("parameters", ())]
+            for mark, part in (("<", operation.get("requestBody", {})), (">", operation["responses"]["200"])):
+                schema = part.get("content", {}).get("application/json", {}).get("schema", {})
+                words += dict.fromkeys(mark + name for name in fields(document, schema))
+            found[method.upper(), path] = words
+    return found
+
+
+def fields(document: dict[str, Any], schema: dict[str, Any]) -> Iterator[str]:
+    """Yield the dotted name of each field in `schema`, at any depth."""
+    if "$ref" in schema:
+        yield from fields(document, document["components"]["schemas"][schema["$ref"].rpartition("/")[2]])
+    for part in (*schema.get("anyOf", ()), schema.get("items"), schema.get("additionalProperties")):
+        if isinstance(part, dict):
+            yield from fields(document, part)
+    for name, part in schema.get("properties", {}).items():
+        yield name
+        yield from (f"{name}.{inner}" for inner in fields(document, part))
