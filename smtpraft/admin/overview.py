@@ -105,7 +105,7 @@ class SilentMemberView(UnreachableMemberView, tag="silent"):
     """A member that is connected but did not respond in time."""
 
 
-class ClusterView(Struct):
+class ClusterSummaryView(Struct):
     """The state of the cluster as a whole."""
 
     id: str
@@ -171,7 +171,7 @@ class OverviewView(Struct):
     time: Time
     node_id: str
     version: str
-    cluster: ClusterView
+    cluster: ClusterSummaryView
     nodes: list[UpMemberView | SilentMemberView | UnreachableMemberView]
     queue: QueueSummaryView
     totals: dict[str, int]
@@ -312,7 +312,7 @@ class Overview(Handlers):
             time=round(now, 3),
             node_id=status.node_id,
             version=__version__,
-            cluster=ClusterView(
+            cluster=ClusterSummaryView(
                 id=status.cluster_id,
                 voters=list(status.voters),
                 up=len(facts),

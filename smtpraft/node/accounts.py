@@ -14,7 +14,7 @@ from smtpraft.delivery.smtp.mailboxes import Mailboxes
 from smtpraft.logins.node import NodeLogins
 from smtpraft.recipients.confirmed import ConfirmedBook
 from smtpraft.recipients.lookup import AddressBook
-from smtpraft.smtp.workers.rpc import People
+from smtpraft.smtp import People
 from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.recordclient import Records
 
