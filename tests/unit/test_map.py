@@ -14,7 +14,7 @@ import pytest
 PACKAGE: Final = Path(__file__).parents[2] / "smtpraft"
 FILES_MAX: Final = 25
 
-BOTTOM: Final = {"types", "errors", "versions", "mail", "lane", "compiled", "histogram"}
+BOTTOM: Final = {"types", "errors", "versions", "mail", "compiled", "histogram"}
 LIBRARY: Final = {"consensus", "storage", "cluster", "fastlog", "config", *BOTTOM}
 
 # The packages that each top-level package may import. Every package must be listed here.
@@ -53,7 +53,6 @@ MAY_IMPORT: Final = {
     "version": {"compiled"},
     "compiled": set(),
     "histogram": set(),
-    "lane": set(),
 }
 
 CLUSTER_LAYERS: Final = (
