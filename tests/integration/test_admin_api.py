@@ -289,7 +289,7 @@ async def bench() -> AsyncIterator[Bench]:
     await made.admin.stop()
 
 
-async def test_what_is_no_request_is_refused_in_one_line(bench: Bench, caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_malformed_request_is_logged_in_one_line(bench: Bench, caplog: pytest.LogCaptureFixture) -> None:
     """A stranger's bytes are no reason for an ERROR with a stack in the operator's log."""
     caplog.set_level("INFO")
     reader, writer = await asyncio.open_connection(*bench.admin.address)

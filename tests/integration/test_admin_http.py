@@ -47,7 +47,7 @@ async def test_a_wrong_method_is_told_the_right_ones(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("given", [{}, {"Authorization": "Bearer wrong"}])
-async def test_who_is_not_known_is_told_how_to_be(tmp_path: Path, given: dict[str, str]) -> None:
+async def test_401_names_the_authentication_scheme(tmp_path: Path, given: dict[str, str]) -> None:
     """RFC 9110 §15.5.2."""
     async with daemon(tmp_path, token=b"t" * 32) as (node, _):
         url = "http://{}:{}/v1/status".format(*node.admin.address)
@@ -57,7 +57,7 @@ async def test_who_is_not_known_is_told_how_to_be(tmp_path: Path, given: dict[st
 
 
 async def test_a_wrong_token_is_refused_by_the_unix_socket_too(tmp_path: Path) -> None:
-    """It needs none; but who shows one hears whether it is right."""
+    """The socket needs no token, but a client that sends one learns whether it is valid."""
     async with daemon(tmp_path, token=b"t" * 32):
         connector = aiohttp.UnixConnector(str(tmp_path / "admin.sock"))
         async with aiohttp.ClientSession(connector=connector) as session:
@@ -67,7 +67,7 @@ async def test_a_wrong_token_is_refused_by_the_unix_socket_too(tmp_path: Path) -
                     assert answer.status == status, given
 
 
-def test_who_goes_on_after_an_event_of_the_run_before_misses_none() -> None:
+def test_resuming_after_an_event_of_the_previous_process_misses_no_event() -> None:
     """Also when the clock of that run was ahead."""
     before = Feed()
     before.publish("cluster", "a", "a")

@@ -111,7 +111,7 @@ async def test_a_node_shows_its_page_its_overview_and_a_messages_life(tmp_path: 
                 assert answer.status == status
 
 
-async def test_events_tell_of_the_queue_and_end_with_the_node(tmp_path: Path) -> None:
+async def test_events_report_queue_changes_and_end_with_the_node(tmp_path: Path) -> None:
     async with daemon(tmp_path) as (node, session), session.get("/v1/events?topics=queue,overview") as stream:
         assert stream.status == 200
         assert [name for name, _ in await read_events(stream, "overview")][-1] == "overview"

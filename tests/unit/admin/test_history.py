@@ -32,7 +32,7 @@ def test_slots_travel_and_are_laid_on_each_other() -> None:
 
 
 def test_the_past_of_a_node_that_is_gone_stays_and_is_counted_once() -> None:
-    """Told again and again, by a clock that is off, and from anew after a restart in the same seconds."""
+    """Reported repeatedly, by a node with a wrong clock, and after a restart within the same slot."""
     past, now = ClusterHistory(), History.slot_now()
     for _ in range(3):
         past.update("node-1", now, [Slot(now - 2, accepted=5), Slot(now - 1, accepted=7)])
