@@ -29,7 +29,7 @@ from smtpraft.mail.mailbox import canonical_address, repaired
 from smtpraft.recipients.aliases import Alias, AliasError, Aliases, UnknownAlias
 from smtpraft.recipients.grants import GrantError, Grants, UnknownGrant
 from smtpraft.spool.keyvalues import KeyConflict
-from smtpraft.spool.recordclient import NotYet
+from smtpraft.spool.recordclient import LevelTooLow
 
 log = logging.getLogger(__name__)
 
@@ -485,7 +485,7 @@ def _api_errors() -> Iterator[None]:
     """Translate the errors of a change into `ApiError`."""
     try:
         yield
-    except NotYet as error:
+    except LevelTooLow as error:
         raise ApiError(503, str(error), "older-release") from None
     except (UnknownUser, UnknownAlias, UnknownGrant, UnknownBan) as error:
         raise ApiError(404, str(error), "not-there") from None

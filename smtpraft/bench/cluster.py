@@ -67,7 +67,7 @@ class BenchCluster(DemoCluster):
         """
         found = [status for _, status in asyncio.run(self.statuses()) if status is not None]
         if len(found) != len(self.nodes):
-            raise BenchFailed("a node does not answer\n" + "\n".join(node.last_words() for node in self.nodes))
+            raise BenchFailed("a node does not answer\n" + "\n".join(node.log_tail() for node in self.nodes))
         return found
 
     def leader_changes(self) -> int:

@@ -15,9 +15,9 @@ import uvloop
 from smtpraft.bench.cluster import ELECTION_MAX_MS, BenchCluster
 from smtpraft.bench.suite import BenchFailed, BenchPlan
 from smtpraft.client.api import ApiClient
-from smtpraft.demo.book import Book, Kill
+from smtpraft.demo.book import AttemptLog, Kill
 from smtpraft.demo.nodes import DemoNode
-from smtpraft.demo.sender import DemoClient, Supply
+from smtpraft.demo.sender import DemoClient, MessageSource
 
 CLIENTS_PER_NODE: Final = 10
 PACE_S: Final = 0.05  # between a client's messages: about 500 messages/s in all, well below saturation
@@ -55,7 +55,7 @@ def measure(plan: BenchPlan) -> None:
             cluster.kill()
 
 
-class _Steady(Supply):
+class _Steady(MessageSource):
     """An endless supply of messages that gives each client one every `PACE_S`."""
 
     def __init__(self) -> None:
@@ -71,7 +71,7 @@ class _Steady(Supply):
 class _Clients:
     cluster: BenchCluster
     plan: BenchPlan
-    book: Book = field(default_factory=Book)
+    book: AttemptLog = field(default_factory=AttemptLog)
     down: DemoNode | None = None
     errors_on_survivors: list[str] = field(default_factory=list)
 

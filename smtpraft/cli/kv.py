@@ -10,7 +10,7 @@ from dataclasses import replace
 from typing import NoReturn
 from urllib.parse import quote, urlencode
 
-from smtpraft.client.api import ApiClient, HttpAnswer, Json, warn_stale
+from smtpraft.client.api import ApiClient, HttpResponse, Json, warn_stale
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.output import print_json, print_rows, printable, write_content
 
@@ -43,7 +43,7 @@ def get(client: ApiClient, arguments: Namespace) -> int:
     return status
 
 
-def _read(client: ApiClient, path: str, query: dict[str, str], arguments: Namespace) -> tuple[HttpAnswer, Exit]:
+def _read(client: ApiClient, path: str, query: dict[str, str], arguments: Namespace) -> tuple[HttpResponse, Exit]:
     """Return the response to a read, and TEMPFAIL if a linearizable read had to fall back to one node's state."""
     if arguments.stale:
         return client.request("GET", f"{path}?{urlencode(query | {'linearizable': '0'})}"), Exit.OK
@@ -141,7 +141,7 @@ def _value(found: Json) -> bytes:
         raise CommandError(Exit.UNAVAILABLE, "the answer is not smtpraft's") from None
 
 
-def _fail(answer: HttpAnswer) -> NoReturn:
+def _fail(answer: HttpResponse) -> NoReturn:
     code = answer.code()
     status = {400: Exit.USAGE, 409: Exit.FAILED}.get(answer.status, Exit.UNAVAILABLE)
     raise CommandError(status, f"{code}: {answer.error()}" if code else f"{answer.endpoint}: {answer.error()}")

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from typing import Any, Final
 from urllib.parse import urlencode
 
-from smtpraft.client.api import ApiClient, EndpointError, HttpAnswer
+from smtpraft.client.api import ApiClient, EndpointError, HttpResponse
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.output import as_json, print_json, print_rows, printable
 
@@ -91,7 +91,7 @@ def _id(arguments: Namespace) -> str:
     return text
 
 
-def _message(answer: HttpAnswer) -> dict[str, Any]:
+def _message(answer: HttpResponse) -> dict[str, Any]:
     if answer.status == 404:
         raise CommandError(Exit.NO_SUCH, answer.error())
     if answer.status != 200:

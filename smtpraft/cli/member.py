@@ -5,7 +5,7 @@ from __future__ import annotations
 from argparse import Namespace
 from typing import Final
 
-from smtpraft.client.api import ApiClient, HttpAnswer, Json, warn_stale
+from smtpraft.client.api import ApiClient, HttpResponse, Json, warn_stale
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.output import print_json, print_rows
 
@@ -95,7 +95,7 @@ def forget(client: ApiClient, arguments: Namespace) -> int:
     return Exit.OK
 
 
-def _facts(answer: HttpAnswer) -> Json:
+def _facts(answer: HttpResponse) -> Json:
     if answer.status != 200:
         status = {400: Exit.USAGE, 404: Exit.UNAVAILABLE}.get(answer.status, Exit.TEMPFAIL)
         raise CommandError(status, f"{answer.endpoint}: {answer.error()}")

@@ -10,9 +10,9 @@ from typing import Final
 
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.output import print_json
-from smtpraft.simulator.campaign import HOUR_S, Order, Totals, live_all
+from smtpraft.simulator.campaign import HOUR_S, RunSpec, Totals, run_all
 from smtpraft.simulator.plan import FAULTS
-from smtpraft.simulator.run import Day
+from smtpraft.simulator.run import RunResult
 
 PROGRESS_S: Final = 1.0
 FRESH: Final = 10**9
@@ -22,13 +22,13 @@ def simulate(arguments: argparse.Namespace) -> int:
     """Simulate the requested seeds and print the results; return FAILED if a run violates an invariant."""
     first, count = _seeds(arguments)
     only = _faults(arguments.only)
-    orders = [Order(seed, arguments.nodes, arguments.seconds, only) for seed in range(first, first + count)]
+    orders = [RunSpec(seed, arguments.nodes, arguments.seconds, only) for seed in range(first, first + count)]
     if arguments.fresh and arguments.write_out != "json":  # print now, in case the run hangs or is killed
         print(f"fresh seeds {first} to {first + count - 1}; again: --seed {first} --seeds {count}", flush=True)
     totals = Totals()
     progress = _Progress(count, quiet=arguments.write_out == "json")
-    failures: list[tuple[Order, Day]] = []
-    for order, day in live_all(orders, arguments.jobs):
+    failures: list[tuple[RunSpec, RunResult]] = []
+    for order, day in run_all(orders, arguments.jobs):
         totals.add(day)
         progress.show(totals)
         if day.failed:
@@ -96,7 +96,7 @@ class _Progress:
             self._shown = False
 
 
-def _print_violation(order: Order, day: Day) -> None:
+def _print_violation(order: RunSpec, day: RunResult) -> None:
     """Print one violation, with its trace and the command that reproduces it."""
     print(f"VIOLATION of {day.rule} on {day.plan}, event {day.events}")
     print(f"  {day.text.rstrip()}")
@@ -107,7 +107,11 @@ def _print_violation(order: Order, day: Day) -> None:
 
 
 def _report(
-    arguments: argparse.Namespace, first: int, totals: Totals, failures: list[tuple[Order, Day]], elapsed_s: float
+    arguments: argparse.Namespace,
+    first: int,
+    totals: Totals,
+    failures: list[tuple[RunSpec, RunResult]],
+    elapsed_s: float,
 ) -> None:
     facts: dict[str, object] = {
         "seeds": totals.seeds,

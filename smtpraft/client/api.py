@@ -39,7 +39,7 @@ class EndpointError(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class HttpAnswer:
+class HttpResponse:
     """An HTTP response from `endpoint`."""
 
     endpoint: str
@@ -185,7 +185,7 @@ class ApiClient:
                 continue
             with contextlib.closing(connection):
                 if response.status != 200:
-                    answer = HttpAnswer(endpoint, response.status, error_body, self.note)
+                    answer = HttpResponse(endpoint, response.status, error_body, self.note)
                     failures.append(f"{endpoint}: {answer.error()}")
                     continue
                 name = ""
@@ -195,13 +195,13 @@ class ApiClient:
                         if key == "event":
                             name = value
                         elif key == "data":
-                            yield name, HttpAnswer(endpoint, response.status, value.encode()).json()
+                            yield name, HttpResponse(endpoint, response.status, value.encode()).json()
                 except (http.client.HTTPException, OSError) as error:
                     raise CommandError(Exit.UNAVAILABLE, f"{endpoint}: connection lost: {_reason(error)}") from None
                 return
         raise CommandError(Exit.UNAVAILABLE, *failures)
 
-    def ask(self, endpoint: str, method: str, path: str, body: Json | None = None) -> HttpAnswer:
+    def ask(self, endpoint: str, method: str, path: str, body: Json | None = None) -> HttpResponse:
         """Send a request to one endpoint and return its response.
 
         Raises:
@@ -220,7 +220,7 @@ class ApiClient:
                 sent = True
                 connection.request(method, path, data, headers)
                 response = connection.getresponse()
-                return HttpAnswer(endpoint, response.status, response.read(), self.note)
+                return HttpResponse(endpoint, response.status, response.read(), self.note)
             finally:
                 connection.close()
         except http.client.HTTPException as error:
@@ -237,7 +237,7 @@ class ApiClient:
         *,
         next_on: Sequence[int] = (503,),
         idempotent: bool = True,
-    ) -> HttpAnswer:
+    ) -> HttpResponse:
         """Try the endpoints in order; return the first response whose status is not in `next_on`.
 
         An endpoint that gives no response may still have executed the request. The next endpoint is then tried only if
@@ -264,7 +264,7 @@ class ApiClient:
             return self._allowed(answer)
         raise CommandError(status, *failures)
 
-    def read(self, path: str, query: Mapping[str, str] | None = None) -> tuple[HttpAnswer, bool]:
+    def read(self, path: str, query: Mapping[str, str] | None = None) -> tuple[HttpResponse, bool]:
         """Return (response, stale): a linearizable read, or without a majority one node's possibly stale state.
 
         Raises:
@@ -296,12 +296,12 @@ class ApiClient:
         raise CommandError(status, *failures)
 
     @staticmethod
-    def _allowed(answer: HttpAnswer) -> HttpAnswer:
+    def _allowed(answer: HttpResponse) -> HttpResponse:
         if answer.status in (401, 403):
             raise CommandError(Exit.CONFIG, f"{answer.endpoint}: {answer.error()}")
         return answer
 
-    def request_once(self, method: str, path: str, body: Json | None = None) -> HttpAnswer:
+    def request_once(self, method: str, path: str, body: Json | None = None) -> HttpResponse:
         """Send a non-idempotent request. The next endpoint is tried only if this one certainly did not execute it.
 
         Raises:
@@ -346,7 +346,7 @@ class ApiClient:
                     connection.request("GET", path, headers=headers)
                     response = connection.getresponse()
                     if response.status != 200:
-                        answer = HttpAnswer(endpoint, response.status, response.read(), self.note)
+                        answer = HttpResponse(endpoint, response.status, response.read(), self.note)
                         failures.append(f"{endpoint}: {answer.error()}")
                         status = Exit.CONFIG if answer.status in (401, 403) else Exit.TEMPFAIL
                         continue
@@ -397,7 +397,7 @@ class ApiClient:
             after = str(next_after)
 
 
-def warn_stale(answer: HttpAnswer) -> None:
+def warn_stale(answer: HttpResponse) -> None:
     """Warn on stderr that `answer` comes from a single node and may be stale."""
     text = f"no majority answers: this is the local state of {answer.endpoint}, and may be out of date"
     print(f"smtpraft: {text}", file=sys.stderr)

@@ -75,7 +75,7 @@ class LocalNode:
         return self.environ.get(_variable(name)) or written or unit_defaults.get(_variable(name)) or DEFAULTS[name]
 
 
-def own_nodes(config: str | None, environ: Mapping[str, str]) -> list[LocalNode]:
+def local_nodes(config: str | None, environ: Mapping[str, str]) -> list[LocalNode]:
     """Return the local nodes. If none is configured, return one with the default settings.
 
     Raises:
@@ -103,7 +103,7 @@ def local_endpoints(config: str | None, environ: Mapping[str, str]) -> list[Loca
     Raises:
         CommandError: the given configuration file cannot be read.
     """
-    return [_endpoint_of(node) for node in own_nodes(config, environ)]
+    return [_endpoint_of(node) for node in local_nodes(config, environ)]
 
 
 def unit_variables(path: str | None) -> dict[str, str]:

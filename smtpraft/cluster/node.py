@@ -560,12 +560,12 @@ class Node:
         core = driver.core
         progress = core.status().progress
         leading = core.role is Role.LEADER
-        beats, usual_s = driver.heartbeats, driver.membership.distances.usual_s
+        beats, median_s = driver.heartbeats, driver.membership.distances.median_s
         traffic = driver.transport.traffic()
         peers = []
         for peer in (member.peer for member in driver.membership.roster.members.values() if member.id != driver.id):
             row = progress.get(peer.id) if leading else None
-            round_trip_s = (beats.round_trip_s.get if leading else usual_s)(peer.id)
+            round_trip_s = (beats.round_trip_s.get if leading else median_s)(peer.id)
             peers.append(
                 PeerStatus(
                     id=peer.id,

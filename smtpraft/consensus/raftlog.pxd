@@ -11,7 +11,7 @@ cdef class RaftLog:
     cdef public unsigned long long applying_index
     cdef public unsigned long long applied_index
     cdef public unsigned long long stable_index
-    cdef public unsigned long long handed_index
+    cdef public unsigned long long storing_index
     cdef public object snapshot
     cdef public bint snapshot_handed
     cdef unsigned long long _max_apply_bytes

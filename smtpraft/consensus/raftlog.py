@@ -36,13 +36,13 @@ class RaftLog:
         "applied_index",
         "applying_index",
         "commit_index",
-        "handed_index",
         "last_index",
         "last_term",
         "log",
         "snapshot",
         "snapshot_handed",
         "stable_index",
+        "storing_index",
     )
 
     def __init__(self, log: Log, commit_index: int, applied_index: int, max_apply_bytes: int) -> None:
@@ -58,7 +58,7 @@ class RaftLog:
         self.applied_index = applied_index
         self.stable_index = log.last_index
         """The last index known to be on this node's disk."""
-        self.handed_index = log.last_index
+        self.storing_index = log.last_index
         """The last index passed to the driver for storing."""
         self.snapshot: SnapshotMeta | None = None
         """A received snapshot that is not stored yet. It replaces the log at once, and pauses applying until stored."""
@@ -79,21 +79,21 @@ class RaftLog:
         """Mark the entries from `first` on as not stored and not passed to the driver, because they were replaced."""
         assert first > self.commit_index, f"entry {first} is committed: {self.commit_index}"
         self.stable_index = min(self.stable_index, first - 1)
-        self.handed_index = min(self.handed_index, first - 1)
+        self.storing_index = min(self.storing_index, first - 1)
 
     def restore(self, snapshot: SnapshotMeta) -> None:
         """Replace the whole log with a received snapshot."""
         assert snapshot.index > self.commit_index
         self.log.restore(snapshot.index, snapshot.term)
         self.moved()
-        self.commit_index = self.stable_index = self.handed_index = snapshot.index
+        self.commit_index = self.stable_index = self.storing_index = snapshot.index
         self.snapshot = snapshot
         self.snapshot_handed = False
 
     def next_entries(self) -> EntryRange:
         """Return the entries that have not been passed to the driver for storing yet."""
         last = self.last_index
-        return entry_range(self.handed_index + 1, last) if self.handed_index < last else NO_ENTRIES
+        return entry_range(self.storing_index + 1, last) if self.storing_index < last else NO_ENTRIES
 
     @property
     def has_unstable(self) -> bool:
@@ -102,7 +102,7 @@ class RaftLog:
 
     def handed_out(self) -> None:
         """Record that all entries, and the snapshot if there is one, were passed to the driver for storing."""
-        self.handed_index = self.last_index
+        self.storing_index = self.last_index
         self.snapshot_handed = self.snapshot is not None
 
     def stable_to(self, index: int, term: int) -> None:
@@ -112,7 +112,7 @@ class RaftLog:
         if (self.last_term if index == self.last_index else self.log.term(index)) != term:
             return
         self.stable_index = index
-        self.handed_index = max(self.handed_index, index)
+        self.storing_index = max(self.storing_index, index)
 
     def snapshot_stored(self, index: int) -> None:
         """Record that the snapshot at `index` is stored and the state machine is restored from it."""

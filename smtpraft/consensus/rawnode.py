@@ -271,7 +271,7 @@ class RawNode:
         return frozenset(node for node in tracker.membership.voters if tracker.progress[node].recent_active)
 
     @property
-    def hands_over(self) -> bool:
+    def transfer_in_progress(self) -> bool:
         """True during a leadership transfer. Proposals are dropped until it completes or is aborted."""
         return bool(self.raft.transferee)
 
@@ -441,7 +441,7 @@ class RawNode:
             or raft.after_append
             or raft.read_states
             or raft.reads_to_confirm
-            or raftlog.handed_index < raftlog.last_index
+            or raftlog.storing_index < raftlog.last_index
             or raftlog.commit_index != self._last_commit
             or raftlog.has_committed(not self._async)
             or raft.role is not self._last_role

@@ -71,7 +71,7 @@ class RemoteHost(NamedTuple):
     """The host name, if it came from an MX lookup."""
 
 
-NOBODY: Final = RemoteHost()
+NO_HOST: Final = RemoteHost()
 
 
 class Answer(NamedTuple):

@@ -53,7 +53,7 @@ class Action(enum.StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Undelivered:
+class ReportedRecipient:
     """One recipient in a notification. Unless `action` says otherwise, its delivery has failed."""
 
     address: str
@@ -93,7 +93,7 @@ _WORDS: Final = {
 
 
 @dataclass(frozen=True, slots=True)
-class Returned:
+class OriginalMessage:
     """The message that a notification is about."""
 
     id: str
@@ -116,7 +116,7 @@ class Notification:
 
 
 def notification(
-    returned: Returned, recipients: Sequence[Undelivered], *, hostname: str, now_ms: int, token: str
+    returned: OriginalMessage, recipients: Sequence[ReportedRecipient], *, hostname: str, now_ms: int, token: str
 ) -> Notification | None:
     """Return the notification about `recipients`, or None if the sender is null or not a usable address.
 
@@ -167,7 +167,9 @@ def notification(
     return Notification("\r\n".join(lines).encode() + b"".join(blocks), smtputf8=utf8)
 
 
-def _explanation(returned: Returned, recipients: Sequence[Undelivered], hostname: str, limit: int) -> bytes:
+def _explanation(
+    returned: OriginalMessage, recipients: Sequence[ReportedRecipient], hostname: str, limit: int
+) -> bytes:
     lines = [f"This is the mail system at host {hostname}.", ""]
     told = recipients[:EXPLAINED_RECIPIENTS_MAX]
     for action, words in _WORDS.items():
@@ -181,7 +183,7 @@ def _explanation(returned: Returned, recipients: Sequence[Undelivered], hostname
     return "\r\n".join([*lines, ""]).encode()
 
 
-def _explained(recipients: Sequence[Undelivered], limit: int) -> list[str]:
+def _explained(recipients: Sequence[ReportedRecipient], limit: int) -> list[str]:
     lines: list[str] = []
     for recipient in recipients:
         reason = f"host {recipient.remote} said: " if recipient.answer.code else ""
@@ -195,7 +197,7 @@ def _explained(recipients: Sequence[Undelivered], limit: int) -> list[str]:
 
 
 def _status_report(
-    returned: Returned, recipients: Sequence[Undelivered], hostname: str, now_ms: int, limit: int
+    returned: OriginalMessage, recipients: Sequence[ReportedRecipient], hostname: str, now_ms: int, limit: int
 ) -> tuple[str, bytes]:
     """Return the report's subtype, which is also the notification's `report-type` (RFC 6522 §3), and its text."""
     lines = [
@@ -258,12 +260,12 @@ def _original(content: Sequence[bytes], utf8: bool, *, only_header: bool) -> tup
     if not only_header and sum(map(len, content)) <= RETURNED_BYTES_MAX:
         if international:
             return "message/global", b"".join(content)
-        return "message/rfc822", b"".join(fitted(b"".join(content), ContentLimits(certainly=not utf8)))
+        return "message/rfc822", b"".join(fitted(b"".join(content), ContentLimits(force_ascii=not utf8)))
     if len(section) > HEADER_BYTES_MAX:
         section = section[: section.rfind(b"\r\n", 0, HEADER_BYTES_MAX) + 2]
     if international:
         return "message/global-headers", section
-    return "text/rfc822-headers", b"".join(folded(in_ascii(field, certainly=True)) for field in fields(section))
+    return "text/rfc822-headers", b"".join(folded(in_ascii(field, force_ascii=True)) for field in fields(section))
 
 
 def _said(answer: Answer, limit: int) -> str:

@@ -19,7 +19,7 @@ from smtpraft.delivery.reporter import Reporter
 from smtpraft.delivery.routes import RouteKind
 from smtpraft.delivery.smtp.session import Timeouts
 from smtpraft.delivery.smtp.worker import SmtpWorker
-from smtpraft.delivery.workers import MAILDIR_THREADS, Desk, DiscardWorker, MaildirWorker, UnroutedWorker
+from smtpraft.delivery.workers import MAILDIR_THREADS, DiscardWorker, MaildirWorker, UnroutedWorker, WorkSource
 
 log = logging.getLogger("smtpraft.delivery.delivery")
 
@@ -35,13 +35,13 @@ BEGIN_PAUSE_S: Final = 0.01
 class Dispatcher:
     """Owns a node's worker tasks, and decides when an attempt may begin."""
 
-    def __init__(self, desk: Desk, node: LeaseHolder, reporter: Reporter, tasks: Tasks) -> None:
-        self._desk = desk
+    def __init__(self, source: WorkSource, node: LeaseHolder, reporter: Reporter, tasks: Tasks) -> None:
+        self._source = source
         self._node = node
         self._reporter = reporter
         self._outbox = reporter.outbox
         self._tasks = tasks
-        self._timeouts = Timeouts(desk.settings.connect_timeout_s, desk.settings.command_timeout_s)
+        self._timeouts = Timeouts(source.settings.connect_timeout_s, source.settings.command_timeout_s)
         self._maildir = MaildirWriter(node.node_id)
         self._threads: ThreadPoolExecutor | None = None
         self._crowded_out: dict[DestinationQueue, None] = {}
@@ -69,7 +69,7 @@ class Dispatcher:
 
     def kick(self, queue: DestinationQueue) -> None:
         """Start or wake workers for `queue` when its turn comes, if it has jobs due."""
-        if queue.ready and not self._desk.draining and not queue.suspended:
+        if queue.ready and not self._source.draining and not queue.suspended:
             self.turns.ask(queue)
 
     def may_begin_any(self) -> bool:
@@ -84,7 +84,7 @@ class Dispatcher:
 
     def room_for_results(self) -> int:
         """Return how many more results may be uncommitted."""
-        return UNREPORTED_MAX - self._outbox.unreported - self._desk.taken_ahead - self._reporter.notices_weight
+        return UNREPORTED_MAX - self._outbox.unreported - self._source.taken_ahead - self._reporter.notices_weight
 
     def is_too_early(self, queue: DestinationQueue, now: float) -> bool:
         """True if the rate limit of `queue` forbids an attempt now. A timer then wakes the queue when it is allowed."""
@@ -99,7 +99,7 @@ class Dispatcher:
         now = self._loop.time()
         due = len(queue.ready)
         if (
-            self._desk.draining
+            self._source.draining
             or queue.suspended
             or not due
             or (queue.outage is not None and now < queue.outage.retry_at)
@@ -134,14 +134,14 @@ class Dispatcher:
         try:
             match queue.destination.transport:
                 case RouteKind.SMTP | RouteKind.LMTP:
-                    await SmtpWorker(self._desk, queue, self._timeouts).run()
+                    await SmtpWorker(self._source, queue, self._timeouts).run()
                 case RouteKind.MAILDIR:
                     assert self._threads is not None
-                    await MaildirWorker(self._desk, queue, self._maildir, self._threads).run()
+                    await MaildirWorker(self._source, queue, self._maildir, self._threads).run()
                 case RouteKind.DISCARD:
-                    await DiscardWorker(self._desk, queue).run()
+                    await DiscardWorker(self._source, queue).run()
                 case RouteKind.NONE:
-                    await UnroutedWorker(self._desk, queue).run()
+                    await UnroutedWorker(self._source, queue).run()
         finally:
             queue.slots -= 1
         self.kick(queue)  # a job may have become due while this worker was exiting

@@ -10,7 +10,7 @@ from typing import Final
 from smtpraft.delivery.destination import DestinationQueue, Job
 from smtpraft.delivery.outcomes import Outbox
 from smtpraft.delivery.schedule import Schedule
-from smtpraft.delivery.workers import Desk
+from smtpraft.delivery.workers import WorkSource
 
 log = logging.getLogger("smtpraft.delivery.delivery")
 
@@ -23,7 +23,7 @@ class Outages:
 
     def __init__(
         self,
-        desk: Desk,
+        source: WorkSource,
         schedule: Schedule,
         outbox: Outbox,
         *,
@@ -31,7 +31,7 @@ class Outages:
         follow: Callable[[], None],
     ) -> None:
         """`take_due` takes a queue's next job even though it is down. `follow` has more of the backlog loaded."""
-        self._desk = desk
+        self._source = source
         self._schedule = schedule
         self._outbox = outbox
         self._take_due = take_due
@@ -90,7 +90,7 @@ class Outages:
                 self._follow()  # the remaining messages must be loaded first
                 await asyncio.sleep(DEFER_PAUSE_S)
                 return True
-            await self._desk.defer(job, outage.answer)
+            await self._source.defer(job, outage.answer)
         return True
 
     def _set_probe_timer(self, queue: DestinationQueue, delay_s: float) -> None:
@@ -108,4 +108,4 @@ class Outages:
         if early_s > 0:  # timers may fire slightly early
             self._set_probe_timer(queue, early_s)
         else:
-            self._desk.kick(queue)
+            self._source.kick(queue)

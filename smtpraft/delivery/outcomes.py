@@ -43,7 +43,7 @@ from smtpraft.spool.messagelog import (
     TRANSIENT_FAILURE,
     MessageEvent,
     event_writer,
-    tell,
+    log_event,
 )
 from smtpraft.spool.types import DsnRequest, MessageInfo, Outcome, Recipient, RecipientState, Result
 from smtpraft.types import NodeId
@@ -82,8 +82,8 @@ _SHAPES: Final = {
 class Notice(NamedTuple):
     """The input for writing a notification to a sender."""
 
-    returned: bounce.Returned
-    recipients: Sequence[bounce.Undelivered]
+    returned: bounce.OriginalMessage
+    recipients: Sequence[bounce.ReportedRecipient]
     hostname: str
     now_ms: int
     token: str
@@ -113,13 +113,13 @@ class Concluder:
         rng: random.Random,
         jumped_since: Callable[[int], int] = lambda _: 0,
         delay_notice_s: float = 0.0,
-        tells_all: Callable[[], bool] = lambda: False,
+        notifies_all: Callable[[], bool] = lambda: False,
     ) -> None:
         """`domains_retry` is the retry schedule for `mx:` routes.
 
         `jumped_since` returns how far the clock has jumped since a given time; jumps do not count towards a message's
-        age. `tells_all` returns whether the cluster supports delay and success notifications. A delay notification is
-        sent after `delay_notice_s`; 0 turns that off.
+        age. `notifies_all` returns whether the cluster supports delay and success notifications. A delay notification
+        is sent after `delay_notice_s`; 0 turns that off.
         """
         self._node = node
         self._hostname = hostname
@@ -129,7 +129,7 @@ class Concluder:
         self._rng = rng
         self._jumped_since = jumped_since
         self._delay_notice_ms = round(delay_notice_s * 1000)
-        self._tells_all = tells_all
+        self._notifies_all = notifies_all
 
     def needs_content(self, info: MessageInfo, now_ms: int) -> bool:
         """True if deferring this message now would notify its sender, of its expiry or of a delay."""
@@ -142,7 +142,7 @@ class Concluder:
             0 < self._delay_notice_ms <= now_ms - self._counts_from_ms(info)
             and info.sender != ""
             and not info.warned
-            and self._tells_all()
+            and self._notifies_all()
         )
 
     def _counts_from_ms(self, info: MessageInfo) -> int:
@@ -168,9 +168,9 @@ class Concluder:
             return Outcome(info.id, epoch, (self._delivered(info, *answered[0], destination, peer),)), None
         site = peer.host or destination.site
         results: list[Result] = []
-        lost: list[bounce.Undelivered] = []
-        told: list[bounce.Undelivered] = []
-        late: list[bounce.Undelivered] = []
+        lost: list[bounce.ReportedRecipient] = []
+        told: list[bounce.ReportedRecipient] = []
+        late: list[bounce.ReportedRecipient] = []
         delays: dict[int, int | None] = {}
         for recipient, answer in answered:
             if answer.verdict is Verdict.DELIVERED:
@@ -198,7 +198,7 @@ class Concluder:
             self._count(result)
             log_result(info, recipient, destination, result.state, answer, peer, delay_ms)
         recipients = [one for one in lost if _wants(info, one, "FAILURE")]
-        if told and self._tells_all():
+        if told and self._notifies_all():
             recipients += told
         warns = not recipients and bool(late) and self._is_late(info, now_ms)
         if warns:
@@ -254,7 +254,7 @@ class Concluder:
         self._metrics.recipients[name] += 1
 
     def _notice(
-        self, info: MessageInfo, recipients: Sequence[bounce.Undelivered], content: Sequence[bytes], now_ms: int
+        self, info: MessageInfo, recipients: Sequence[bounce.ReportedRecipient], content: Sequence[bytes], now_ms: int
     ) -> Notice | None:
         if not info.sender:
             self._dead_letter(info, recipients)
@@ -264,7 +264,7 @@ class Concluder:
         while any(token.encode() in block for block in content):
             token = f"{self._rng.getrandbits(64):016x}"
         dsn = info.dsn or DsnRequest()
-        returned = bounce.Returned(
+        returned = bounce.OriginalMessage(
             info.id,
             info.sender,
             info.accepted_ms,
@@ -275,7 +275,7 @@ class Concluder:
         )
         return Notice(returned, recipients, self._hostname, now_ms, token)
 
-    def _dead_letter(self, info: MessageInfo, recipients: Sequence[bounce.Undelivered]) -> None:
+    def _dead_letter(self, info: MessageInfo, recipients: Sequence[bounce.ReportedRecipient]) -> None:
         """Count and log the failures of a message whose sender cannot be notified."""
         if lost := sum(one.action is Action.FAILED for one in recipients):
             self._metrics.dead_letters += lost
@@ -308,19 +308,23 @@ def _report_entry(
     action: Action = Action.FAILED,
     *,
     expired: bool = False,
-) -> bounce.Undelivered:
+) -> bounce.ReportedRecipient:
     """Return a recipient's entry in a notification."""
     original = info.dsn.original(recipient.ordinal) if info.dsn is not None else ""
-    return bounce.Undelivered(recipient.address, answer, status, expired, remote, action, original, recipient.ordinal)
+    return bounce.ReportedRecipient(
+        recipient.address, answer, status, expired, remote, action, original, recipient.ordinal
+    )
 
 
-def _wants(info: MessageInfo, told: bounce.Undelivered, what: str) -> bool:
+def _wants(info: MessageInfo, told: bounce.ReportedRecipient, what: str) -> bool:
     """True if the recipient's NOTIFY parameter includes `what`, or is absent (RFC 3461 §4.1)."""
     notify = info.dsn.notify(told.ordinal) if info.dsn is not None else ""
     return not notify or what in notify
 
 
-def _late_elsewhere(info: MessageInfo, answered: Sequence[tuple[Recipient, Answer]]) -> Iterator[bounce.Undelivered]:
+def _late_elsewhere(
+    info: MessageInfo, answered: Sequence[tuple[Recipient, Answer]]
+) -> Iterator[bounce.ReportedRecipient]:
     """Yield the deferred recipients outside this attempt: a message's only delay notification must list all."""
     here = {recipient.ordinal for recipient, _ in answered}
     for recipient in info.open_recipients:
@@ -357,7 +361,7 @@ def log_result(
         round(delay_ms / 1000, 1) if delay_ms else 0.0,
         peer.security or "-",
     )
-    tell(log, MessageEvent(_SHAPES[state], values))
+    log_event(log, MessageEvent(_SHAPES[state], values))
 
 
 def log_dead_letter(info: MessageInfo, count: int) -> None:

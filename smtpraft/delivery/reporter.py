@@ -13,12 +13,12 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from smtpraft.delivery.attempt import NOBODY, Answer, RemoteHost
+from smtpraft.delivery.attempt import NO_HOST, Answer, RemoteHost
 from smtpraft.delivery.destination import Job
 from smtpraft.delivery.interfaces import MailQueue
 from smtpraft.delivery.outcomes import UNREPORTED_MAX, Concluder, Notice, Outbox, notification
 from smtpraft.delivery.schedule import Schedule
-from smtpraft.delivery.workers import Answered, Desk
+from smtpraft.delivery.workers import Answered, WorkSource
 from smtpraft.sandbox import StepFailed
 from smtpraft.spool.types import MessageId, MessageNotFound, Outcome, RecipientState
 
@@ -33,7 +33,7 @@ class Reporter:
 
     def __init__(
         self,
-        desk: Desk,
+        source: WorkSource,
         client: MailQueue,
         schedule: Schedule,
         concluder: Concluder,
@@ -43,8 +43,8 @@ class Reporter:
         on_room: Callable[[], None],
     ) -> None:
         """`reread` is called for a message whose result did not count, `on_room` when more attempts may begin."""
-        self._desk = desk
-        self._metrics = desk.metrics
+        self._source = source
+        self._metrics = source.metrics
         self._client = client
         self._schedule = schedule
         self._concluder = concluder
@@ -95,11 +95,11 @@ class Reporter:
         info = job.item.info
         if self._concluder.needs_content(info, self._client.now_ms()):
             try:
-                content = await self._desk.body(info)
+                content = await self._source.body(info)
             except MessageNotFound:
-                self._desk.doubt(job)
+                self._source.doubt(job)
                 return
-        self.conclude(job, [(recipient, answer) for recipient in job.recipients], content, NOBODY, 0.0)
+        self.conclude(job, [(recipient, answer) for recipient in job.recipients], content, NO_HOST, 0.0)
         while self._notices and self.notices_weight * 2 >= UNREPORTED_MAX:  # leave room for deliveries
             await asyncio.wait(self._notices, return_when=asyncio.FIRST_COMPLETED)
 
@@ -108,24 +108,24 @@ class Reporter:
         self.outbox.put(job, outcome)
 
     async def _hold_and_put_back(self, job: Job, error: StepFailed) -> None:
-        await self._desk.hold(job, error)
-        self._desk.put_back(job)
+        await self._source.hold(job, error)
+        self._source.put_back(job)
 
     async def _notify(self, job: Job, outcome: Outcome, notice: Notice, weight: int) -> None:
         """Write the notification in the sandbox, and report it together with `outcome`."""
         try:
-            written = b"".join(await self._desk.sandbox.run(notification, notice, ()))
+            written = b"".join(await self._source.sandbox.run(notification, notice, ()))
         except StepFailed as error:
             # Record deliveries, so that they are not repeated. A failure is never recorded without its notification.
             delivered = tuple(result for result in outcome.results if result.state is RecipientState.DELIVERED)
             if len(delivered) < len(outcome.results):
-                await self._desk.hold(job, error)
+                await self._source.hold(job, error)
             else:
                 log.error("the sender is not notified of a delivery id=%s reason=%r", outcome.message, str(error))
             if delivered:
                 self._report(job, replace(outcome, results=delivered, warns=False))
             else:
-                self._desk.put_back(job)
+                self._source.put_back(job)
         else:
             self._report(job, self._concluder.with_notification(job.item.info, outcome, notice, written))
         self.notices_weight -= weight

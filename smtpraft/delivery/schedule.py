@@ -19,7 +19,7 @@ from typing import Final
 from smtpraft.delivery.backlog import NOTED_MAX, Backlog, ById, ByNumber, ByTime, Search
 from smtpraft.delivery.destination import DestinationQueue, Item, Job, JobState
 from smtpraft.delivery.routes import NO_ROUTE, Destination, Routes
-from smtpraft.spool.types import WHENEVER_MS, Changes, MessageId, MessageInfo, Outcome, Recipient, number_of
+from smtpraft.spool.types import TIME_MAX_MS, Changes, MessageId, MessageInfo, Outcome, Recipient, number_of
 from smtpraft.types import NodeId
 
 __all__ = ["Job", "Schedule"]
@@ -467,7 +467,7 @@ class Schedule:
         # Due messages are always read. Those due later are read too while there is room.
         ahead_ms = DUE_AHEAD_MS if roomy else 0
         if backlog.horizon is not None and now_ms >= self._time_ms and backlog.horizon[0] <= now_ms + ahead_ms:
-            found.append(ByTime(backlog.horizon, WHENEVER_MS if roomy else now_ms, SEARCH_MESSAGES))
+            found.append(ByTime(backlog.horizon, TIME_MAX_MS if roomy else now_ms, SEARCH_MESSAGES))
         return found
 
     def end_search(self, search: Search, infos: Sequence[MessageInfo], now_ms: int, took_ms: int) -> None:
@@ -480,7 +480,7 @@ class Schedule:
             self._time_is_next = False
             if not whole:
                 self.backlog.lower_horizon(infos[-1].next_attempt_ms, number_of(infos[-1].id) + 1)
-            elif search.until_ms < WHENEVER_MS:
+            elif search.until_ms < TIME_MAX_MS:
                 self.backlog.lower_horizon(search.until_ms + 1, 0)
                 self._time_ms = now_ms + TIME_PAUSE_MS
         elif isinstance(search, ById):

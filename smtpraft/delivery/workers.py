@@ -3,8 +3,8 @@
 A worker is a task that takes the due jobs of one destination. The SMTP and LMTP worker is in `smtp.worker`.
 
 A worker runs while there is work, and a little longer if it has an open connection. It never waits for the cluster: it
-passes its result to `Desk.conclude` and takes the next job. `Desk.take` returns None if nothing is due, the lease is
-missing, too many results are unreported, or the destination is down.
+passes its result to `WorkSource.conclude` and takes the next job. `WorkSource.take` returns None if nothing is due, the
+lease is missing, too many results are unreported, or the destination is down.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from typing import Final, Protocol
 
 from smtpraft.config import DeliverySettings
 from smtpraft.delivery.addresses import BadAddress, split
-from smtpraft.delivery.attempt import NOBODY, Answer, OutgoingMail, RemoteHost, Verdict, deferred, failed
+from smtpraft.delivery.attempt import NO_HOST, Answer, OutgoingMail, RemoteHost, Verdict, deferred, failed
 from smtpraft.delivery.content.text import examined
 from smtpraft.delivery.destination import DestinationQueue, FailureEffect
 from smtpraft.delivery.discard import DISCARDED
@@ -41,7 +41,7 @@ INTERNAL_ERROR: Final = deferred("4.3.0", "internal error of the delivering node
 Answered = list[tuple[Recipient, Answer]]
 
 
-class Desk(Protocol):
+class WorkSource(Protocol):
     """The interface through which workers take jobs and return results. `Delivery` implements it."""
 
     settings: DeliverySettings
@@ -103,8 +103,8 @@ class Desk(Protocol):
 class MaildirWorker:
     """Delivers to Maildirs in batches, using one thread at a time."""
 
-    def __init__(self, desk: Desk, queue: DestinationQueue, writer: MaildirWriter, threads: Executor) -> None:
-        self._desk = desk
+    def __init__(self, source: WorkSource, queue: DestinationQueue, writer: MaildirWriter, threads: Executor) -> None:
+        self._source = source
         self._queue = queue
         self._writer = writer
         self._threads = threads
@@ -124,13 +124,13 @@ class MaildirWorker:
         jobs: list[Job] = []
         size_bytes = 0
         while len(jobs) < BATCH_MESSAGES_MAX and size_bytes < BATCH_BYTES_MAX:
-            job = self._desk.take(self._queue)
+            job = self._source.take(self._queue)
             if job is None:
                 break
             jobs.append(job)
             size_bytes += job.item.info.size_bytes
         if self._queue.ready:
-            self._desk.kick(self._queue)
+            self._source.kick(self._queue)
         return jobs
 
     async def _work(self, jobs: list[Job]) -> None:
@@ -141,9 +141,9 @@ class MaildirWorker:
             contents: list[tuple[Job, list[bytes]]] = []
             for job in jobs:
                 try:
-                    contents.append((job, await self._desk.body(job.item.info)))
+                    contents.append((job, await self._source.body(job.item.info)))
                 except MessageNotFound:
-                    self._desk.doubt(job)
+                    self._source.doubt(job)
             await self._deposit(contents)
         finally:
             self._memory.release(size_bytes)
@@ -154,12 +154,12 @@ class MaildirWorker:
         places: list[list[int | Answer]] = []  # per job and recipient: an index into `deposits`, or an early failure
         for job, content in contents:
             info = job.item.info
-            may_send, in_contact = self._desk.may_send(job), self._desk.in_contact
+            may_send, in_contact = self._source.may_send(job), self._source.in_contact
             text = await examined(content)
             row: list[int | Answer] = []
             for recipient in job.recipients:
                 try:
-                    path = mailbox_path(self._queue.destination, recipient.address, self._desk.hostname)
+                    path = mailbox_path(self._queue.destination, recipient.address, self._source.hostname)
                 except BadAddress as error:
                     row.append(failed("5.1.3", str(error), "maildir"))
                     continue
@@ -180,49 +180,49 @@ class MaildirWorker:
                 if answer is not None:
                     answered.append((recipient, answer))
             if answered:
-                self._desk.conclude(job, answered, content, NOBODY, seconds)
+                self._source.conclude(job, answered, content, NO_HOST, seconds)
             else:
-                self._desk.metrics.abandoned += 1
-                self._desk.put_back(job)
+                self._source.metrics.abandoned += 1
+                self._source.put_back(job)
         troubles = [answer for answer in answers if answer is not None and answer.verdict is Verdict.DEFERRED]
         if len(troubles) == len(answers) > 0:
-            self._desk.session_broke(self._queue, troubles[-1])
+            self._source.session_broke(self._queue, troubles[-1])
         else:
-            self._desk.session_worked(self._queue)
+            self._source.session_worked(self._queue)
 
 
 class DiscardWorker:
     """Reports mail for `discard:` as delivered."""
 
-    def __init__(self, desk: Desk, queue: DestinationQueue) -> None:
-        self._desk = desk
+    def __init__(self, source: WorkSource, queue: DestinationQueue) -> None:
+        self._source = source
         self._queue = queue
 
     async def run(self) -> None:
         """Work until there is nothing to do."""
         while True:
             for _ in range(DISCARD_MESSAGES_MAX):
-                job = self._desk.take(self._queue)
+                job = self._source.take(self._queue)
                 if job is None:
                     return
-                self._desk.conclude(job, [(recipient, DISCARDED) for recipient in job.recipients], (), NOBODY, 0.0)
+                self._source.conclude(job, [(recipient, DISCARDED) for recipient in job.recipients], (), NO_HOST, 0.0)
             await asyncio.sleep(0)
 
 
 class UnroutedWorker:
     """Defers mail that matches no route, and logs an error for the operator."""
 
-    def __init__(self, desk: Desk, queue: DestinationQueue) -> None:
-        self._desk = desk
+    def __init__(self, source: WorkSource, queue: DestinationQueue) -> None:
+        self._source = source
         self._queue = queue
         self._loop = asyncio.get_running_loop()
         self._complained_at = -COMPLAIN_EVERY_S
 
     async def run(self) -> None:
         """Work until there is nothing to do."""
-        while (job := self._desk.take(self._queue)) is not None:
+        while (job := self._source.take(self._queue)) is not None:
             _, domain = split(job.recipients[0].address)
             if self._loop.time() >= self._complained_at + COMPLAIN_EVERY_S:
                 self._complained_at = self._loop.time()
                 log.error("no route for domain=%r, its mail is deferred id=%s", domain, job.item.info.id)
-            await self._desk.defer(job, deferred("4.3.5", f"no route for domain {domain!a}", "route"))
+            await self._source.defer(job, deferred("4.3.5", f"no route for domain {domain!a}", "route"))

@@ -18,7 +18,7 @@ ID_FIELD: Final = b"X-Demo-Id: "
 _TRACE_ONLY: Final = re.compile(rb"(?:Received:[^\r\n]*\r\n(?:[ \t][^\r\n]*\r\n)*)*", re.IGNORECASE)
 
 
-class MessageFate(enum.Enum):
+class AttemptOutcome(enum.Enum):
     """The outcome of a send attempt, as the client sees it."""
 
     OPEN = "open"
@@ -37,7 +37,7 @@ class SendAttempt:
 
     digest: bytes
     recipients: tuple[str, ...]
-    outcome: MessageFate = MessageFate.OPEN
+    outcome: AttemptOutcome = AttemptOutcome.OPEN
     copies: Counter[str] = field(default_factory=Counter)
 
     @property
@@ -54,7 +54,7 @@ class Kill:
     seconds: float | None = None
 
 
-class Book:
+class AttemptLog:
     """All send attempts by id, and the demo's counters."""
 
     def __init__(self) -> None:
@@ -73,12 +73,12 @@ class Book:
         assert attempt_id not in self.attempts
         self.attempts[attempt_id] = SendAttempt(hashlib.sha256(content).digest(), recipients)
 
-    def close(self, attempt_id: str, outcome: MessageFate, sent_at: float = 0.0) -> None:
+    def close(self, attempt_id: str, outcome: AttemptOutcome, sent_at: float = 0.0) -> None:
         """Record the outcome of an attempt. `sent_at` is the time when its final dot was sent."""
         attempt = self.attempts[attempt_id]
-        assert attempt.outcome is MessageFate.OPEN
+        assert attempt.outcome is AttemptOutcome.OPEN
         attempt.outcome = outcome
-        if outcome is MessageFate.ACKNOWLEDGED:
+        if outcome is AttemptOutcome.ACKNOWLEDGED:
             now = time.monotonic()
             self.acknowledged += 1
             self.undelivered += not attempt.delivered
@@ -105,23 +105,23 @@ class Book:
                 attempt.copies[recipient] += 1
             else:
                 self.misrouted += 1
-        if attempt.outcome is MessageFate.ACKNOWLEDGED and attempt.delivered and not was_delivered:
+        if attempt.outcome is AttemptOutcome.ACKNOWLEDGED and attempt.delivered and not was_delivered:
             self.undelivered -= 1
 
-    def of(self, outcome: MessageFate) -> list[SendAttempt]:
+    def of(self, outcome: AttemptOutcome) -> list[SendAttempt]:
         """Return the attempts with the given outcome."""
         return [attempt for attempt in self.attempts.values() if attempt.outcome is outcome]
 
     @property
     def lost(self) -> int:
         """The number of acknowledged messages that have not reached every recipient."""
-        return sum(not attempt.delivered for attempt in self.of(MessageFate.ACKNOWLEDGED))
+        return sum(not attempt.delivered for attempt in self.of(AttemptOutcome.ACKNOWLEDGED))
 
     @property
     def refused_but_delivered(self) -> int:
         """The number of messages that were delivered although they were refused or their content was never sent."""
         return sum(
-            bool(attempt.copies) for attempt in [*self.of(MessageFate.REFUSED), *self.of(MessageFate.BROKEN_OFF)]
+            bool(attempt.copies) for attempt in [*self.of(AttemptOutcome.REFUSED), *self.of(AttemptOutcome.BROKEN_OFF)]
         )
 
     @property

@@ -82,7 +82,7 @@ class DemoNode:
         except EndpointError:
             return False
 
-    def last_words(self, lines: int = 15) -> str:
+    def log_tail(self, lines: int = 15) -> str:
         """Return the last lines of the node's log."""
         try:
             text = (self.directory / "log").read_text("utf-8", "replace")
@@ -169,9 +169,9 @@ listen = "127.0.0.1:{node.admin_port}"
         while not await asyncio.to_thread(node.ready):
             if not node.running:
                 code = node.process.returncode if node.process else None
-                raise NodeFailed(f"{node.id} ended with exit status {code}:\n{node.last_words()}")
+                raise NodeFailed(f"{node.id} ended with exit status {code}:\n{node.log_tail()}")
             if time.monotonic() > deadline:
-                raise NodeFailed(f"{node.id} was not ready within {START_TIMEOUT_S:.0f} s:\n{node.last_words()}")
+                raise NodeFailed(f"{node.id} was not ready within {START_TIMEOUT_S:.0f} s:\n{node.log_tail()}")
             await asyncio.sleep(0.1)
 
     async def leader(self) -> DemoNode:
@@ -190,7 +190,7 @@ listen = "127.0.0.1:{node.admin_port}"
             if found:
                 return max(found, key=lambda pair: pair[0])[1]
             await asyncio.sleep(0.05)
-        raise NodeFailed("no leader\n" + "\n".join(node.last_words() for node in self.nodes))
+        raise NodeFailed("no leader\n" + "\n".join(node.log_tail() for node in self.nodes))
 
     async def statuses(self) -> list[tuple[DemoNode, Json | None]]:
         """Return every node with its status."""

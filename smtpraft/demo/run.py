@@ -18,10 +18,10 @@ import uvloop
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.output import print_json, print_rows
 from smtpraft.cluster.network.ports import free_ports
-from smtpraft.demo.book import Book, Kill, MessageFate
+from smtpraft.demo.book import AttemptLog, AttemptOutcome, Kill
 from smtpraft.demo.messages import demo_messages
 from smtpraft.demo.nodes import DemoCluster, DemoNode, NodeFailed
-from smtpraft.demo.sender import DemoClient, Supply
+from smtpraft.demo.sender import DemoClient, MessageSource
 from smtpraft.demo.sink import start_sink
 
 SESSIONS: Final = 30
@@ -44,7 +44,7 @@ class DemoResult:
 
     nodes: int
     taken: int
-    book: Book
+    book: AttemptLog
     messages_per_s: float
     compiled: bool
     digests: dict[str, str]
@@ -70,10 +70,10 @@ class DemoResult:
             "lost": book.lost,
             "repeated": book.repeated,
             "damaged": book.damaged + book.strange + book.misrouted,
-            "refused": len(book.of(MessageFate.REFUSED)),
-            "broken_off": len(book.of(MessageFate.BROKEN_OFF)),
+            "refused": len(book.of(AttemptOutcome.REFUSED)),
+            "broken_off": len(book.of(AttemptOutcome.BROKEN_OFF)),
             "refused_but_delivered": book.refused_but_delivered,
-            "unknown": len(book.of(MessageFate.UNKNOWN)),
+            "unknown": len(book.of(AttemptOutcome.UNKNOWN)),
             "kills": len(book.kills),
             "kill_to_next_250_ms": [round(wait * 1000) for wait in waits],
             "longest_pause_ms": round(book.longest_pause_s * 1000),
@@ -118,8 +118,8 @@ class _Demo:
         self.directory = directory
         self.count = nodes
         self.messages = messages
-        self.book = Book()
-        self.supply = Supply(demo_messages(seed), messages)
+        self.book = AttemptLog()
+        self.supply = MessageSource(demo_messages(seed), messages)
         self.phase = "starting"
         self.note = ""
         self.sink_port = free_ports(1)[0]
@@ -194,7 +194,7 @@ class _Demo:
         while kill.seconds is None:
             if time.monotonic() > deadline:
                 raise NodeFailed(
-                    f"no 250 within {NEXT_REPLY_S:.0f} s after the restart of {node.id}\n{node.last_words()}"
+                    f"no 250 within {NEXT_REPLY_S:.0f} s after the restart of {node.id}\n{node.log_tail()}"
                 )
             await asyncio.sleep(0.02)
 

@@ -8,7 +8,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
-from smtpraft.demo.book import ID_FIELD, Book, MessageFate
+from smtpraft.demo.book import ID_FIELD, AttemptLog, AttemptOutcome
 
 REPLY_TIMEOUT_S: Final = 60.0  # RFC 5321 §4.5.3.2.6 asks for ten minutes, but the whole demo has only two
 CONNECT_TIMEOUT_S: Final = 5.0
@@ -17,7 +17,7 @@ RECONNECT_S: Final = 0.05
 TRICKLE_S: Final = 0.25
 
 
-class Supply:
+class MessageSource:
     """The messages to send: `count` of them, and more while `wants_more`. The first `released` go at full speed."""
 
     def __init__(self, messages: Iterator[bytes], count: int) -> None:
@@ -73,8 +73,8 @@ class DemoClient:
         self,
         number: int,
         ports: Sequence[int],
-        supply: Supply,
-        book: Book,
+        supply: MessageSource,
+        book: AttemptLog,
         trouble: Callable[[Exception], None] = lambda error: None,
     ) -> None:
         """`trouble` is called with the error for every refusal and every broken session."""
@@ -121,7 +121,7 @@ class DemoClient:
         content = ID_FIELD + attempt_id.encode() + b"\r\n" + message
         recipients = tuple(f"user{number % 7 + extra}@demo.example" for extra in range(1 + (number % 5 == 0)))
         self._book.open(attempt_id, content, recipients)
-        outcome = MessageFate.BROKEN_OFF
+        outcome = AttemptOutcome.BROKEN_OFF
         try:
             body = "" if content.isascii() else " BODY=8BITMIME"
             commands = [f"MAIL FROM:<sender{self._number}@demo.example>{body}"]
@@ -133,20 +133,20 @@ class DemoClient:
                 raise EOFError("a command was refused but DATA was accepted: disconnecting to abort")
             if refusals:
                 raise _Refused(refusals[0])
-            outcome = MessageFate.UNKNOWN
+            outcome = AttemptOutcome.UNKNOWN
             stuffed = content.replace(b"\r\n.", b"\r\n..")
             self._writer.write(stuffed + b".\r\n")
             await self._writer.drain()
             sent_at = time.monotonic()
             reply = await self._reply()
-            outcome = MessageFate.ACKNOWLEDGED if reply.startswith("2") else MessageFate.REFUSED
+            outcome = AttemptOutcome.ACKNOWLEDGED if reply.startswith("2") else AttemptOutcome.REFUSED
             self._book.close(attempt_id, outcome, sent_at)
-            if outcome is MessageFate.REFUSED:
+            if outcome is AttemptOutcome.REFUSED:
                 raise _Refused(reply)
             self._supply.done()
         except BaseException as error:
-            if self._book.attempts[attempt_id].outcome is MessageFate.OPEN:
-                self._book.close(attempt_id, MessageFate.REFUSED if isinstance(error, _Refused) else outcome)
+            if self._book.attempts[attempt_id].outcome is AttemptOutcome.OPEN:
+                self._book.close(attempt_id, AttemptOutcome.REFUSED if isinstance(error, _Refused) else outcome)
             if isinstance(error, _Refused):
                 await self._refused(error, number, message)
             else:

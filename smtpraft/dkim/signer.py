@@ -48,22 +48,22 @@ class Signer:
     def __init__(
         self,
         keys: Sequence[DkimKey],
-        as_it_leaves: Callable[[Sequence[bytes]], Sequence[bytes]],
+        delivered_form: Callable[[Sequence[bytes]], Sequence[bytes]],
     ) -> None:
-        """`as_it_leaves` converts a message to the form in which it is delivered; a later change would break
+        """`delivered_form` converts a message to the form in which it is delivered; a later change would break
         signatures.
 
         Raises:
             UnusableKey: a key is unusable. Keys from `read_keys` never are.
         """
-        self._as_it_leaves = as_it_leaves
+        self._delivered_form = delivered_form
         self._keys: dict[str, list[_Key]] = {}
         for key in keys:
             private = load(key.pem)
             algorithm = "rsa-sha256" if hasattr(private, "key_size") else "ed25519-sha256"
             self._keys.setdefault(key.domain, []).append(_Key(key, private, algorithm))
 
-    def concerns(self, blocks: Sequence[bytes]) -> bool:
+    def has_key_for(self, blocks: Sequence[bytes]) -> bool:
         """True if there is a key for the author's domain. Takes some microseconds."""
         return bool(self._keys_for(author_domain(section_of(blocks))))
 
@@ -76,7 +76,7 @@ class Signer:
         timestamp. `authors`, if given, are the addresses that the sender's rights were checked against: the message is
         signed only if its delivered form still has exactly these.
         """
-        leaving = self._as_it_leaves([trace + b"".join(blocks[:1]), *blocks[1:]])
+        leaving = self._delivered_form([trace + b"".join(blocks[:1]), *blocks[1:]])
         header = section_of(leaving)
         keys = self._keys_for(_checked_domain(header, authors) if authors else author_domain(header))
         if not keys or not leaving[0].startswith(trace):

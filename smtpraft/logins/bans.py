@@ -108,7 +108,7 @@ class Bans:
 
         Raises:
             BanError: `network` is invalid or not banned.
-            NotYet, NotReplicated, OutcomeUnknown, Stopped: see `Records.write`.
+            LevelTooLow, NotReplicated, OutcomeUnknown, Stopped: see `Records.write`.
         """
         try:
             network = network_of(network.strip().partition("/")[0])

@@ -39,7 +39,7 @@ class Step(msgspec.Struct, array_like=True, frozen=True):
 class Conversation(Protocol):
     """One authentication exchange with one client."""
 
-    def hear(self, response: bytes | None, on_step: Callable[[Step], None]) -> None:
+    def respond(self, response: bytes | None, on_step: Callable[[Step], None]) -> None:
         """Process the client's next response; None if AUTH had no initial response.
 
         `on_step` is called once, on the loop, possibly before this returns. Any outcome but CHALLENGE ends the

@@ -52,7 +52,7 @@ class SaslConversation:
         self._answer: asyncio.Future[bytes] | None = None
         self._on_step: Callable[[Step], None]
 
-    def hear(self, response: bytes | None, on_step: Callable[[Step], None]) -> None:
+    def respond(self, response: bytes | None, on_step: Callable[[Step], None]) -> None:
         """Start the mechanism with `response`, or pass `response` on as the answer to its pending challenge."""
         self._on_step = on_step
         if self._task is None:

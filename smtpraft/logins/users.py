@@ -90,7 +90,7 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 class Users:
     """All user accounts. Reads come from memory and may be some milliseconds old.
 
-    Changes raise `UserError`, or the errors of `Records.write`: NotYet, SpaceFull, NotReplicated, OutcomeUnknown,
+    Changes raise `UserError`, or the errors of `Records.write`: LevelTooLow, SpaceFull, NotReplicated, OutcomeUnknown,
     Stopped.
     """
 

@@ -25,9 +25,9 @@ class Accounts:
     """The users and addresses of a node. Create it before the node starts, and call `start` afterwards."""
 
     def __init__(
-        self, config: Config, records: Records, client: SpoolClient, *, name_for_people: Callable[[str], str]
+        self, config: Config, records: Records, client: SpoolClient, *, client_facing_name: Callable[[str], str]
     ) -> None:
-        """`name_for_people` returns the server name for mail clients, given this node's hostname.
+        """`client_facing_name` returns the server name for mail clients, given this node's hostname.
 
         Raises:
             ConfigError: `auth.users` is invalid, or a delivery route is.
@@ -52,7 +52,7 @@ class Accounts:
             self.book.grants,
             self.logins.bans,
             catch_up=records.catch_up,
-            submission=lambda: submission_of(self._config, name_for_people(self._config.smtp.hostname)),
+            submission=lambda: submission_of(self._config, client_facing_name(self._config.smtp.hostname)),
             elsewhere="" if config.auth.users == "cluster" else config.auth.users,
         )
 

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from typing import Final
 
 from smtpraft.config import ConfigError, TlsSettings
-from smtpraft.tls.certificate import name_for_people
+from smtpraft.tls.certificate import client_facing_name
 from smtpraft.tls.certificates import Certificates, doubts, read_certificates
 
 log = logging.getLogger(__name__)
@@ -37,9 +37,9 @@ class ServerCertificates:
         self.problem = ""
         """The error from the last attempt to read the files, or "" if it succeeded."""
 
-    def name_for_people(self, hostname: str) -> str:
+    def client_facing_name(self, hostname: str) -> str:
         """Return the server name that users should enter in their mail clients. `hostname` is this node's own name."""
-        return name_for_people(
+        return client_facing_name(
             [name for each in self.current.shown for name in each.names] if self.current else [], hostname
         )
 

@@ -224,7 +224,7 @@ class Daemon:
             self.keys = KeyValues(self.node, self.machine)
             self.records = Records(self.node, self.machine, self.client, level=lambda: self.node.status().level)
             self.accounts = Accounts(
-                config, self.records, self.client, name_for_people=self._certificates.name_for_people
+                config, self.records, self.client, client_facing_name=self._certificates.client_facing_name
             )
             self.smtp: SmtpServer | SmtpWorkers = self._build_smtp()
             self.identities = Identities(
@@ -245,7 +245,7 @@ class Daemon:
                 records=self.records,
                 nodes=lambda: view.nodes_up,
                 is_us=OwnAddresses(config.smtp, names=self.identities.names, addresses=view.member_hosts),
-                tells_all=lambda: view.supports_dsn,
+                notifies_all=lambda: view.supports_dsn,
                 sandbox=self._sandbox,
                 marks_poison=lambda: self.node.status().level >= POISON,
             )

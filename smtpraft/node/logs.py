@@ -48,7 +48,7 @@ def configure(level: str, style: str, node_and_term: Callable[[], NodeAndTerm] |
     handler = ours[0] if ours else BackgroundHandler(STDERR)
     handler.setFormatter(formatter)
     root.handlers[:] = [handler]
-    messagelog.go_straight_to(handler.sink)
+    messagelog.set_sink(handler.sink)
     set_level(level)
     logging.captureWarnings(True)
     # Our lines show neither source location nor process, so skip collecting them for each record.

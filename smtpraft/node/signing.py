@@ -12,7 +12,7 @@ from smtpraft.dkim.signer import Signer
 
 def signer_of(keys: Sequence[DkimKey]) -> Signer:
     """Return a DKIM signer that uses `keys`."""
-    return Signer(keys, as_it_leaves)
+    return Signer(keys, delivered_form)
 
 
 def public_records(keys: Sequence[DkimKey]) -> dict[str, str]:
@@ -25,6 +25,6 @@ def _record(pem: bytes) -> str:
     return record_of(load(pem))
 
 
-def as_it_leaves(blocks: Sequence[bytes]) -> Sequence[bytes]:
+def delivered_form(blocks: Sequence[bytes]) -> Sequence[bytes]:
     """Return a message as delivery sends it to an 8BITMIME server: without `Bcc:` and without overlong lines."""
     return MailText(blocks).make_form(eight_bit=True, smtputf8=True).blocks

@@ -95,7 +95,7 @@ class Aliases:
         Raises:
             AliasError: the name or a target is invalid, or the alias would exceed a limit or reach no mailbox.
             KeyConflict: the alias was changed concurrently.
-            NotYet, NotReplicated, OutcomeUnknown, Stopped: see `Records.write`.
+            LevelTooLow, NotReplicated, OutcomeUnknown, Stopped: see `Records.write`.
         """
         name = _name(name)
         domain = split(name)[1]
@@ -122,7 +122,7 @@ class Aliases:
         Raises:
             UnknownAlias: there is no such alias.
             KeyConflict: the alias was changed concurrently.
-            NotYet, NotReplicated, OutcomeUnknown, Stopped: see `Records.write`.
+            LevelTooLow, NotReplicated, OutcomeUnknown, Stopped: see `Records.write`.
         """
         key = canonical_address(_name(name))
         if key not in self._known:

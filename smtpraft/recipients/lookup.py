@@ -117,7 +117,7 @@ class AddressBook:
             return self._mailboxes.is_fresh(key)
         if name is not None:
             return self._mailbox(address, name) == address
-        return bool(self._store.keeper(domain)) and not (f"@{domain}" in self.aliases or self._is_limited(domain))
+        return bool(self._store.route_kind(domain)) and not (f"@{domain}" in self.aliases or self._is_limited(domain))
 
     def find(self, address: str, sender: str, found: Callable[[RecipientAnswer], None]) -> None:
         """Look up a recipient as `result.Recipients.find` does. A bare `postmaster` is valid too."""
@@ -166,7 +166,7 @@ class AddressBook:
         """
         if canonical_address(address) == name or address[0] == '"':
             return address
-        return name if self._store.keeper(split(address)[1]) == "maildir" else address
+        return name if self._store.route_kind(split(address)[1]) == "maildir" else address
 
     def _ask_store(
         self, key: str, address: str, sender: str, found: Callable[[RecipientAnswer], None], *, is_user: bool
@@ -199,9 +199,9 @@ class AddressBook:
         """Resolve an address that has no known mailbox. `limited` is True if all mailboxes of the domain are known."""
         domain = key.rpartition("@")[2]
         is_postmaster = _is_role_address(key)
-        if is_postmaster and self._is_strict and not self._store.keeper(domain):
+        if is_postmaster and self._is_strict and not self._store.route_kind(domain):
             # There is no mailbox, and mail for one would only wait.
-            limited = limited or bool(self._postmaster or self._store.keeper(self._postmaster_domain()))
+            limited = limited or bool(self._postmaster or self._store.route_kind(self._postmaster_domain()))
         if f"@{domain}" in self.aliases:
             self._to_alias(f"@{domain}", sender, found)
         elif not limited and not is_postmaster and self._has_no_route(domain):
@@ -235,7 +235,7 @@ class AddressBook:
 
     def _postmaster_domain(self) -> str:
         """Return the domain whose postmaster serves all others: the hostname, else the first local one with a route."""
-        return next((domain for domain in (self._home, *self._listed) if self._store.keeper(domain)), self._home)
+        return next((domain for domain in (self._home, *self._listed) if self._store.route_kind(domain)), self._home)
 
     def _to_alias(self, name: str, sender: str, found: Callable[[RecipientAnswer], None]) -> None:
         reached = self._reached_by(name)
@@ -296,7 +296,7 @@ class AddressBook:
 
     def _is_verified_by_lmtp(self, domain: str) -> bool:
         """True if the mailboxes of `domain` must be verified with an LMTP server."""
-        if self._store.keeper(domain) != "lmtp":
+        if self._store.route_kind(domain) != "lmtp":
             return False
         if f"@{domain}" in self.aliases:
             return True  # otherwise the catch-all would get the mail of existing mailboxes
@@ -315,7 +315,7 @@ class AddressBook:
 
     def _has_no_route(self, domain: str) -> bool:
         """True if `domain` has no route, so that its mail would only bounce, possibly to forged senders."""
-        if not self._is_strict or self._store.keeper(domain):
+        if not self._is_strict or self._store.route_kind(domain):
             return False
         self._log_once(domain, "no route for domain=%r, its mail is refused for now", domain)
         return True
@@ -329,7 +329,7 @@ class AddressBook:
         """True if the users and aliases of `domain` are its only recipients."""
         if self._recipients == "any":
             return False
-        match self._store.keeper(domain):
+        match self._store.route_kind(domain):
             case "maildir":
                 return domain in self._domains_in(Space.USERS)
             case "":

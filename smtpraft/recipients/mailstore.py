@@ -20,7 +20,7 @@ Answered = Callable[[bool | None], None]
 class MailStore(Protocol):
     """The interface to the local mailboxes, implemented by `delivery.mailboxes.Mailboxes`."""
 
-    def keeper(self, domain: str) -> str:
+    def route_kind(self, domain: str) -> str:
         """Return the kind of a domain's route: `lmtp`, `maildir`, `smtp`, `discard`, or "" if it has none."""
 
     def ask(self, address: str, answered: Answered) -> None:

@@ -11,7 +11,7 @@ from typing import Final
 from smtpraft.errors import SmtpRaftError
 from smtpraft.recipients.srs import KEY_BYTES
 from smtpraft.spool.keyvalues import ABSENT
-from smtpraft.spool.recordclient import NotYet, Records
+from smtpraft.spool.recordclient import LevelTooLow, Records
 from smtpraft.spool.records import Space
 
 log = logging.getLogger(__name__)
@@ -49,7 +49,7 @@ class ClusterKey:
         key = None
         try:
             await self._records.write(Space.SECRETS, NAME, secrets.token_bytes(KEY_BYTES), expected=ABSENT)
-        except NotYet:
+        except LevelTooLow:
             key = NO_KEY
         except SmtpRaftError as error:
             log.info("no key made for forwarded mail reason=%r", error)  # perhaps another node was quicker

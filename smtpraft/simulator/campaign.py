@@ -10,14 +10,14 @@ from multiprocessing import get_context
 from typing import Final
 
 from smtpraft.simulator.plan import Plan
-from smtpraft.simulator.run import Day, live
+from smtpraft.simulator.run import RunResult, run_one
 from smtpraft.simulator.timeline import S
 
 HOUR_S: Final = 3600
 
 
 @dataclass(frozen=True, slots=True)
-class Order:
+class RunSpec:
     """The parameters of one simulation run: the arguments of `Plan.draw`."""
 
     seed: int
@@ -52,7 +52,7 @@ class Totals:
     elections: int = 0
     faults: Counter[str] = field(default_factory=Counter)
 
-    def add(self, result: Day) -> None:
+    def add(self, result: RunResult) -> None:
         """Add the result of one run."""
         self.seeds += 1
         self.failed += result.failed
@@ -78,20 +78,20 @@ class Totals:
         return sum(self.faults.values()) * HOUR_S / self.simulated_s if self.simulated_s else 0.0
 
 
-def live_order(order: Order) -> tuple[Order, Day]:
+def run_spec(order: RunSpec) -> tuple[RunSpec, RunResult]:
     """Execute one run with the nodes' logging turned off: it is only noise here, and costs time."""
     logger = logging.getLogger("smtpraft")
     level = logger.level
     logger.setLevel(logging.CRITICAL + 1)
     try:
-        return order, live(Plan.draw(order.seed, nodes=order.nodes, seconds=order.seconds, only=order.only))
+        return order, run_one(Plan.draw(order.seed, nodes=order.nodes, seconds=order.seconds, only=order.only))
     finally:
         logger.setLevel(level)
 
 
-def live_all(
-    orders: Sequence[Order], jobs: int = 1, *, run: Callable[[Order], tuple[Order, Day]] = live_order
-) -> Iterator[tuple[Order, Day]]:
+def run_all(
+    orders: Sequence[RunSpec], jobs: int = 1, *, run: Callable[[RunSpec], tuple[RunSpec, RunResult]] = run_spec
+) -> Iterator[tuple[RunSpec, RunResult]]:
     """Execute all runs, `jobs` at a time; yield the results in the order of `orders`."""
     if jobs <= 1:
         yield from map(run, orders)

@@ -12,16 +12,16 @@ from typing import Final
 from smtpraft.cluster.base import envelope
 from smtpraft.consensus import ConfState
 from smtpraft.fastlog import ENTRY_NORMAL
+from smtpraft.simulator.checkers import facts
+from smtpraft.simulator.checkers.clocks import Clocks
+from smtpraft.simulator.checkers.invariants import Invariants
+from smtpraft.simulator.checkers.leases import Leases
+from smtpraft.simulator.checkers.reference import Reference
+from smtpraft.simulator.checkers.snapshots import SnapshotChecker
 from smtpraft.simulator.host import Host
 from smtpraft.simulator.internet import VirtualInternet
-from smtpraft.simulator.judges import facts
-from smtpraft.simulator.judges.clocks import Clocks
-from smtpraft.simulator.judges.invariants import Invariants
-from smtpraft.simulator.judges.leases import Leases
-from smtpraft.simulator.judges.reference import Reference
-from smtpraft.simulator.judges.snapshots import SnapshotChecker
 from smtpraft.simulator.loop import VirtualLoop
-from smtpraft.simulator.mail.judge import MailChecker
+from smtpraft.simulator.mail.checker import MailChecker
 from smtpraft.simulator.mail.poison import PoisonBug
 from smtpraft.simulator.network import Frame, Network
 from smtpraft.simulator.plan import Plan
@@ -59,7 +59,7 @@ class Cluster:
         self.snapshots = SnapshotChecker()
         self._opened: dict[NodeId, tuple[bytes, int]] = {}
         """Each node's open session: the nonce that opened it, and its number."""
-        self.mail_judge = MailChecker(lambda: self.timeline.now) if plan.has("mail") else None
+        self.mail_checker = MailChecker(lambda: self.timeline.now) if plan.has("mail") else None
         """None in runs without SMTP traffic."""
         self.poison = PoisonBug()
         self.calm = False
@@ -69,7 +69,7 @@ class Cluster:
         self.trace: deque[tuple[int, str, str, str]] = deque(maxlen=TRACE_EVENTS)
         self.faults_seen: Counter[str] = Counter()
         self.lane_used: Counter[str] = Counter()
-        """Usage counts of the compiled fast path; see `Day.lane`."""
+        """Usage counts of the compiled fast path; see `RunResult.lane`."""
         self.smtp_statistics: list[SmtpStatistics] = []
         """The statistics of every process that has run an SMTP server."""
         self.elections = 0
@@ -146,18 +146,18 @@ class Cluster:
                 match entry.payload[0]:
                     case envelope.DOWN:
                         self._down(envelope.decode_down(entry.payload)[0])
-                    case envelope.OPEN if self.mail_judge is not None:
+                    case envelope.OPEN if self.mail_checker is not None:
                         nonce, node = envelope.decode_open(entry.payload)
                         if self._opened.get(node, (b"", 0))[0] != nonce:  # Otherwise it is a duplicate OPEN.
                             self._opened[node] = nonce, entry.at
-                            self.mail_judge.joined(node, entry.at)
+                            self.mail_checker.joined(node, entry.at)
 
     def _down(self, session: int) -> None:
         """Record that a session has ended, so that other nodes take over its node's work."""
         self.clocks.ended_sessions.add(session)
         self._opened = {node: opened for node, opened in self._opened.items() if opened[1] != session}
-        if self.mail_judge is not None:
-            self.mail_judge.left(session)
+        if self.mail_checker is not None:
+            self.mail_checker.left(session)
         for host in self.hosts.values():
             process = host.process
             if process is None or process.proposals.session != session:

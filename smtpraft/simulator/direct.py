@@ -17,7 +17,7 @@ from smtpraft.cluster.network.connection import Connection
 from smtpraft.cluster.network.handshake import Channel
 from smtpraft.cluster.replication.driver import Driver, FastPath
 from smtpraft.consensus.messages import EntryRange
-from smtpraft.simulator.judges.specification_node import SpecifiedNode
+from smtpraft.simulator.checkers.specification_node import SpecifiedNode
 from smtpraft.simulator.parts import Host
 from smtpraft.simulator.records import Span
 from smtpraft.storage import HardState
@@ -64,7 +64,7 @@ class DirectRound:
         `FastReady.turn` declines such writes too, but it knows only the piece size of a real node.
         """
         raftlog = self._raftlog
-        first, last = raftlog.handed_index + 1, raftlog.last_index
+        first, last = raftlog.storing_index + 1, raftlog.last_index
         if (
             first < last
             and raftlog.snapshot is None
@@ -114,6 +114,6 @@ class _Wire(Connection):
         first, _, last, _ = fastlog.block_range(tail)
         message.entries = EntryRange(first, last)
         host.world.invariants.sent(host.process, message)
-        host.aim("crash-send")
+        host.maybe_crash("crash-send")
         if not driver.transport.send(peer, kind, head, [tail]):
             driver.report_unreachable(peer)

@@ -18,9 +18,9 @@ from smtpraft.consensus import ConfState, LogLost
 from smtpraft.consensus.config import ELECTION_RAFT
 from smtpraft.errors import Fatal, Removed
 from smtpraft.fastlog import Log
+from smtpraft.simulator.checkers.facts import Mirror
+from smtpraft.simulator.checkers.specification_node import SpecifiedNode
 from smtpraft.simulator.internet import VirtualInternet
-from smtpraft.simulator.judges.facts import Mirror
-from smtpraft.simulator.judges.specification_node import SpecifiedNode
 from smtpraft.simulator.loop import ENDS, VirtualLoop
 from smtpraft.simulator.machine import ObservedMachine, ObservedWal
 from smtpraft.simulator.parts import Cluster
@@ -122,7 +122,7 @@ class Host:
         wal, _ = self.open_log(Log(), heal=False)
         wal.close()
         self.identity.record(Standing.FOUNDER, {node: member.incarnation for node, member in founders.items()})
-        self.identity.note_company(len(founders) > 1)
+        self.identity.record_has_peers(len(founders) > 1)
 
     def open_log(self, log: Log, *, heal: bool) -> tuple[ObservedWal, Recovery]:
         """Open the write-ahead log as a starting node does."""
@@ -227,8 +227,8 @@ class Host:
         loop = VirtualLoop(self, len(self.world.loops))
         self.world.loops.append(loop)
         try:
-            set_running_loop(loop.face)
-            with self.aiming("crash-recovery", operations=20):
+            set_running_loop(loop.as_asyncio)
+            with self.crash_point("crash-recovery", operations=20):
                 self.identity = self._identify()
                 process = Process(self, loop)
             self.process = process
@@ -264,11 +264,11 @@ class Host:
         if self.paused_until > self.timeline.now:
             self.timeline.after(self.paused_until - self.timeline.now, self.enter, loop, act, *arguments)
             return
-        set_running_loop(loop.face)  # Valid until the next `enter`: nothing else runs meanwhile.
+        set_running_loop(loop.as_asyncio)  # Valid until the next `enter`: nothing else runs meanwhile.
         try:
             act(*arguments)
-            if loop.put_off:
-                loop.put_off = False
+            if loop.deferred:
+                loop.deferred = False
             else:
                 loop.work()
         except Crash as crash:
@@ -301,7 +301,7 @@ class Host:
 
     # Crashes.
 
-    def aim(self, fault: str, *, times: int = 1) -> None:
+    def maybe_crash(self, fault: str, *, times: int = 1) -> None:
         """A crash point: raise Crash at random, if the plan enables `fault`."""
         if self.world.plan.has(fault) and self.aimed(fault, times=times):
             raise Crash(fault)
@@ -314,7 +314,7 @@ class Host:
         return self.random.random() * MILLION < plan.aimed_ppm * times
 
     @contextlib.contextmanager
-    def aiming(self, fault: str, *, operations: int = 4, times: int = 1, early: bool = True) -> Iterator[None]:
+    def crash_point(self, fault: str, *, operations: int = 4, times: int = 1, early: bool = True) -> Iterator[None]:
         """Inside the block, possibly crash at one of the next disk operations, or fail one as `fail_next` says.
 
         With `early`, the crash most often falls between a write and its sync.
@@ -545,7 +545,7 @@ class Host:
         other = self.world.hosts[peer]
         if other.process is not None and other.member.incarnation == directory:
             self.timeline.after(
-                self.world.network.delay_us, other.enter, other.process.loop, other.process.hear_removed, index
+                self.world.network.delay_us, other.enter, other.process.loop, other.process.on_removed, index
             )
 
     async def ask(self, _: object, host: str, port: int, timeout_s: float) -> NodeAnswer:

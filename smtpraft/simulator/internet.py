@@ -30,7 +30,7 @@ class Party:
         """Called when a node's connection to this party is established."""
 
     def received(self, data: bytes, sender_state: object) -> None:
-        """Called with received data. `sender_state` is what the sender's `Loop.introduce` returned at the time."""
+        """Called with received data. `sender_state` is what the sender's `Loop.sender_state` returned at the time."""
 
     def closed(self) -> None:
         """Called when the node has closed the connection, or its process has died."""
@@ -53,7 +53,7 @@ class Loop(Protocol):
     def call_soon(self, callback: Callable[..., object], *args: Any) -> Any:
         """Schedule `callback` for the end of the current event."""
 
-    def introduce(self) -> object:
+    def sender_state(self) -> object:
         """Return a description of the process's current state, which is passed to `Party.received` with the data."""
 
 
@@ -90,7 +90,7 @@ class VirtualConnection(asyncio.Transport):
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
         if not self._closing:
-            self._timeline.after(self._delay_us, self._tell, bytes(data), self._loop.introduce())
+            self._timeline.after(self._delay_us, self._tell, bytes(data), self._loop.sender_state())
 
     def writelines(self, list_of_data: Any) -> None:
         self.write(b"".join(list_of_data))

@@ -84,12 +84,12 @@ class VirtualLoop:
         self._threads: dict[Executor | None, Threads] = {}
         self.connections: dict[VirtualConnection, None] = {}
         """The open connections to SMTP clients and destinations."""
-        self.introduce: Callable[[], object] = lambda: None
+        self.sender_state: Callable[[], object] = lambda: None
         """Returns a description of the process's state, which outside parties receive with its data."""
         self.closed = False
-        self.face = cast(asyncio.AbstractEventLoop, self)
+        self.as_asyncio = cast(asyncio.AbstractEventLoop, self)
         """This loop, cast to the type that asyncio expects."""
-        self.put_off = False
+        self.deferred = False
         """True if ready callbacks wait for the next event, so that more input can accumulate first."""
 
     def after_us(self, delay_us: int, act: Callable[..., object], *arguments: object) -> None:
@@ -121,7 +121,7 @@ class VirtualLoop:
 
     def forget(self) -> None:
         """Close the tasks that will never finish, so that asyncio does not warn about them."""
-        set_running_loop(self.face)  # Cleanup code may create new tasks; this loop closes those too.
+        set_running_loop(self.as_asyncio)  # Cleanup code may create new tasks; this loop closes those too.
         while self._tasks:
             task, _ = self._tasks.popitem()
             task._log_destroy_pending = False  # type: ignore[attr-defined]
@@ -152,12 +152,12 @@ class VirtualLoop:
         return self.call_later(when - self.time(), callback, *args)
 
     def create_future(self) -> asyncio.Future[Any]:
-        return asyncio.Future(loop=self.face)
+        return asyncio.Future(loop=self.as_asyncio)
 
     def create_task(
         self, coro: Generator[Any, None, T] | Coroutine[Any, Any, T], *, name: str | None = None, **_: Any
     ) -> asyncio.Task[T]:
-        task = asyncio.Task(coro, loop=self.face, name=name)
+        task = asyncio.Task(coro, loop=self.as_asyncio, name=name)
         self._tasks[task] = None
         task.add_done_callback(self._ended)
         return task
@@ -173,7 +173,7 @@ class VirtualLoop:
             if threads is None:
                 threads = self._threads[executor] = Threads(self, 1, self._host.read_latency_us)
             executor = threads
-        return asyncio.wrap_future(executor.submit(func, *args), loop=self.face)
+        return asyncio.wrap_future(executor.submit(func, *args), loop=self.as_asyncio)
 
     async def create_server(
         self, protocol_factory: Callable[[], asyncio.BaseProtocol], host: str, port: int, **_: Any

@@ -16,7 +16,7 @@ from smtpraft.cluster.snapshot.files import READY, SnapshotFiles
 from smtpraft.cluster.snapshot.format import SnapshotInfo
 from smtpraft.cluster.state.applier import APPLY_BATCH_BYTES, BUSY_PERIODS, LAZY_BYTES_MAX, Applier, Batch
 from smtpraft.simulator import records
-from smtpraft.simulator.judges import facts
+from smtpraft.simulator.checkers import facts
 from smtpraft.simulator.loop import ENDS, VirtualLoop
 from smtpraft.simulator.parts import Host
 from smtpraft.simulator.timeline import MS
@@ -92,7 +92,7 @@ class VirtualWriter(WalWriter):
         fault, times = "crash-persist", 10 if job or (large and plan.has("torn")) else 1
         if job and plan.has("crash-install"):
             fault, times = "crash-install", 20
-        with host.aiming(fault, operations=24 if job else 4, times=times, early=not job):
+        with host.crash_point(fault, operations=24 if job else 4, times=times, early=not job):
             try:
                 self.begun = True
                 write_group(wal, group)
@@ -116,7 +116,7 @@ class VirtualWriter(WalWriter):
             host.installed()
         host.world.invariants.synced(host, [self._batches.popleft() for _ in group])
         # Crash more often if requests are queued: they are often the rest of a write that was split into pieces.
-        host.aim("crash-persist", times=10 if len(self._unfinished) > len(group) else 1)
+        host.maybe_crash("crash-persist", times=10 if len(self._unfinished) > len(group) else 1)
         host.wrote()
         self._finish(group)
         self._busy = False
@@ -186,12 +186,12 @@ class VirtualApplier(Applier):
 
     def _apply(self, batches: list[Batch]) -> None:
         host = self._host
-        host.aim("crash-apply")
+        host.maybe_crash("crash-apply")
         for batch in batches:
             spans = batch.spans if batch.spans is not None else [self._read_entries(batch.first, batch.last)]
             host.applying(records.committed(spans))
         super()._apply(batches)
-        host.aim("crash-apply")  # The state machine has committed its transaction but not yet reported it.
+        host.maybe_crash("crash-apply")  # The state machine has committed its transaction but not yet reported it.
 
     def do(self, job: Callable[[], T]) -> T:
         future = self.run(job)
@@ -212,12 +212,12 @@ class ObservedWal(Wal):
     def compact(self, to_index: int) -> int:
         host = self.host
         host.compacting(to_index)
-        host.aim("crash-apply")
+        host.maybe_crash("crash-apply")
         first = self.first_index
-        with host.aiming("crash-persist", operations=12, times=10, early=False):
+        with host.crash_point("crash-persist", operations=12, times=10, early=False):
             count = super().compact(to_index)
         if self.first_index > first:
-            host.aim("crash-cut", times=10)
+            host.maybe_crash("crash-cut", times=10)
         return count
 
     def end_abstention(self) -> None:
@@ -237,7 +237,7 @@ class ObservedMachine(SpoolMachine):
         return results
 
     def checkpoint(self) -> int:
-        self.host.aim("crash-apply")
+        self.host.maybe_crash("crash-apply")
         safe = super().checkpoint()
         self.host.checkpointed(self, safe)
         return safe

@@ -16,14 +16,14 @@ from smtpraft.cluster.snapshot.format import SnapshotInfo
 from smtpraft.cluster.state.members import Member
 from smtpraft.consensus import ConfState
 from smtpraft.fastlog import Log
+from smtpraft.simulator.checkers import facts
+from smtpraft.simulator.checkers.clocks import Clocks
+from smtpraft.simulator.checkers.invariants import Invariants
+from smtpraft.simulator.checkers.leases import Leases
+from smtpraft.simulator.checkers.snapshots import SnapshotChecker
 from smtpraft.simulator.internet import VirtualInternet
-from smtpraft.simulator.judges import facts
-from smtpraft.simulator.judges.clocks import Clocks
-from smtpraft.simulator.judges.invariants import Invariants
-from smtpraft.simulator.judges.leases import Leases
-from smtpraft.simulator.judges.snapshots import SnapshotChecker
 from smtpraft.simulator.loop import VirtualLoop
-from smtpraft.simulator.mail.judge import MailChecker
+from smtpraft.simulator.mail.checker import MailChecker
 from smtpraft.simulator.mail.poison import PoisonBug
 from smtpraft.simulator.network import Frame, Network
 from smtpraft.simulator.plan import Plan
@@ -54,7 +54,7 @@ class Process(facts.Process, Protocol):
     @property
     def wires(self) -> Wires: ...
     def describe(self) -> NodeAnswer: ...
-    def hear_removed(self, index: int) -> None: ...
+    def on_removed(self, index: int) -> None: ...
 
 
 class Cluster(Protocol):
@@ -69,7 +69,7 @@ class Cluster(Protocol):
     clocks: Clocks
     leases: Leases
     snapshots: SnapshotChecker
-    mail_judge: MailChecker | None
+    mail_checker: MailChecker | None
     poison: PoisonBug
     cluster_id: bytes
     calm: bool
@@ -122,8 +122,8 @@ class Host(facts.Machine, Protocol):
     def open_log(self, log: Log, *, heal: bool) -> tuple[Wal, Recovery]: ...
     def open_spool(self) -> SpoolMachine: ...
 
-    def aim(self, fault: str, *, times: int = 1) -> None: ...
-    def aiming(
+    def maybe_crash(self, fault: str, *, times: int = 1) -> None: ...
+    def crash_point(
         self, fault: str, *, operations: int = 4, times: int = 1, early: bool = True
     ) -> AbstractContextManager[None]: ...
 

@@ -39,13 +39,13 @@ from smtpraft.consensus import (
 )
 from smtpraft.errors import SmtpRaftError
 from smtpraft.simulator import records
+from smtpraft.simulator.checkers.facts import LogWrite, StateBeforeVote
+from smtpraft.simulator.checkers.hanging import HangingLeader
+from smtpraft.simulator.checkers.specification_node import SpecifiedNode
 from smtpraft.simulator.direct import DirectRound
-from smtpraft.simulator.judges.facts import Before, LogWrite
-from smtpraft.simulator.judges.hanging import HangingLeader
-from smtpraft.simulator.judges.specification_node import SpecifiedNode
 from smtpraft.simulator.loop import ENDS, Threads, VirtualLoop
 from smtpraft.simulator.machine import Files, VirtualApplier, VirtualWriter
-from smtpraft.simulator.mail.judge import Speaker
+from smtpraft.simulator.mail.checker import MailOrigin
 from smtpraft.simulator.mail.node import MailSide
 from smtpraft.simulator.network import Frame
 from smtpraft.simulator.parts import Host
@@ -167,10 +167,10 @@ class Process(Driver):
         self.appends = Appends(self.core, self.log, piece_bytes_max=plan.piece_bytes)
         self.roster: Roster = self.membership.roster
         node.attach(self, MembershipChanges(self, host.ask))
-        self.mail = self._mail_side() if world.mail_judge is not None else None
+        self.mail = self._mail_side() if world.mail_checker is not None else None
         if self.mail is not None:
             world.smtp_statistics.append(self.mail.statistics)
-        loop.introduce = self._introduce
+        loop.sender_state = self._introduce
         self.seen_commit, self.seen_term = self.core.commit_index, self.core.term
         host.members_are(self.applier.members.index, self.core.conf_state, self.roster.members)
 
@@ -236,13 +236,13 @@ class Process(Driver):
         self.world.invariants.sent(self, message)
         if message.snapshot is not None:
             self.world.snapshots.sent(self.id, message.to, message.snapshot)
-        self.host.aim("crash-send")
+        self.host.maybe_crash("crash-send")
         super().send(message)
 
     def step(self, message: Message) -> None:
         core = self.core
         asks = message.type is MessageType.VOTE or message.type is MessageType.PRE_VOTE
-        before = Before(core, self.ticks - self.heard_at) if asks else None
+        before = StateBeforeVote(core, self.ticks - self.heard_at) if asks else None
         super().step(message)
         if before is not None:
             self.world.invariants.answered(self, message, before)
@@ -323,12 +323,12 @@ class Process(Driver):
         if self.mail is not None:
             await self.mail.start()
 
-    def _introduce(self) -> Speaker:
-        return Speaker(
+    def _introduce(self) -> MailOrigin:
+        return MailOrigin(
             self.id, self.loop.number, self.proposals.session, self.node.lease_valid(), self.core.commit_index
         )
 
-    def hear_removed(self, index: int) -> None:
+    def on_removed(self, index: int) -> None:
         """Deliver a member's report that the entry at `index` removed this node."""
         if self.transport.on_removed is not None:
             self.transport.on_removed(index)
@@ -339,7 +339,7 @@ class Process(Driver):
 
     def receive(self, peer: NodeId, frame: Frame) -> None:
         """Deliver a frame from `peer`, if the handshake would admit that peer."""
-        if self.wires.lets_in(peer, *frame.directories):
+        if self.wires.admits(peer, *frame.directories):
             self._puts_off = self._is_lazy()
             expires_at = self.heartbeats.holder.expires_at
             self.frames_received(peer, [(frame.kind, frame.head, frame.tail)])
@@ -349,7 +349,7 @@ class Process(Driver):
                 self._puts_off = False
                 self._wait_for_more()
 
-    def put_off(self) -> None:
+    def deferred(self) -> None:
         """Randomly defer the turn until the next event, as a real loop does when several events arrive together."""
         if self._is_lazy():
             self._wait_for_more()
@@ -360,15 +360,15 @@ class Process(Driver):
         return bool(self.plan.lazy_ppm) and self.world.random.random() * 1_000_000 < self.plan.lazy_ppm
 
     def _wait_for_more(self) -> None:
-        self.loop.put_off = True
+        self.loop.deferred = True
         if self.core.role is Role.LEADER:
             self.look()  # Check now: it may no longer be the leader by its next turn.
 
     def abandon(self) -> None:
         """Discard this crashed process. Its clients learn nothing more about their commands."""
         self.forgets = True
-        if self.world.mail_judge is not None:
-            self.world.mail_judge.died(self.loop.number)
+        if self.world.mail_checker is not None:
+            self.world.mail_checker.died(self.loop.number)
         self.loop.abandon()
         self.proposals.close()
 

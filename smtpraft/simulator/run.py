@@ -45,7 +45,7 @@ _MEMORY: Final = Path("/dev/shm")  # noqa: S108 -- a run's files need no real di
 
 
 @dataclass(slots=True)
-class Day:
+class RunResult:
     """The result of one simulation run."""
 
     plan: Plan
@@ -82,11 +82,11 @@ class Day:
         return bool(self.rule)
 
 
-def live(plan: Plan, directory: str | None = None) -> Day:
+def run_one(plan: Plan, directory: str | None = None) -> RunResult:
     """Execute one run and return its result. A violation is reported in the result, not raised."""
     base = directory or (str(_MEMORY) if _MEMORY.is_dir() else None)
     work = tempfile.mkdtemp(prefix="smtpraft-simulate-", dir=base)
-    result = Day(plan)
+    result = RunResult(plan)
     begun = process_time()
     vfs = apsw.vfs_names()[0]
     apsw.set_default_vfs(VFS)

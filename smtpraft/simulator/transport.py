@@ -88,7 +88,7 @@ class VirtualTransport:
             return None
         return Established(peer, 1, LEVEL, Channel.CONTROL, b"", other.directory, other.takes_part)
 
-    def lets_in(self, peer: NodeId, directory: int, wanted: int) -> bool:
+    def admits(self, peer: NodeId, directory: int, wanted: int) -> bool:
         """True if `peer` may connect. It has `directory`, and expects this node to have `wanted` (0: any)."""
         if wanted not in (0, self.directory):
             return False

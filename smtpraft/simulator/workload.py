@@ -20,9 +20,7 @@ from smtpraft.cluster.commands import lane
 from smtpraft.cluster.commands.proposals import PATIENCE_S
 from smtpraft.errors import NotReplicated, OutcomeUnknown, Stopped
 from smtpraft.fastlog import decode_entries
-from smtpraft.simulator.cluster import Cluster
-from smtpraft.simulator.host import Host
-from smtpraft.simulator.judges.linearizability import (
+from smtpraft.simulator.checkers.linearizability import (
     Delete,
     Get,
     KeyValueCall,
@@ -32,6 +30,8 @@ from smtpraft.simulator.judges.linearizability import (
     Undecided,
     check,
 )
+from smtpraft.simulator.cluster import Cluster
+from smtpraft.simulator.host import Host
 from smtpraft.simulator.operations import KEYS, KnownState, RandomRequest, number_in, random_request
 from smtpraft.simulator.process import Process
 from smtpraft.simulator.timeline import MS
@@ -167,7 +167,7 @@ class Workload:
             process.loop.call_later(PATIENCE_S, proposals.hurry, process.want_turn)
         else:
             process.want_turn()
-            process.put_off()
+            process.deferred()
 
     def _certain(self, process: Process, write: ClientWrite) -> None:
         """Handle the report that a write is committed: every later read, on any node, must see its effect."""
@@ -263,10 +263,10 @@ class Workload:
     def _ask(self, process: Process) -> None:
         must_see, called_at = self._seen_index, self.world.timeline.now
         process.reading += 1
-        future = process.reads.ask(process.loop.face)
+        future = process.reads.ask(process.loop.as_asyncio)
         future.add_done_callback(lambda done: self._read(process, must_see, called_at, done))
         process.want_turn()
-        process.put_off()
+        process.deferred()
 
     def _read(self, process: Process, must_see: int, called_at: int, future: Future[int]) -> None:
         process.reading -= 1

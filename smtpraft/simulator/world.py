@@ -36,7 +36,7 @@ class World(Cluster):
         super().__init__(plan, directory)
         self.hand_overs = 0
         """The number of leadership transfers requested in recovery phases."""
-        self.traffic = MailTraffic(self, self.mail_judge) if self.mail_judge is not None else None
+        self.traffic = MailTraffic(self, self.mail_checker) if self.mail_checker is not None else None
         self.workload = Workload(self)
         self.faults = Faults(self, self.workload)
 

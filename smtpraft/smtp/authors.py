@@ -38,7 +38,7 @@ class AuthorCheck(Filter):
         return client.user != ""
 
     def message(self, client: Client, envelope: Transaction) -> Verdict:
-        has_key = self.signing is not None and self.signing.concerns(envelope.content_blocks)
+        has_key = self.signing is not None and self.signing.has_key_for(envelope.content_blocks)
         if not has_key and not self._refuses:
             return PASS
 

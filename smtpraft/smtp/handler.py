@@ -31,7 +31,7 @@ from smtpraft.smtp.state import COMMIT_BYTES_PER_S, Client, Transaction
 from smtpraft.smtp.statistics import SmtpStatistics
 from smtpraft.smtp.trace import DateLine, missing_fields, protocol_of, received_line
 from smtpraft.spool.client import Submission
-from smtpraft.spool.messagelog import RECEPTION, USER_RECEPTION, MessageEvent, tell
+from smtpraft.spool.messagelog import RECEPTION, USER_RECEPTION, MessageEvent, log_event
 from smtpraft.spool.types import DsnRequest, Envelope, MessageId
 
 log = logging.getLogger(__name__)
@@ -95,7 +95,7 @@ class Reception(Submission):
         left = "true" if self._session.gone else "false"
         values = (message, self.trace, mail.client_host, mail.helo, mail.sender, count, size_bytes, waited_ms, left)
         try:
-            tell(
+            log_event(
                 log,
                 MessageEvent(USER_RECEPTION, (*values, mail.auth)) if mail.auth else MessageEvent(RECEPTION, values),
             )
@@ -239,7 +239,7 @@ class MailHandler:
             return None
         if client.user:
             return signing if envelope.authors else None
-        return signing if signing.concerns(envelope.content_blocks) else None
+        return signing if signing.has_key_for(envelope.content_blocks) else None
 
     def _signed(
         self, session: HandledSession, client: Client, envelope: Transaction, trace: str, content: Sequence[bytes]

@@ -104,7 +104,7 @@ class SessionHost:
         if error is None:
             client.tls = f"{layer.version} {layer.cipher}"
             self.statistics.tls_sessions[layer.version] += 1
-        elif layer.has_heard or not isinstance(error, ConnectionError):  # otherwise it was only a port check
+        elif layer.has_received or not isinstance(error, ConnectionError):  # otherwise it was only a port check
             self.statistics.tls_failures += 1
             log.info("no TLS client=%s reason=%r", client.client_host, reason_of(error))
 

@@ -726,7 +726,7 @@ class SmtpSession(ClientConnection):
 
     def _send_auth_response(self, response: bytes | None) -> None:
         assert self._conversation is not None
-        self._ask(partial(self._conversation.hear, response), self._auth_step_done, b"AUTH")
+        self._ask(partial(self._conversation.respond, response), self._auth_step_done, b"AUTH")
 
     def _auth_step_done(self, step: Step) -> None:
         """Send the next challenge, or the result of the login."""

@@ -23,7 +23,7 @@ THREADS: Final = min(4, os.cpu_count() or 1)
 class MailSigner(Protocol):
     """The interface of `dkim.signer.Signer`."""
 
-    def concerns(self, blocks: Sequence[bytes]) -> bool:
+    def has_key_for(self, blocks: Sequence[bytes]) -> bool:
         """True if there is a key for the author's domain."""
 
     def signed(
@@ -47,7 +47,7 @@ class Signing:
     """A signer and its threads. The threads end when this object is released."""
 
     def __init__(self, signer: MailSigner, statistics: SmtpStatistics) -> None:
-        self.concerns = signer.concerns
+        self.has_key_for = signer.has_key_for
         self._signer = signer
         self._statistics = statistics
         self._threads = started_pool(THREADS, "smtpraft-dkim")

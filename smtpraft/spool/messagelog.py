@@ -7,7 +7,7 @@ Each line has the queue id, its log index, this node and its term; in JSON these
 quoted, and no line contains a body. Callers check the logger's level before they build an event.
 
 Every message causes at least two events. So a process that writes its own log passes them directly to the handler
-(`go_straight_to`). Otherwise they are ordinary log records.
+(`set_sink`). Otherwise they are ordinary log records.
 """
 
 from __future__ import annotations
@@ -68,13 +68,13 @@ _sink: Sink | None = None
 _root: Final = logging.getLogger()
 
 
-def go_straight_to(sink: Sink | None) -> None:
+def set_sink(sink: Sink | None) -> None:
     """Pass events directly to `sink` while the root logger has only one handler. None restores ordinary records."""
     global _sink
     _sink = sink
 
 
-def tell(log: logging.Logger, event: MessageEvent) -> None:
+def log_event(log: logging.Logger, event: MessageEvent) -> None:
     """Log `event` at level INFO. The caller has checked `log.isEnabledFor`."""
     if _sink is None or len(_root.handlers) != 1:
         log.info(event)
@@ -83,7 +83,7 @@ def tell(log: logging.Logger, event: MessageEvent) -> None:
 
 
 def event_writer(log: logging.Logger) -> Callable[[MessageEvent], object] | None:
-    """Return a callable that logs like `tell`, for a burst of events; None if INFO is disabled for `log`."""
+    """Return a callable that logs like `log_event`, for a burst of events; None if INFO is disabled for `log`."""
     if not log.isEnabledFor(logging.INFO):
         return None
     return log.info if _sink is None or len(_root.handlers) != 1 else partial(_sink, log.name)

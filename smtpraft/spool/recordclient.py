@@ -30,7 +30,7 @@ RISE_S: Final = 3.0  # how long a write waits for the level, which a new cluster
 _SPACES: Final = frozenset(Space)
 
 
-class NotYet(SmtpRaftError, ValueError):
+class LevelTooLow(SmtpRaftError, ValueError):
     """The write needs a cluster level that a node with an older release prevents. Nothing was changed."""
 
 
@@ -115,7 +115,7 @@ class Records:
         Raises:
             KeyConflict: the record is at another revision; nothing was changed.
             SpaceFull: the space is full; nothing was changed.
-            NotYet: a node still runs an older release; nothing was changed.
+            LevelTooLow: a node still runs an older release; nothing was changed.
             NotReplicated: the write did not happen and never will.
             OutcomeUnknown: the write may or may not have happened.
             Stopped: the node is stopping, and nothing was proposed.
@@ -128,7 +128,7 @@ class Records:
         while self._level() < level and asyncio.get_running_loop().time() < until:  # noqa: ASYNC110 - rare, and short
             await asyncio.sleep(0.05)
         if self._level() < level:
-            raise NotYet("a node of an older release takes part in the cluster: upgrade it first")
+            raise LevelTooLow("a node of an older release takes part in the cluster: upgrade it first")
         answer = await self._node.replicate(encode_record(space, key, value, expected), deadline_s=deadline_s)
         if answer is Refusal.SPACE_FULL:
             raise SpaceFull(space)

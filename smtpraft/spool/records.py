@@ -26,7 +26,7 @@ import apsw
 from smtpraft.cluster.base.machine import Command
 from smtpraft.errors import SmtpRaftError
 from smtpraft.spool.commands import RecordHeader, Refusal
-from smtpraft.spool.database.store import RotError
+from smtpraft.spool.database.store import CorruptRow
 from smtpraft.spool.database.sums import row_sum
 from smtpraft.spool.keyvalues import ABSENT, KeyResult
 from smtpraft.spool.types import Record
@@ -164,7 +164,7 @@ def read_records(cursor: apsw.Cursor, after: int = 0, limit: int = -1) -> list[t
     """Return up to `limit` (rowid, record) pairs with a rowid above `after`, in rowid order.
 
     Raises:
-        RotError: a record fails its checksum.
+        CorruptRow: a record fails its checksum.
     """
     if not cursor.execute("SELECT 1 FROM sqlite_master WHERE type = 'table' AND name = 'records'").fetchall():
         return []
@@ -174,7 +174,7 @@ def read_records(cursor: apsw.Cursor, after: int = 0, limit: int = -1) -> list[t
         (after, limit),
     ):
         if written != row_sum((space, key, value, revision)):
-            raise RotError(f"record {key!r} is not what was written")
+            raise CorruptRow(f"record {key!r} is not what was written")
         found.append(
             (cast(int, row), Record(cast(int, space), cast(str, key), cast(bytes, value), cast(int, revision)))
         )

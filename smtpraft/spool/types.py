@@ -324,7 +324,7 @@ class EndedMessage(msgspec.Struct, frozen=True, gc=False):
     recipients: tuple[Recipient, ...]
 
 
-WHENEVER_MS: Final = (1 << 63) - 1
+TIME_MAX_MS: Final = (1 << 63) - 1
 """The largest cluster time: every message is due by then."""
 
 

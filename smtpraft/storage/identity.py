@@ -107,7 +107,7 @@ class Identity:
         _write(self._disk, self._directory, self._disk.list_directory(self._directory), _encode(facts))
         self.facts = facts
 
-    def note_company(self, company: bool) -> None:
+    def record_has_peers(self, company: bool) -> None:
         """Durably store whether the cluster has other members. Blocks for two syncs if the value changed."""
         if company != self.facts.company:
             facts = replace(self.facts, company=company)

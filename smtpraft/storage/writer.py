@@ -57,7 +57,7 @@ class WriteTimes:
         return min(self._seconds[-count:])
 
     @property
-    def usual_s(self) -> float:
+    def median_s(self) -> float:
         """The median duration of the last three writes."""
         return sorted(self._seconds[-3:])[1]
 

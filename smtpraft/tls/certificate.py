@@ -45,7 +45,7 @@ def names_of(certificate: Certificate) -> list[str]:
     return [str(name.value) for name in certificate.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)]
 
 
-def name_for_people(certified: Iterable[str], hostname: str) -> str:
+def client_facing_name(certified: Iterable[str], hostname: str) -> str:
     """Return the server name that users should enter in their mail programs.
 
     That is a certified name shared by all nodes, such as `mail.example.org`, if there is one; otherwise `hostname`.

@@ -25,7 +25,7 @@ FILE_BYTES_MAX: Final = 1024 * 1024
 NAMES_SHOWN_MAX: Final = 3
 
 
-class Shown(msgspec.Struct, frozen=True, array_like=True):
+class ServerCertificate(msgspec.Struct, frozen=True, array_like=True):
     """One server certificate with its private key and its parsed fields."""
 
     pem: bytes
@@ -54,7 +54,7 @@ class Shown(msgspec.Struct, frozen=True, array_like=True):
 class Certificates(msgspec.Struct, frozen=True, array_like=True):
     """A server's complete TLS configuration: its certificates and the minimum protocol version."""
 
-    shown: tuple[Shown, ...]
+    shown: tuple[ServerCertificate, ...]
     """The first is the default, for clients that send no SNI name or an unknown one."""
     min_version: str = "1.2"
 
@@ -71,7 +71,7 @@ def read_certificates(settings: TlsSettings, known: Certificates | None = None) 
     """
     if not settings.cert_file:
         return None
-    shown: list[Shown] = []
+    shown: list[ServerCertificate] = []
     problems: list[str] = []
     pairs = [CertificateSettings(settings.cert_file, settings.key_file), *settings.more]
     for number, pair in enumerate(pairs):
@@ -98,7 +98,7 @@ def _day(time_s: int) -> str:
     return dt.datetime.fromtimestamp(time_s, dt.UTC).strftime("%Y-%m-%d")
 
 
-def _read_pair(pair: CertificateSettings, known: Sequence[Shown]) -> Shown:
+def _read_pair(pair: CertificateSettings, known: Sequence[ServerCertificate]) -> ServerCertificate:
     chain = _read(pair.cert_file)
     if b"-----BEGIN CERTIFICATE-----" not in chain:
         what = "is in DER" if chain.startswith(b"\x30") else "holds no certificate"
@@ -173,7 +173,7 @@ def _advice(pair: CertificateSettings, error: ssl.SSLError) -> str:
     return f"{both} cannot be used: {reason_of(error)}"
 
 
-def _describe(pair: CertificateSettings, pem: bytes, chain: bytes) -> Shown:
+def _describe(pair: CertificateSettings, pem: bytes, chain: bytes) -> ServerCertificate:
     from cryptography import x509  # takes a tenth of a second, and a node without [tls] does not need it
 
     from smtpraft.tls.certificate import names_of, public_key
@@ -184,7 +184,7 @@ def _describe(pair: CertificateSettings, pem: bytes, chain: bytes) -> Shown:
     except ValueError as error:
         raise _Unusable(f"{pair.cert_file}: the certificate cannot be read: {error}") from None
     der = ssl.PEM_cert_to_DER_cert(_first(chain))
-    return Shown(
+    return ServerCertificate(
         pem=pem,
         fingerprint=hashlib.sha256(der).hexdigest(),
         names=names,

@@ -161,7 +161,7 @@ class TlsLayer(asyncio.Transport, asyncio.BufferedProtocol):
         return found[0] if found is not None else ""
 
     @property
-    def has_heard(self) -> bool:
+    def has_received(self) -> bool:
         """True if the peer has sent any data."""
         return self._has_received
 

@@ -17,7 +17,7 @@ from typing import Final, cast
 
 from smtpraft.cluster.network.turns import LoopBudget
 from smtpraft.tls.certificate import is_for
-from smtpraft.tls.certificates import Certificates, Shown, load_pem
+from smtpraft.tls.certificates import Certificates, ServerCertificate, load_pem
 from smtpraft.tls.layer import OLD_CIPHERS, TlsLayer, shared_buffer
 
 HANDSHAKE_S: Final = 30.0
@@ -31,7 +31,7 @@ VERSIONS: Final = {
 OLD: Final = ("1.0", "1.1")
 
 Agreed = Callable[["ServerLayer", Exception | None], None]
-_Choice = tuple[tuple[Shown, ...], str]  # the key of a cached context: certificates, minimum version
+_Choice = tuple[tuple[ServerCertificate, ...], str]  # the key of a cached context: certificates, minimum version
 
 
 class TlsServer:
@@ -98,9 +98,9 @@ class TlsServer:
         self._threads.shutdown(wait=False, cancel_futures=True)
 
 
-def _for_all(shown: Sequence[Shown], names: Sequence[str]) -> tuple[Shown, ...]:
+def _for_all(shown: Sequence[ServerCertificate], names: Sequence[str]) -> tuple[ServerCertificate, ...]:
     """Return the first certificate of each key type that is valid for all of `names`."""
-    found: dict[str, Shown] = {}
+    found: dict[str, ServerCertificate] = {}
     for each in shown:
         if all(is_for(each.names, [name]) for name in names):
             found.setdefault(each.kind, each)
@@ -111,7 +111,7 @@ def _wildcard(name: str) -> str:
     return f"*.{name.partition('.')[2]}"
 
 
-def _make_context(shown: Sequence[Shown], min_version: str) -> ssl.SSLContext:
+def _make_context(shown: Sequence[ServerCertificate], min_version: str) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", DeprecationWarning)  # the operator asked for the old version

@@ -179,11 +179,11 @@ class Cluster(DemoCluster):
                 if found := _LEADS.search(line):
                     leaders[int(found[1])].add(node.id)
                 if _BAD.search(line) and not any(text in line for text in expected):
-                    raise AssertionError(f"{node.id} says: {line}\n{node.last_words(LAST_LINES)}")
+                    raise AssertionError(f"{node.id} says: {line}\n{node.log_tail(LAST_LINES)}")
         twice = {term: nodes for term, nodes in leaders.items() if len(nodes) > 1}
         assert not twice, f"two leaders in one term: {twice}"
 
-    def last_words(self) -> str:
+    def log_tail(self) -> str:
         """Return the ends of all logs, without the lines that every message brings."""
         ends = []
         for node in self.nodes:
@@ -246,7 +246,7 @@ class Stage:
         await self.witness.close()
         self._block.close()
         if error is not None:
-            error.add_note(self.cluster.last_words())
+            error.add_note(self.cluster.log_tail())
 
     def load(
         self,
@@ -339,7 +339,7 @@ class Stage:
                     return
             if time.monotonic() > deadline:
                 facts = {node.id: status and _summary(status) for node, status in statuses}
-                raise NodeFailed(f"the nodes did not come to rest: {facts}\n{self.cluster.last_words()}")
+                raise NodeFailed(f"the nodes did not come to rest: {facts}\n{self.cluster.log_tail()}")
             await asyncio.sleep(0.1)
 
     def check_mail(self) -> None:

@@ -16,7 +16,7 @@ from typing import Final
 
 from smtpraft.delivery.outcomes import UNREPORTED_MAX
 from smtpraft.delivery.workers import MAILDIR_THREADS
-from smtpraft.demo.book import ID_FIELD, Book, MessageFate
+from smtpraft.demo.book import ID_FIELD, AttemptLog, AttemptOutcome
 
 CONNECTIONS_PER_ROUTE: Final = 8  # the default of delivery.connections_per_route
 REPEATS_PER_KILL_MAX: Final = UNREPORTED_MAX + max(CONNECTIONS_PER_ROUTE, MAILDIR_THREADS)
@@ -112,7 +112,7 @@ class Causes:
     unexcused: list[Repeat]
 
 
-class Journal(Book):
+class Journal(AttemptLog):
     """The demo's book, and who, when and where."""
 
     def __init__(self, pid_of: Callable[[str], int], log_of: Callable[[str], str]) -> None:
@@ -150,10 +150,10 @@ class Journal(Book):
         self.outages.append(outage)
         return outage
 
-    def close(self, attempt_id: str, outcome: MessageFate, sent_at: float = 0.0) -> None:
-        """As `Book.close`; a 250 is noted with its times."""
+    def close(self, attempt_id: str, outcome: AttemptOutcome, sent_at: float = 0.0) -> None:
+        """As `AttemptLog.close`; a 250 is noted with its times."""
         super().close(attempt_id, outcome, sent_at)
-        if outcome is MessageFate.ACKNOWLEDGED:
+        if outcome is AttemptOutcome.ACKNOWLEDGED:
             self.answers.append(Answer(attempt_id, self.node_of(attempt_id), sent_at, time.monotonic()))
 
     def arrived_from(self, origin: Origin, recipients: list[str], content: bytes) -> None:
@@ -170,7 +170,7 @@ class Journal(Book):
         attempt = self.attempts[attempt_id]
         was_resolved = attempt.delivered
         attempt.copies[recipient] += 1
-        if attempt.outcome is MessageFate.ACKNOWLEDGED and attempt.delivered and not was_resolved:
+        if attempt.outcome is AttemptOutcome.ACKNOWLEDGED and attempt.delivered and not was_resolved:
             self.undelivered -= 1
 
     # ---- what the evidence says ----
@@ -256,13 +256,13 @@ class Journal(Book):
         lost = [
             f"{attempt_id} at {self.node_of(attempt_id)} for {attempt.recipients}, arrived {dict(attempt.copies)}"
             for attempt_id, attempt in self.attempts.items()
-            if attempt.outcome is MessageFate.ACKNOWLEDGED and not attempt.delivered
+            if attempt.outcome is AttemptOutcome.ACKNOWLEDGED and not attempt.delivered
         ]
         assert not lost, f"answered 250 and lost: {_some(lost)}"
         undead = [
             f"{attempt_id} at {self.node_of(attempt_id)}, {attempt.outcome.value}: {self.copies[attempt_id]}"
             for attempt_id, attempt in self.attempts.items()
-            if attempt.outcome in (MessageFate.REFUSED, MessageFate.BROKEN_OFF) and attempt.copies
+            if attempt.outcome in (AttemptOutcome.REFUSED, AttemptOutcome.BROKEN_OFF) and attempt.copies
         ]
         assert not undead, f"refused, or never handed over, and delivered: {_some(undead)}"
         assert not self.damaged, f"{self.damaged} copies differ from what was sent"

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from typing import Final, Self
 
 from smtpraft.demo.nodes import DemoNode
-from smtpraft.simulator.judges.linearizability import ABSENT, Delete, Get, KeyValueCall, Operation, Put
+from smtpraft.simulator.checkers.linearizability import ABSENT, Delete, Get, KeyValueCall, Operation, Put
 from tests.waiting import until
 
 TIMEOUT_S: Final = 3.0  # longer than the pauses: a node that wakes answers what it was asked meanwhile

@@ -11,7 +11,7 @@ from typing import Final, Self
 
 from smtpraft.demo.messages import demo_messages
 from smtpraft.demo.nodes import DemoNode
-from smtpraft.demo.sender import DemoClient, Supply
+from smtpraft.demo.sender import DemoClient, MessageSource
 
 from .journal import Journal
 
@@ -32,7 +32,7 @@ def mixed_messages(seed: int) -> Iterator[bytes]:
             yield b"Subject: large\r\n\r\n" + body
 
 
-class _Steady(Supply):
+class _Steady(MessageSource):
     """A supply that never runs dry, at one message per client and `PACE_S`."""
 
     def __init__(self, messages: Iterator[bytes], pace_s: float) -> None:
@@ -48,7 +48,7 @@ class _Steady(Supply):
 class _Client(DemoClient):
     """Stays with one node, and notes each trouble with the beginning of what failed."""
 
-    def __init__(self, node: DemoNode, supply: Supply, journal: Journal) -> None:
+    def __init__(self, node: DemoNode, supply: MessageSource, journal: Journal) -> None:
         super().__init__(journal.new_sender(node.id), [node.smtp_port], supply, journal, self._note)
         self._node = node
         self._journal = journal

@@ -36,7 +36,7 @@ async def cluster_for(directory: Path, far: FarSide) -> AsyncIterator[Cluster]:
         await cluster.start()
         yield cluster
     except BaseException as error:
-        error.add_note(cluster.last_words())
+        error.add_note(cluster.log_tail())
         raise
     finally:
         cluster.kill()

@@ -9,7 +9,7 @@ import struct
 import time
 from typing import Final, Self
 
-from smtpraft.demo.book import ID_FIELD, MessageFate
+from smtpraft.demo.book import ID_FIELD, AttemptOutcome
 from smtpraft.demo.nodes import DemoNode
 
 from .journal import Journal
@@ -90,7 +90,7 @@ class Talk:
         self.close(outcome_of(reply))
         return reply
 
-    def close(self, outcome: MessageFate) -> None:
+    def close(self, outcome: AttemptOutcome) -> None:
         """Note how the message ended."""
         self._journal.close(self.attempt, outcome, self._sent_at)
 
@@ -108,8 +108,8 @@ class Talk:
             self.writer.close()
 
 
-def outcome_of(reply: str) -> MessageFate:
+def outcome_of(reply: str) -> AttemptOutcome:
     """Return what a reply to the final dot means; "" is a connection that was closed."""
     if not reply:
-        return MessageFate.UNKNOWN
-    return MessageFate.ACKNOWLEDGED if reply.startswith("2") else MessageFate.REFUSED
+        return AttemptOutcome.UNKNOWN
+    return AttemptOutcome.ACKNOWLEDGED if reply.startswith("2") else AttemptOutcome.REFUSED

@@ -9,7 +9,7 @@ from typing import Final
 
 import pytest
 
-from smtpraft.demo.book import MessageFate
+from smtpraft.demo.book import AttemptOutcome
 
 from .cluster import Stage
 from .journal import Origin
@@ -77,7 +77,7 @@ async def test_a_sender_is_told_once_whatever_dies(directory: Path) -> None:
         owed = {
             (attempt_id, recipient)
             for attempt_id, attempt in journal.attempts.items()
-            if attempt.outcome is MessageFate.ACKNOWLEDGED
+            if attempt.outcome is AttemptOutcome.ACKNOWLEDGED
             for recipient in attempt.recipients
             if recipient in NOBODY
         }

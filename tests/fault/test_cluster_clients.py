@@ -9,7 +9,7 @@ from typing import Final
 
 import pytest
 
-from smtpraft.demo.book import MessageFate
+from smtpraft.demo.book import AttemptOutcome
 
 from .cluster import Stage
 from .talk import Talk
@@ -27,7 +27,7 @@ async def hang_up_after_the_dot(stage: Stage, number: int, *, reset: bool) -> st
         talk.write(b".\r\n")
         await talk.writer.drain()
         talk.hang_up(reset=reset)
-        talk.close(MessageFate.UNKNOWN)
+        talk.close(AttemptOutcome.UNKNOWN)
         return talk.attempt
 
 
@@ -39,7 +39,7 @@ async def hang_up_before_the_dot(stage: Stage, number: int) -> str:
             talk.write(b".\r")
         await talk.writer.drain()
         talk.hang_up(reset=number % 3 == 0)
-        talk.close(MessageFate.BROKEN_OFF)
+        talk.close(AttemptOutcome.BROKEN_OFF)
         return talk.attempt
 
 

@@ -48,7 +48,7 @@ async def test_a_sync_that_fails_ends_the_node_and_loses_nothing(directory: Path
                 async with Strace(
                     [node], directory / "trace", inject="fdatasync:error=EIO:when=3", only=log_files(node)
                 ):
-                    assert await wait_end(node) == Exit.SOFTWARE, node.last_words()
+                    assert await wait_end(node) == Exit.SOFTWARE, node.log_tail()
                 assert "Input/output error" in (node.directory / "log").read_text()
                 await load.wait_acknowledged(40)
                 await stage.restart(outage)
@@ -78,7 +78,7 @@ async def test_a_log_that_is_refused_every_write_takes_no_mail_and_resumes_by_it
                 await load.wait_acknowledged(60)
                 await asyncio.sleep(2 * VOUCH_AFTER_S)  # the marks of an idle log are refused, too
                 await stage.cluster.queue(node)
-                assert node.running, node.last_words()
+                assert node.running, node.log_tail()
             began = time.monotonic()
             await until(lambda: replies(stage, node, "250 "), "it takes mail again")
             figures.add(f"writes refused ({who}): takes mail again after", [time.monotonic() - began], "s")

@@ -13,7 +13,7 @@ from typing import Final
 import pytest
 
 from smtpraft.demo.nodes import DemoNode
-from smtpraft.simulator.judges.linearizability import KeyValueModel, check
+from smtpraft.simulator.checkers.linearizability import KeyValueModel, check
 
 from .cluster import Stage
 from .figures import Figures

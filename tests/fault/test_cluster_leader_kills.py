@@ -14,7 +14,7 @@ from typing import Final
 import pytest
 import uvloop
 
-from smtpraft.demo.book import Kill, MessageFate
+from smtpraft.demo.book import AttemptOutcome, Kill
 from tests.waiting import until
 
 from .cluster import Stage, log_of
@@ -109,7 +109,9 @@ def test_sessions_with_survivors_notice_nothing(rounds: Rounds) -> None:
 @pytest.mark.main_job
 def test_the_clients_of_the_killed_were_in_mid_flight(rounds: Rounds) -> None:
     """Otherwise these rounds would prove little."""
-    open_at_the_kill = len(rounds.journal.of(MessageFate.UNKNOWN)) + len(rounds.journal.of(MessageFate.BROKEN_OFF))
+    open_at_the_kill = len(rounds.journal.of(AttemptOutcome.UNKNOWN)) + len(
+        rounds.journal.of(AttemptOutcome.BROKEN_OFF)
+    )
     assert open_at_the_kill >= ROUNDS // 2
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from smtpraft.demo.book import MessageFate
+from smtpraft.demo.book import AttemptOutcome
 
 from .cluster import PATIENT, Stage
 from .figures import Figures
@@ -49,6 +49,6 @@ async def test_all_nodes_are_restarted_one_by_one(directory: Path, figures: Figu
         stage.check_mail()
         journal.check_sessions()
         assert not journal.repeats()
-        assert not journal.of(MessageFate.UNKNOWN)
+        assert not journal.of(AttemptOutcome.UNKNOWN)
         figures.add("planned restarts, before: p99 of a 250", [quiet[len(quiet) * 99 // 100]], "ms")
         figures.add("planned restart of the leader: longest wait for a 250 elsewhere", waits, "ms")

@@ -195,7 +195,7 @@ async def start_again(stage: Stage, node: DemoNode, what: str) -> str:
         try:
             await until(lambda index=index: whole(stage, node, index), what, HEAL_S)  # type: ignore[misc]
         except BaseException as error:
-            error.add_note(f"{what}\n{node.last_words(30)}")
+            error.add_note(f"{what}\n{node.log_tail(30)}")
             raise
         await until(lambda before=before: " serving node=" in log_of(node)[before:] or not node.running, what)
         said = log_of(node)[before:]
@@ -208,7 +208,7 @@ async def start_again(stage: Stage, node: DemoNode, what: str) -> str:
         assert said.strip(), f"{what}: it ends without a word"
         if start and "Traceback" not in said:
             return "refuses"
-    raise AssertionError(f"{what}: it starts and ends again and again\n{node.last_words(40)}")
+    raise AssertionError(f"{what}: it starts and ends again and again\n{node.log_tail(40)}")
 
 
 async def test_a_node_whose_database_lost_the_copies_it_had_made_gets_them_again(directory: Path) -> None:

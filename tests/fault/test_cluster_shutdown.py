@@ -9,7 +9,7 @@ from typing import Final
 
 import pytest
 
-from smtpraft.demo.book import MessageFate
+from smtpraft.demo.book import AttemptOutcome
 from smtpraft.demo.nodes import DemoNode
 from tests.waiting import until
 
@@ -58,8 +58,8 @@ async def test_a_node_that_is_told_to_stop_hands_everything_over(
         stage.check_mail()
         journal.check_sessions()
         assert not journal.repeats()
-        unanswered = [attempt for attempt in journal.of(MessageFate.UNKNOWN) if not attempt.copies]
-        assert not journal.of(MessageFate.UNKNOWN), (
+        unanswered = [attempt for attempt in journal.of(AttemptOutcome.UNKNOWN) if not attempt.copies]
+        assert not journal.of(AttemptOutcome.UNKNOWN), (
             f"handed over and not answered: {len(unanswered)} of them not delivered"
         )
 

@@ -12,7 +12,7 @@ from typing import Final
 import pytest
 
 from smtpraft.client.api import ApiClient
-from smtpraft.demo.book import MessageFate
+from smtpraft.demo.book import AttemptOutcome
 
 from .cluster import PATIENT, Stage
 from .figures import Figures
@@ -76,7 +76,9 @@ async def transfer_often(directory: Path, figures: Figures, count: int) -> None:
         stage.check_mail()
         journal.check_sessions()
         assert not journal.repeats()
-        assert not [attempt for attempt in journal.attempts.values() if attempt.outcome is not MessageFate.ACKNOWLEDGED]
+        assert not [
+            attempt for attempt in journal.attempts.values() if attempt.outcome is not AttemptOutcome.ACKNOWLEDGED
+        ]
         waits = sorted(waits_ms(journal, moments))
         figures.add("250 while leadership stays: p99", [quiet[len(quiet) * 99 // 100]], "ms")
         figures.add("leadership transferred: longest wait for a 250", waits, "ms")

@@ -197,7 +197,7 @@ async def test_a_node_whose_file_system_becomes_read_only_promises_nothing_more(
                 code = await asyncio.to_thread(victim.process.wait, 20)
                 if not stays:
                     figures.add(f"read-only file system ({who}): ended after", [time.monotonic() - began], "s")
-                    assert code == Exit.SOFTWARE, victim.last_words()
+                    assert code == Exit.SOFTWARE, victim.log_tail()
                     # A sync that is under way when the journal aborts gets EIO; what begins later gets EROFS.
                     assert re.search(r"Read-only file system|could not sync .*Input/output error", log_of(victim))
                 await load.wait_acknowledged(60)

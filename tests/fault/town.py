@@ -22,7 +22,7 @@ from typing import Final, Self
 
 from smtpraft.client.api import ApiClient
 from smtpraft.config import CertificateSettings
-from smtpraft.demo.book import ID_FIELD, MessageFate
+from smtpraft.demo.book import ID_FIELD, AttemptOutcome
 from smtpraft.demo.nodes import DemoNode
 from tests.integration.certificates import Shop
 from tests.waiting import until
@@ -228,11 +228,11 @@ class Person:
         field = ID_FIELD + attempt.encode()
         content = field + f"\r\nDate: now\r\nMessage-ID: <{attempt}@x>\r\nSubject: x\r\n\r\nhello\r\n".encode()
         self._journal.open(attempt, content, recipients)
-        outcome, sent_at = MessageFate.BROKEN_OFF, 0.0
+        outcome, sent_at = AttemptOutcome.BROKEN_OFF, 0.0
         try:
             for command in (f"MAIL FROM:<{self._name}>", f"RCPT TO:<{to}>", "DATA"):
                 self._check(command, await line.say(command))
-            outcome = MessageFate.UNKNOWN
+            outcome = AttemptOutcome.UNKNOWN
             sent_at = time.monotonic()
             line.write(content + b".\r\n")
             reply = await line.reply()

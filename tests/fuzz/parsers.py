@@ -163,14 +163,14 @@ def _converted(message: bytes) -> None:
 
 def _field(field: bytes) -> None:
     mailbox._converted.cache_clear()
-    header.folded(asciiheader.in_ascii(field, certainly=True))
+    header.folded(asciiheader.in_ascii(field, force_ascii=True))
 
 
 def _notice(message: bytes, address: str = "a@example.org", said: str = "no") -> None:
     mailbox._converted.cache_clear()
     answer = answer_of(Reply(550, said), "RCPT TO")
-    recipient = bounce.Undelivered(address, answer, "5.0.0", False, "example.org", original=f"rfc822;{address}")
-    returned = bounce.Returned("id", "b@example.org", 0, [message])
+    recipient = bounce.ReportedRecipient(address, answer, "5.0.0", False, "example.org", original=f"rfc822;{address}")
+    returned = bounce.OriginalMessage("id", "b@example.org", 0, [message])
     bounce.notification(returned, [recipient], hostname="example.net", now_ms=0, token="t")
 
 

@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 import msgspec
 
 from smtpraft.spool.types import (
-    WHENEVER_MS,
+    TIME_MAX_MS,
     Changes,
     DsnRequest,
     Forwarded,
@@ -131,7 +131,7 @@ class FakeQueue:
         return body if len(body) == 1 else None
 
     async def owned(
-        self, node: NodeId, after: MessageId | None, limit: int, due_by_ms: int = WHENEVER_MS
+        self, node: NodeId, after: MessageId | None, limit: int, due_by_ms: int = TIME_MAX_MS
     ) -> list[MessageInfo]:
         self.reads += 1
         ours = (info for info in self.infos.values() if info.owner == node and not info.held)

@@ -21,7 +21,7 @@ class House:
     """A queue, a node and the delivery between them."""
 
     def __init__(self, tmp_path: Path) -> None:
-        self.tells_all = False
+        self.notifies_all = False
         self.sandbox: Sandbox | None = None
         self.marks_poison = True
         self.queue = FakeQueue()
@@ -43,7 +43,7 @@ class House:
             rng=random.Random(7),
             on_failure=self.failures.append,
             loaded_max=loaded_max,
-            tells_all=lambda: self.tells_all,
+            notifies_all=lambda: self.notifies_all,
             sandbox=self.sandbox,
             marks_poison=lambda: self.marks_poison,
         )

@@ -7,7 +7,7 @@ import logging
 from collections.abc import Iterator
 
 from smtpraft.node import logs
-from smtpraft.spool.messagelog import go_straight_to
+from smtpraft.spool.messagelog import set_sink
 
 
 @contextlib.contextmanager
@@ -19,7 +19,7 @@ def logging_as_it_was() -> Iterator[None]:
     try:
         yield
     finally:
-        go_straight_to(None)
+        set_sink(None)
         ours = [handler for handler in root.handlers if handler not in handlers]
         root.handlers[:] = handlers
         for handler in ours:

@@ -16,7 +16,7 @@ from smtpraft.admin.metrics import queue_metrics, raft_metrics
 from smtpraft.admin.server import Admin
 from smtpraft.admin.views import QUEUE_STATES
 from smtpraft.cli import queue, status
-from smtpraft.client.api import ApiClient, HttpAnswer
+from smtpraft.client.api import ApiClient, HttpResponse
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.cluster.base.status import NodeStatus, PeerStatus
 from smtpraft.cluster.network.rpc import Declined
@@ -31,7 +31,7 @@ from smtpraft.spool.database.store import Store, recipient_row
 from smtpraft.spool.listing import Listing, read_listing
 from smtpraft.spool.message import QueuedMessage
 from smtpraft.spool.types import (
-    WHENEVER_MS,
+    TIME_MAX_MS,
     MessageId,
     MessageInfo,
     MessageNotFound,
@@ -183,7 +183,7 @@ class FakeQueue:
         linearizable: bool = True,
     ) -> Listing:
         self._fail(linearizable)
-        return self._listing(number_of(after) if after else 0, WHENEVER_MS, limit, recipients_max)
+        return self._listing(number_of(after) if after else 0, TIME_MAX_MS, limit, recipients_max)
 
     async def shown(self, message: MessageId, *, linearizable: bool = True) -> bytes | None:
         self._fail(linearizable)
@@ -266,7 +266,7 @@ class Bench:
     def client(self, token: str = "") -> ApiClient:
         return ApiClient([f"127.0.0.1:{self.admin.address[1]}"], 5.0, token)
 
-    async def ask(self, method: str, path: str, body: Any = None, token: str = "") -> HttpAnswer:
+    async def ask(self, method: str, path: str, body: Any = None, token: str = "") -> HttpResponse:
         client = self.client(token)
         return await asyncio.to_thread(client.ask, client.endpoints[0], method, path, body)
 

@@ -15,7 +15,7 @@ import pytest
 
 from smtpraft.admin.server import Admin
 from smtpraft.cli import main
-from smtpraft.client.api import ApiClient, HttpAnswer
+from smtpraft.client.api import ApiClient, HttpResponse
 from smtpraft.cluster import Node, NodeId, NodeOptions, derive_cluster_id
 from smtpraft.config import AdminSettings
 from smtpraft.spool.client import SpoolClient
@@ -50,7 +50,9 @@ class House:
         return f"127.0.0.1:{self.admin.address[1]}"
 
     async def ask(self, method: str, path: str, body: Any = None) -> tuple[int, dict[str, Any]]:
-        answer: HttpAnswer = await asyncio.to_thread(ApiClient([self.endpoint]).ask, self.endpoint, method, path, body)
+        answer: HttpResponse = await asyncio.to_thread(
+            ApiClient([self.endpoint]).ask, self.endpoint, method, path, body
+        )
         return answer.status, dict(answer.json())
 
     async def smtpraft(self, *argv: str) -> int:

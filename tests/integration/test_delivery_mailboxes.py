@@ -133,10 +133,10 @@ async def test_a_kept_connection_that_ends_is_replaced() -> None:
 
 async def test_a_domain_has_its_keeper() -> None:
     async with asking("lmtp+unix:///run/none") as found:
-        assert [found.keeper(domain) for domain in ("Example.org", "example.com", "example.net")] == [
+        assert [found.route_kind(domain) for domain in ("Example.org", "example.com", "example.net")] == [
             "lmtp",
             "maildir",
             "",
         ]
         assert await known(found, ANNA) == [None]
-    assert Mailboxes(DeliverySettings(), hostname="mx").keeper("example.org") == "maildir"
+    assert Mailboxes(DeliverySettings(), hostname="mx").route_kind("example.org") == "maildir"

@@ -23,7 +23,7 @@ ASKED = DsnRequest("HDRS", "QQ+2B1", (("SUCCESS,FAILURE", "rfc822;Old+2BA@exampl
 @pytest.fixture
 def house(tmp_path: Path) -> House:
     house = House(tmp_path)
-    house.tells_all = True
+    house.notifies_all = True
     return house
 
 
@@ -106,7 +106,7 @@ async def test_a_delay_is_told_once_to_those_who_want_to_know(house: House) -> N
 
 
 async def test_an_older_node_in_the_cluster_keeps_all_as_it_was(house: House) -> None:
-    house.tells_all = False
+    house.notifies_all = False
     async with (
         Sink(refuses("451 4.7.1 later")) as sink,
         house.deliver(("*", sink.url), retry_s=[0.1], expire_s=3600.0, delay_notice_s=0.2),

@@ -184,7 +184,7 @@ async def test_if_no_bounce_can_be_written_only_the_deliveries_are_recorded(hous
 
 
 async def test_a_delivered_message_is_not_held_for_its_notification(house: House, tmp_path, caplog) -> None:
-    house.sandbox.failing, house.tells_all = "notification", True
+    house.sandbox.failing, house.notifies_all = "notification", True
     async with house.deliver(("*", f"maildir:{tmp_path}/box")):
         house.queue.accept([A], POISON, dsn=DsnRequest(recipients=(("SUCCESS", ""),)))
         await house.queue.wait_empty()

@@ -121,7 +121,7 @@ def exchangers(directory: Path, papers: Papers, **settings: str) -> Iterator[Exc
         asyncio.run(cluster.start())
         yield cluster
     except BaseException as error:
-        error.add_note(cluster.last_words())
+        error.add_note(cluster.log_tail())
         raise
     finally:
         cluster.kill()

@@ -39,7 +39,7 @@ def nodes(directory: Path, authority: Path, count: int = 1, **settings: str) -> 
         asyncio.run(cluster.start())
         yield cluster
     except BaseException as error:
-        error.add_note(cluster.last_words())
+        error.add_note(cluster.log_tail())
         raise
     finally:
         cluster.kill()

@@ -35,11 +35,11 @@ def three(internet: Servers, tmp_path_factory: pytest.TempPathFactory) -> Iterat
 def test_mail_for_another_node_is_returned_by_the_first(three: Cluster, internet: Servers) -> None:
     """second.nodes.test has one mail server: node-2. Nobody asks it."""
     first, second = three.nodes[:2]
-    until_blocking(lambda: f"{second.id}.{DOMAIN}" in known_names(first.admin_port), three.last_words)
+    until_blocking(lambda: f"{second.id}.{DOMAIN}" in known_names(first.admin_port), three.log_tail)
     sender = f"around@{SENDERS}"
     with smtplib.SMTP("127.0.0.1", first.smtp_port) as client:
         client.sendmail(sender, [f"somebody@second.{DOMAIN}"], "Subject: around\r\n\r\nhello\r\n")
-    until_blocking(lambda: internet.mail_for(sender), three.last_words)
+    until_blocking(lambda: internet.mail_for(sender), three.log_tail)
     (notice,) = internet.mail_for(sender)
     report = next(part for part in notice.message.walk() if part.get_content_type() == "message/delivery-status")
     of_message, of_recipient = report.get_payload()

@@ -87,8 +87,8 @@ def test_others_bring_mail_over_verified_tls(
     sender = f"{label}@dane.test"
     with smtplib.SMTP({"postfix": "198.51.100.11", "exim": "198.51.100.15"}[server]) as client:
         client.sendmail(sender, [ANNA, f"nobody@{DOMAIN}"], f"Subject: {label}\r\n\r\nhello\r\n")
-    until_blocking(lambda: any(f"Subject: {label}".encode() in mail for mail in store.mail(ANNA)), three.last_words)
-    until_blocking(lambda: internet.mail_for(sender), three.last_words)
+    until_blocking(lambda: any(f"Subject: {label}".encode() in mail for mail in store.mail(ANNA)), three.log_tail)
+    until_blocking(lambda: internet.mail_for(sender), three.log_tail)
     (notice,) = internet.mail_for(sender)
     assert b"550 5.1.1 Error: no such user here" in notice.content
     assert b"RCPT TO" in notice.content
@@ -113,9 +113,9 @@ def test_people_send_with_what_they_have(
         recipient = f"{label}-{number}@{'dane' if number % 2 else 'best-first'}.test"
         content = f"From: Anna <{ANNA}>\nTo: {recipient}\nSubject: {port} {mechanism}\n\nhello\n"
         letter = Letter(MAIL, port, mechanism, ANNA, PASSWORD, recipient, content, internet.authority.file, tmp_path)
-        assert sent(program, letter) == (0, ""), (port, mechanism, three.last_words())
+        assert sent(program, letter) == (0, ""), (port, mechanism, three.log_tail())
         recipients.append(recipient)
-    until_blocking(lambda: all(map(internet.mail_for, recipients)), three.last_words)
+    until_blocking(lambda: all(map(internet.mail_for, recipients)), three.log_tail)
     for recipient in recipients:
         (mail,) = internet.mail_for(recipient)
         assert mail.encrypted
@@ -131,4 +131,4 @@ def test_somebody_hears_why_he_was_not_let_in(three: Exchangers, internet: Serve
     assert status != 0
     assert "server message: 535 5.7.8 Error: authentication credentials invalid" in words
     line = rf"login refused client=198\.51\.100\.3. user='{ANNA}' reason='"
-    until_blocking(lambda: re.search(line, three.last_words()), three.last_words)
+    until_blocking(lambda: re.search(line, three.log_tail()), three.log_tail)

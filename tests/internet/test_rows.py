@@ -38,7 +38,7 @@ def sent(internet: Servers, tmp_path_factory: pytest.TempPathFactory) -> Iterato
 
 @pytest.mark.parametrize("row", ROWS, ids=lambda row: row.name)
 def test_mail_goes_where_its_domain_says(row: Row, sent: Cluster, internet: Servers) -> None:
-    until_blocking(lambda: outcome(row, sent, internet), sent.last_words, ANSWER_S)
+    until_blocking(lambda: outcome(row, sent, internet), sent.log_tail, ANSWER_S)
     found = outcome(row, sent, internet)
     match row.expected:
         case Waits(status):

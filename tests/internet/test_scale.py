@@ -100,7 +100,7 @@ async def live_mail(directory: Path, *, behind_dead: bool) -> tuple[float, float
             assert set(far.arrived.values()) == {1}
             return far.last_arrival - began, cpu_s(cluster) - cpu_before_s
     except BaseException as error:
-        error.add_note(cluster.last_words())
+        error.add_note(cluster.log_tail())
         raise
     finally:
         cluster.kill()

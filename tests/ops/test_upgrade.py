@@ -18,7 +18,7 @@ from smtpraft import __version__
 from smtpraft.client.api import ApiClient
 from smtpraft.client.exits import Exit
 from smtpraft.cluster.base.level import LEVEL
-from smtpraft.demo.book import ID_FIELD, MessageFate
+from smtpraft.demo.book import ID_FIELD, AttemptOutcome
 from smtpraft.demo.nodes import DemoNode
 from tests.fault.cluster import PATIENT, Cluster, Stage, log_of
 from tests.fault.load import Load
@@ -169,7 +169,7 @@ async def upgrade(tmp_path: Path, release: str, previous: Environment, first: st
         stage.check_mail()
         journal.check_sessions()
         assert not journal.repeats()
-        assert not journal.of(MessageFate.UNKNOWN)
+        assert not journal.of(AttemptOutcome.UNKNOWN)
         print(f"\n{first} first: acknowledged={len(journal.answers)} lost=0 repeats={len(journal.repeats())}")
 
 
@@ -317,7 +317,7 @@ async def test_what_is_new_waits_for_the_last_old_node(
         stage.check_mail()
         journal.check_sessions()
         assert not journal.repeats()
-        assert not journal.of(MessageFate.UNKNOWN)
+        assert not journal.of(AttemptOutcome.UNKNOWN)
         used = sum((client.used for client in clients), Counter())
         assert bool(used["no DSN"]) == (release == FIRST)
         print(f"\n{first} first: acknowledged={journal.acknowledged} lost=0 used={dict(used)}")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from smtpraft.simulator.campaign import Order
+from smtpraft.simulator.campaign import RunSpec
 
 _REMOVED: Final = "reorder partition swizzle isolate-leader crash-recovery slow wall-jump membership"
 _HUNG: Final = (
@@ -22,100 +22,100 @@ _MISSED: Final = "campaign crash damage drift power snapshot"
 _TORN: Final = "crash power damage"
 _UNWRITTEN: Final = "one-way isolate-leader stall transfer forgetful membership usurp"
 
-PINNED: Final[tuple[tuple[Order, str], ...]] = (
+PINNED: Final[tuple[tuple[RunSpec, str], ...]] = (
     (
-        Order(3, seconds=20, only=frozenset(_REMOVED.split())),
+        RunSpec(3, seconds=20, only=frozenset(_REMOVED.split())),
         "a leader that was removed while its own write was under way stopped: PeerNotFound for its own answer",
     ),
     (
-        Order(16, seconds=20, only=frozenset(_HUNG.split())),
+        RunSpec(16, seconds=20, only=frozenset(_HUNG.split())),
         "a leader whose disk hung stopped at the memory of a member that was removed: KeyError",
     ),
     (
-        Order(9, seconds=20, only=frozenset({"bridge", "power"})),
+        RunSpec(9, seconds=20, only=frozenset({"bridge", "power"})),
         "an answer to a deposed leader, which led again, sent a member back to the first entry",
     ),
     (
-        Order(1483, seconds=10, only=frozenset(_LESS.split())),
+        RunSpec(1483, seconds=10, only=frozenset(_LESS.split())),
         "a bug of the simulator: it did not expect a damaged log to come back with less than had been compacted",
     ),
     (
-        Order(54, seconds=10, only=frozenset(_MISSED.split())),
+        RunSpec(54, seconds=10, only=frozenset(_MISSED.split())),
         "a bug of the simulator: after a loss of power it missed a sync of the spool, and lost what that had stored",
     ),
     (
-        Order(312, seconds=10, only=frozenset(_FULL.split())),
+        RunSpec(312, seconds=10, only=frozenset(_FULL.split())),
         "a bug of the simulator: it did not expect that a damaged log cannot be put aside on a full disk",
     ),
     (
-        Order(902, seconds=10, only=frozenset(_FULL_AND_GONE.split())),
+        RunSpec(902, seconds=10, only=frozenset(_FULL_AND_GONE.split())),
         "the same, where no segment was left and none could be begun",
     ),
     (
-        Order(139704698, seconds=20),
+        RunSpec(139704698, seconds=20),
         "a copy that was committed unseen counted, after a later one had been answered",
     ),
     (
-        Order(822115440, seconds=10),
+        RunSpec(822115440, seconds=10),
         "a bug of the simulator: a leader of an older term, elected late, was taken for the end of a newer one's lease",
     ),
     (
-        Order(249, seconds=10, only=frozenset({"crash", "crash-persist", "power", "rot"})),
+        RunSpec(249, seconds=10, only=frozenset({"crash", "crash-persist", "power", "rot"})),
         "a term that a loss of power had left to the promises alone was forgotten with their file",
     ),
     (
-        Order(1904, seconds=10, only=frozenset({"crash", "isolate-leader", "wipe"})),
+        RunSpec(1904, seconds=10, only=frozenset({"crash", "isolate-leader", "wipe"})),
         "a node whose log did not know yet that its peers had been replaced listened to none of them",
     ),
     (
-        Order(1954, seconds=10, only=frozenset(_UNWRITTEN.split())),
+        RunSpec(1954, seconds=10, only=frozenset(_UNWRITTEN.split())),
         "entries that were replaced in the turn that brought them were acknowledged to their leader, and never written",
     ),
     (
-        Order(0, nodes=3, seconds=10, only=frozenset({"wipe", "crash"})),
+        RunSpec(0, nodes=3, seconds=10, only=frozenset({"wipe", "crash"})),
         "a bug of the simulator: a founder took a wiped node's new directory for the one it was founded with",
     ),
     (
-        Order(9, seconds=10, only=frozenset({"repeat", "reorder", "slow", "one-way", "stall"})),
+        RunSpec(9, seconds=10, only=frozenset({"repeat", "reorder", "slow", "one-way", "stall"})),
         "a bug of the simulator: a slow disk was still slow to read from when all was to be well again",
     ),
     (
-        Order(15, seconds=10, only=frozenset({"crash", "crash-persist", "power", "snapshot"})),
+        RunSpec(15, seconds=10, only=frozenset({"crash", "crash-persist", "power", "snapshot"})),
         "a bug of the simulator: it took a sync of the spool that a snapshot had brought for one it had seen before",
     ),
     (
-        Order(5, nodes=3, seconds=20, only=frozenset({"pause"})),
+        RunSpec(5, nodes=3, seconds=20, only=frozenset({"pause"})),
         "a bug of the simulator: nodes that stood still took messages in too early, and did not tick yet",
     ),
     (
-        Order(15, seconds=10, only=frozenset(_TORN.split())),
+        RunSpec(15, seconds=10, only=frozenset(_TORN.split())),
         "a bug of the simulator: it let a disk lose what nothing vouched for yet, as if that were no torn tail",
     ),
     (
-        Order(206, seconds=5),
+        RunSpec(206, seconds=5),
         "a bug of the simulator: a node that listens for nobody admitted another one, and never spoke to it",
     ),
     (
-        Order(70, seconds=10),
+        RunSpec(70, seconds=10),
         "a node that had restarted took the grant of a lease to its former process for the answer to its own question",
     ),
     (
-        Order(336, seconds=10),
+        RunSpec(336, seconds=10),
         "a leader stopped when it measured the lag of a learner behind which its log had been cut: Compacted",
     ),
     (
-        Order(411, seconds=10),
+        RunSpec(411, seconds=10),
         "a survey from a member's restart counted for a link that broke seconds later: the leader moved too soon",
     ),
     (
-        Order(1013, seconds=10),
+        RunSpec(1013, seconds=10),
         "a leader handed over two seconds after its disk had recovered from one stall",
     ),
     (
-        Order(496410134, seconds=10),
+        RunSpec(496410134, seconds=10),
         "a node stopped when its log was cut while a kept connection read a message from it: Compacted",
     ),
-    (Order(348), "a retry that was ready lay there for ever after the queue's time had stepped back"),
-    (Order(1791), "a bug of the simulator: it did not expect four survivors to split the vote"),
+    (RunSpec(348), "a retry that was ready lay there for ever after the queue's time had stepped back"),
+    (RunSpec(1791), "a bug of the simulator: it did not expect four survivors to split the vote"),
 )
 """Pairs of a run's parameters and the bug that it exposed."""

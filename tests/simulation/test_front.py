@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from smtpraft.simulator.campaign import Order, live_order
+from smtpraft.simulator.campaign import RunSpec, run_spec
 from smtpraft.smtp import SmtpServer, server
 from smtpraft.spool.uploads import Uploads
 
 
-def history(order: Order) -> tuple[object, ...]:
-    _, day = live_order(order)
+def history(order: RunSpec) -> tuple[object, ...]:
+    _, day = run_spec(order)
     assert not day.failed, f"{day.rule}: {day.text}\nagain: {order.replay()}"
     return day.digest, day.events, day.commits, day.messages, day.repeats
 
@@ -19,7 +19,7 @@ def history(order: Order) -> tuple[object, ...]:
 @pytest.mark.parametrize("faults", ["crash power", "isolate-leader transfer", "pause exile"])
 def test_a_seed_is_the_same_history_with_and_without_the_front(faults: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """The fast path replies at commit, or hands the message to the Python session when the leader changes."""
-    order = Order(2, nodes=3, only=frozenset({"mail", *faults.split()}))
+    order = RunSpec(2, nodes=3, only=frozenset({"mail", *faults.split()}))
     statistics = []
     start = SmtpServer.start
 
@@ -39,7 +39,7 @@ def test_a_seed_is_the_same_history_with_and_without_the_front(faults: str, monk
 
 def test_long_letters_travel_in_parts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Uploads, "accept", accept := counted(Uploads.accept))
-    history(Order(4, nodes=3, seconds=20, only=frozenset({"mail"})))
+    history(RunSpec(4, nodes=3, seconds=20, only=frozenset({"mail"})))
     assert accept.calls
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from smtpraft.consensus import Message, MessageType
-from smtpraft.simulator.judges.invariants import LogWrite
+from smtpraft.simulator.checkers.invariants import LogWrite
 from smtpraft.simulator.plan import Plan
 from smtpraft.simulator.process import Process
 from smtpraft.simulator.records import Mark

@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 
 from smtpraft.delivery.poison.guard import PoisonGuard
-from smtpraft.simulator.campaign import Order, live_order
+from smtpraft.simulator.campaign import RunSpec, run_spec
 
 
 def poison_run(seed: int, nodes: int = 3):
-    return live_order(Order(seed, nodes=nodes, seconds=2, only=frozenset({"mail", "poison"})))[1]
+    return run_spec(RunSpec(seed, nodes=nodes, seconds=2, only=frozenset({"mail", "poison"})))[1]
 
 
 @pytest.mark.parametrize(("seed", "nodes"), [(0, 3), (1, 3), (2, 3), (3, 5)])

@@ -16,7 +16,7 @@ from smtpraft.cluster.replication import driver
 from smtpraft.simulator import process
 from smtpraft.simulator.direct import DirectRound
 from smtpraft.simulator.plan import Plan
-from smtpraft.simulator.run import Day, live
+from smtpraft.simulator.run import RunResult, run_one
 
 SEEDS: Final = 2
 SECONDS: Final = 5
@@ -28,7 +28,7 @@ pytestmark = pytest.mark.skipif(
 )
 
 
-def facts(day: Day) -> tuple[object, ...]:
+def facts(day: RunResult) -> tuple[object, ...]:
     """Return a run's comparable facts. `digest` covers each node's term and indexes after every turn."""
     return day.digest, day.events, day.commits, day.acknowledged, day.reads, day.rule, day.text
 
@@ -37,7 +37,7 @@ def facts(day: Day) -> tuple[object, ...]:
 def facts_without_the_round(plan: Plan) -> tuple[object, ...]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(driver, "load_fast_path", lambda node: None)
-        day = live(plan)
+        day = run_one(plan)
     assert not day.lane["round"]
     return facts(day)
 
@@ -59,7 +59,7 @@ def test_a_seed_is_the_same_history_with_and_without_the_round(
     monkeypatch.setattr(process, "DirectRound", counted)
     for seed in range(first, first + SEEDS):
         plan = replace(Plan.draw(seed, seconds=SECONDS), piece_bytes=WRITE_BYTES_MAX)  # It declines longer writes.
-        day = live(plan)
+        day = run_one(plan)
         assert facts(day) == facts_without_the_round(plan), f"seed {seed}"
         assert not day.failed, f"seed {seed}: {day.text}"
     taken, left = (sum(getattr(each, name) for each in made) for name in ("fast_turns", "slow_turns"))

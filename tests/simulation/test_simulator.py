@@ -13,9 +13,9 @@ import pytest
 from smtpraft import compiled
 from smtpraft.cli import simulate
 from smtpraft.cli.entry import build_parser
-from smtpraft.simulator.campaign import Order, live_order
+from smtpraft.simulator.campaign import RunSpec, run_spec
 from smtpraft.simulator.plan import FAULTS, Plan
-from smtpraft.simulator.run import Day
+from smtpraft.simulator.run import RunResult
 
 from .seeds import PINNED
 
@@ -36,16 +36,16 @@ for seed in (2, 3, 5, 8):
 """
 
 
-def sound(order: Order) -> Day:
+def sound(order: RunSpec) -> RunResult:
     """Execute a run and assert that it violates no invariant."""
-    _, day = live_order(order)
+    _, day = run_spec(order)
     assert not day.failed, "\n".join([f"{day.rule}: {day.text}", *day.trace, f"again: {order.replay()}"])
     return day
 
 
 @pytest.mark.parametrize("first", range(0, FIXED, 10))
 def test_the_promises_hold_on_fixed_seeds(first: int) -> None:
-    days = [sound(Order(seed, seconds=SECONDS)) for seed in range(first, first + 10)]
+    days = [sound(RunSpec(seed, seconds=SECONDS)) for seed in range(first, first + 10)]
     assert sum(day.commits for day in days) > 200, "nothing moved, so nothing was shown"
     assert sum(day.acknowledged for day in days) > 200
     assert sum(day.reads for day in days) > 50
@@ -54,7 +54,7 @@ def test_the_promises_hold_on_fixed_seeds(first: int) -> None:
 @pytest.mark.parametrize("first", FURTHER)
 def test_the_promises_hold_on_further_seeds(first: int) -> None:
     for seed in range(first, first + 5):
-        sound(Order(seed, seconds=SECONDS))
+        sound(RunSpec(seed, seconds=SECONDS))
 
 
 def test_fresh_seeds_are_printed_before_their_first_day(
@@ -62,7 +62,7 @@ def test_fresh_seeds_are_printed_before_their_first_day(
 ) -> None:
     printed: list[str] = []
 
-    def live_none(orders: list[Order], jobs: int) -> list[object]:
+    def live_none(orders: list[RunSpec], jobs: int) -> list[object]:
         assert [order.seed for order in orders] == [4711, 4712, 4713]
         printed.append(capsys.readouterr().out)
         return []
@@ -74,7 +74,7 @@ def test_fresh_seeds_are_printed_before_their_first_day(
 
 
 @pytest.mark.parametrize(("order", "once"), PINNED)
-def test_what_once_failed_holds(order: Order, once: str) -> None:
+def test_what_once_failed_holds(order: RunSpec, once: str) -> None:
     sound(order)
 
 
@@ -115,14 +115,14 @@ def test_a_quiet_day_answers_everybody() -> None:
 
     With this seed the first leader is elected before the first client times out.
     """
-    day = sound(Order(3, nodes=3, seconds=20, only=frozenset()))
+    day = sound(RunSpec(3, nodes=3, seconds=20, only=frozenset()))
     assert day.elections == 1 + day.hand_overs
     assert day.acknowledged == day.writes > 50
 
 
 def test_on_a_day_without_faults_every_letter_is_taken_and_comes_once() -> None:
     """Clients still disconnect and destinations still refuse: only the nodes and their network are fault-free."""
-    day = sound(Order(4, nodes=3, seconds=50, only=frozenset({"mail"})))
+    day = sound(RunSpec(4, nodes=3, seconds=50, only=frozenset({"mail"})))
     assert day.messages > 50
     has_lane = compiled.load("smtpraft.cluster.replication._fastready", fast_path=True) is not None
     assert set(day.lane) == ({"front", "lane", "round", "ledger"} if has_lane else set())

@@ -9,9 +9,9 @@ from typing import Final
 import pytest
 
 from smtpraft.consensus import ConfState, EntryRange, Membership, Message, MessageType, Role, SnapshotMeta
-from smtpraft.simulator.campaign import Order, live_order
-from smtpraft.simulator.judges import specification
-from smtpraft.simulator.judges.specification import ADDITIONS, State, Taken, Unexplained
+from smtpraft.simulator.campaign import RunSpec, run_spec
+from smtpraft.simulator.checkers import specification
+from smtpraft.simulator.checkers.specification import ADDITIONS, AppendResult, State, Unexplained
 from smtpraft.types import NO_NODE, NodeId
 
 N1, N2, N3, N4 = (NodeId(name) for name in ("n1", "n2", "n3", "n4"))
@@ -53,24 +53,24 @@ def test_restart_keeps_term_and_vote() -> None:
 
 
 def test_timeout_begins_the_next_term_with_the_own_vote() -> None:
-    stands = State(6, N1, CANDIDATE, 2, 5, 5)
-    specification.timeout(AT, stands, N1)
+    candidate = State(6, N1, CANDIDATE, 2, 5, 5)
+    specification.timeout(AT, candidate, N1)
     for wrong in (
-        moved(stands, vote=NO_NODE),
-        moved(stands, term=5),
-        moved(stands, term=7),
-        moved(stands, last_index=4),
+        moved(candidate, vote=NO_NODE),
+        moved(candidate, term=5),
+        moved(candidate, term=7),
+        moved(candidate, last_index=4),
     ):
         refuses("Timeout", specification.timeout, AT, wrong, N1)
-    refuses("a leader", specification.timeout, LEADS, stands, N1)
+    refuses("a leader", specification.timeout, LEADS, candidate, N1)
 
 
 def test_who_leads_has_the_votes_of_a_quorum() -> None:
-    stands = moved(LEADS, role=CANDIDATE)
-    specification.become_leader(stands, LEADS, THREE, {N1: True, N2: True, N3: False})
-    refuses("no quorum", specification.become_leader, stands, LEADS, THREE, {N1: True, N2: False})
-    refuses("no quorum", specification.become_leader, stands, LEADS, THREE, {N1: True, N4: True})
-    refuses("no quorum", specification.become_leader, stands, LEADS, JOINT, {N1: True})
+    candidate = moved(LEADS, role=CANDIDATE)
+    specification.become_leader(candidate, LEADS, THREE, {N1: True, N2: True, N3: False})
+    refuses("no quorum", specification.become_leader, candidate, LEADS, THREE, {N1: True, N2: False})
+    refuses("no quorum", specification.become_leader, candidate, LEADS, THREE, {N1: True, N4: True})
+    refuses("no quorum", specification.become_leader, candidate, LEADS, JOINT, {N1: True})
     refuses("not a candidate", specification.become_leader, AT, LEADS, THREE, {N1: True, N2: True})
 
 
@@ -94,11 +94,13 @@ def test_a_leader_commits_what_a_quorum_has_of_its_own_term() -> None:
 
 
 def test_a_candidate_tells_its_term_and_the_end_of_its_log() -> None:
-    stands = moved(LEADS, role=CANDIDATE)
-    specification.request_vote(stands, Message(VOTE, N2, N1, 5, log_term=5, index=5))
-    refuses("wrong last log entry", specification.request_vote, stands, Message(VOTE, N2, N1, 5, log_term=5, index=6))
+    candidate = moved(LEADS, role=CANDIDATE)
+    specification.request_vote(candidate, Message(VOTE, N2, N1, 5, log_term=5, index=5))
     refuses(
-        "not of the current term", specification.request_vote, stands, Message(VOTE, N2, N1, 6, log_term=5, index=5)
+        "wrong last log entry", specification.request_vote, candidate, Message(VOTE, N2, N1, 5, log_term=5, index=6)
+    )
+    refuses(
+        "not of the current term", specification.request_vote, candidate, Message(VOTE, N2, N1, 6, log_term=5, index=5)
     )
     refuses("not a candidate", specification.request_vote, AT, Message(VOTE, N2, N1, 5, log_term=5, index=5))
 
@@ -141,30 +143,32 @@ def test_one_vote_a_term_and_for_no_older_log() -> None:
 
 
 def test_a_vote_counts_in_its_own_term() -> None:
-    stands = moved(LEADS, role=CANDIDATE)
-    specification.handle_request_vote_response(stands, stands, Message(VOTE_RESP, N1, N2, 5))
-    refuses("another term", specification.handle_request_vote_response, stands, stands, Message(VOTE_RESP, N1, N2, 4))
+    candidate = moved(LEADS, role=CANDIDATE)
+    specification.handle_request_vote_response(candidate, candidate, Message(VOTE_RESP, N1, N2, 5))
+    refuses(
+        "another term", specification.handle_request_vote_response, candidate, candidate, Message(VOTE_RESP, N1, N2, 4)
+    )
 
 
 def test_a_log_is_cut_only_where_an_entry_contradicts_it() -> None:
     """Raft §5.3."""
     message = Message(APP, N1, N2, 5, log_term=1, index=2)
-    assert specification.take(AT, message, [(3, 2), (4, 2)], term_at) == Taken(4, 5, 5)
-    assert specification.take(AT, message, [(3, 2), (4, 3)], term_at) == Taken(4, 4, 3)
-    assert specification.take(AT, message, [(3, 2), (4, 2), (5, 5), (6, 5)], term_at) == Taken(6, 6, 5)
+    assert specification.take(AT, message, [(3, 2), (4, 2)], term_at) == AppendResult(4, 5, 5)
+    assert specification.take(AT, message, [(3, 2), (4, 3)], term_at) == AppendResult(4, 4, 3)
+    assert specification.take(AT, message, [(3, 2), (4, 2), (5, 5), (6, 5)], term_at) == AppendResult(6, 6, 5)
 
 
 def test_a_follower_takes_the_entries_of_its_leader() -> None:
     handle = specification.handle_append_entries_request
     message = Message(APP, N1, N2, 5, log_term=2, index=4, commit=9)
-    taken = Taken(6, 6, 5)
+    taken = AppendResult(6, 6, 5)
     after = State(5, NO_NODE, FOLLOWER, 6, 6, 5)
     handle(AT, after, message, taken)
     handle(AT, AT, message, None)
     refuses("the state changes", handle, AT, after, message, None)
     refuses("does not end with the appended", handle, AT, moved(after, last_index=5), message, taken)
     refuses("does not follow from the leader", handle, AT, moved(after, commit_index=5), message, taken)
-    refuses("does not follow from the leader", handle, AT, moved(AT, commit_index=5), message, Taken(4, 5, 5))
+    refuses("does not follow from the leader", handle, AT, moved(AT, commit_index=5), message, AppendResult(4, 5, 5))
     refuses("does not follow", handle, AT, moved(after, vote=N2), message, taken)
     refuses("two leaders", handle, LEADS, after, message, taken)
 
@@ -196,8 +200,8 @@ def test_a_pre_vote_changes_nothing() -> None:
 
 
 def test_learners_neither_stand_nor_count() -> None:
-    specification.stands(THREE, N1)
-    refuses("not a voter", specification.stands, THREE, N4)
+    specification.may_campaign(THREE, N1)
+    refuses("not a voter", specification.may_campaign, THREE, N4)
     assert not specification.is_quorum(THREE, [N1, N4])
 
 
@@ -216,10 +220,10 @@ def test_a_promise_to_a_leader_is_kept() -> None:
 
 
 def test_a_leader_without_a_majority_gives_up() -> None:
-    specification.follow_again(LEADS, moved(LEADS, role=FOLLOWER))
-    refuses("more changes", specification.follow_again, LEADS, moved(LEADS, role=FOLLOWER, vote=NO_NODE))
-    specification.hears_a_quorum(100, {N1: 100, N2: 70, N3: 0}, THREE, 10)
-    refuses("without recent contact", specification.hears_a_quorum, 100, {N1: 100, N2: 60, N3: 0}, THREE, 10)
+    specification.step_down(LEADS, moved(LEADS, role=FOLLOWER))
+    refuses("more changes", specification.step_down, LEADS, moved(LEADS, role=FOLLOWER, vote=NO_NODE))
+    specification.check_quorum(100, {N1: 100, N2: 70, N3: 0}, THREE, 10)
+    refuses("without recent contact", specification.check_quorum, 100, {N1: 100, N2: 60, N3: 0}, THREE, 10)
 
 
 def test_leadership_goes_to_voters() -> None:
@@ -236,13 +240,13 @@ def test_a_heartbeat_tells_of_what_its_receiver_has() -> None:
 
 
 def test_a_voter_tells_what_is_committed() -> None:
-    stands = moved(LEADS, role=CANDIDATE)
+    candidate = moved(LEADS, role=CANDIDATE)
     learn = specification.learn_committed
     tells = Message(VOTE_RESP, N1, N2, 5, context=bytes(7) + b"\x04" + bytes(7) + b"\x02")
-    learn(stands, moved(stands, commit_index=4), tells, term_at)
-    refuses("differs from the voter's", learn, stands, moved(stands, commit_index=5), tells, term_at)
+    learn(candidate, moved(candidate, commit_index=4), tells, term_at)
+    refuses("differs from the voter's", learn, candidate, moved(candidate, commit_index=5), tells, term_at)
     other = Message(VOTE_RESP, N1, N2, 5, context=bytes(7) + b"\x04" + bytes(7) + b"\x03")
-    refuses("another entry", learn, stands, moved(stands, commit_index=4), other, term_at)
+    refuses("another entry", learn, candidate, moved(candidate, commit_index=4), other, term_at)
 
 
 def test_a_snapshot_replaces_what_has_less() -> None:
@@ -265,9 +269,11 @@ def test_a_snapshot_replaces_what_has_less() -> None:
 def test_an_answer_confirms_no_more_than_was_sent() -> None:
     message = Message(APP, N1, N2, 5, log_term=1, index=2)
     confirm = specification.confirm
-    confirm(AT, message, Taken(4, 5, 5), Message(APP_RESP, N2, N1, 5, index=4), 0)
-    confirm(AT, message, Taken(4, 5, 5), Message(APP_RESP, N2, N1, 5, index=5), 5)
-    refuses("more than it was sent", confirm, AT, message, Taken(4, 5, 5), Message(APP_RESP, N2, N1, 5, index=5), 0)
+    confirm(AT, message, AppendResult(4, 5, 5), Message(APP_RESP, N2, N1, 5, index=4), 0)
+    confirm(AT, message, AppendResult(4, 5, 5), Message(APP_RESP, N2, N1, 5, index=5), 5)
+    refuses(
+        "more than it was sent", confirm, AT, message, AppendResult(4, 5, 5), Message(APP_RESP, N2, N1, 5, index=5), 0
+    )
     refuses("do not match", confirm, AT, message, None, Message(APP_RESP, N2, N1, 5, index=4), 0)
 
 
@@ -283,5 +289,5 @@ def test_each_addition_has_a_reason_and_a_predicate() -> None:
 
 @pytest.mark.parametrize("seed", [1, 7, 8, 19, 21, 26, 31])
 def test_every_step_of_a_bad_day_is_explained(seed: int) -> None:
-    _, day = live_order(Order(seed, seconds=5))
+    _, day = run_spec(RunSpec(seed, seconds=5))
     assert not day.failed, "\n".join([f"{day.rule}: {day.text}", *day.trace])

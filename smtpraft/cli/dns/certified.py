@@ -12,7 +12,7 @@ from smtpraft.cli.dns.record import DnsRecord, RecordState
 from smtpraft.client.api import ApiClient, EndpointError
 from smtpraft.delivery.internet.resolver import Kind
 from smtpraft.delivery.tls.demand import Tlsa
-from smtpraft.tls.certificate import name_for_people
+from smtpraft.tls.certificate import client_facing_name
 
 _EE: Final = 3  # the server's own certificate, or its key (RFC 7671 §5.1)
 _SHA256: Final = 1
@@ -56,7 +56,7 @@ def _read(fact: Mapping[str, Any]) -> Certificate:
 
 def common_name(shown: Mapping[str, Sequence[Certificate]]) -> str:
     """Return the server name that users should enter in their mail clients, or "" if the nodes share none."""
-    return name_for_people([name for found in shown.values() for each in found for name in each.names], "")
+    return client_facing_name([name for found in shown.values() for each in found for name in each.names], "")
 
 
 async def check_submission_name(dns: AllDns, name: str, addresses: Mapping[str, Sequence[str]]) -> list[DnsRecord]:

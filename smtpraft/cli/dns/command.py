@@ -17,7 +17,7 @@ from smtpraft.cli.dns.nodes import Nodes, fetch_identities, nodes_of
 from smtpraft.cli.dns.record import DnsRecord, RecordState, in_zone
 from smtpraft.client.api import ApiClient
 from smtpraft.client.exits import CommandError, Exit
-from smtpraft.client.local_node import own_nodes
+from smtpraft.client.local_node import local_nodes
 from smtpraft.client.output import print_json, print_rows, printable
 from smtpraft.cluster.base.addresses import is_loopback
 from smtpraft.config import Config, ConfigError, parse_listener
@@ -38,7 +38,7 @@ _HEAD: Final = (
 
 def dns(client: ApiClient, arguments: Namespace) -> int:
     """Print the records that the configuration needs. The exit status is 0 only if all are published correctly."""
-    path = own_nodes(arguments.config, os.environ)[0].path
+    path = local_nodes(arguments.config, os.environ)[0].path
     loaded = load_or_fail(str(path) if path else None, as_unit=True)
     config = loaded.config
     if set(loaded.sources.values()) == {"default"}:

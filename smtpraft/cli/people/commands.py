@@ -12,7 +12,7 @@ from typing import Final, NoReturn
 from smtpraft.cli.people.aliasfile import read_aliases
 from smtpraft.cli.people.passwords import new_password
 from smtpraft.cli.people.textfile import read_text
-from smtpraft.client.api import ApiClient, HttpAnswer, Json, JsonValue, warn_stale
+from smtpraft.client.api import ApiClient, HttpResponse, Json, JsonValue, warn_stale
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.output import print_json, print_rows, printable
 
@@ -247,7 +247,7 @@ def _listed(client: ApiClient, path: str, kind: str, arguments: Namespace) -> tu
         query["after"] = str(page["next"])
 
 
-def _fail(answer: HttpAnswer) -> NoReturn:
+def _fail(answer: HttpResponse) -> NoReturn:
     if answer.status in _STATUSES:
         raise CommandError(_STATUSES[answer.status], answer.error())
     raise CommandError(Exit.UNAVAILABLE, f"{answer.endpoint}: {answer.error()}")

@@ -113,11 +113,11 @@ def _refusal(mail: Mail, servers: Sequence[SubmissionServer], domain: str) -> st
 def _notice(mail: Mail, reason: str, domain: str, kept_ms: int) -> Mail | None:
     """Return the bounce for a refused `mail`, or None if it has no usable sender."""
     from smtpraft.delivery.attempt import Answer, Verdict
-    from smtpraft.delivery.bounce import Returned, Undelivered, notification
+    from smtpraft.delivery.bounce import OriginalMessage, ReportedRecipient, notification
 
     answer = Answer(Verdict.FAILED, 0, "5.0.0", reason)
-    lost = [Undelivered(recipient, answer, answer.status, False, "") for recipient in mail.recipients]
-    returned = Returned("kept", mail.sender, kept_ms, [mail.content])
+    lost = [ReportedRecipient(recipient, answer, answer.status, False, "") for recipient in mail.recipients]
+    returned = OriginalMessage("kept", mail.sender, kept_ms, [mail.content])
     now_ms = time.time_ns() // 1_000_000
     notice = notification(returned, lost, hostname=domain, now_ms=now_ms, token=os.urandom(16).hex())
     return None if notice is None else Mail("", (mail.sender,), notice.content)

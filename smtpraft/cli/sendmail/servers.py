@@ -43,7 +43,7 @@ def find_servers(given: str, environ: Mapping[str, str]) -> tuple[list[Submissio
         CommandError: USAGE or CONFIG; a server or a configuration file is invalid.
     """
     named = _items(given or environ.get(SERVERS_VARIABLE, "") or _in_file())
-    nodes = local_node.own_nodes(None, environ)
+    nodes = local_node.local_nodes(None, environ)
     hostname = next((name for node in nodes if (name := node.setting("smtp.hostname")) != "localhost"), "localhost")
     if named:
         return [_server(text) for text in named], hostname

@@ -110,7 +110,7 @@ class Proposing:
             return
         if self._core.role is not LEADER:
             self._follow()
-        elif self._core.hands_over or self.gathers() or not self._lead(leader_since):
+        elif self._core.transfer_in_progress or self.gathers() or not self._lead(leader_since):
             return  # keep them for a later turn; during a leadership transfer the core would drop them
         self._refused = False
         self._forwarded = []

@@ -108,7 +108,7 @@ class OwnMembership:
             self._transport.need(changed.level.cluster)
             return
         self.roster.change(changed)
-        self._identity.note_company(self.roster.has_others)
+        self._identity.record_has_peers(self.roster.has_others)
 
     def receive(self, peer: NodeId, kind: int, head: bytes) -> bool:
         """Process a founding or request frame. Return True for any other frame that this node may process.

@@ -193,7 +193,7 @@ class Placement:
 
     def _judge(self, surveys: Sequence[Survey], now: float, *, urgent: bool) -> None:
         core = self._core
-        if len(surveys) < SURVEYS or core.conf_change_pending or core.hands_over:
+        if len(surveys) < SURVEYS or core.conf_change_pending or core.transfer_in_progress:
             return
         for move in choose(core.id, core.conf_state.voters, surveys):
             if move.urgent == urgent and not self._lags(move.to, now):

@@ -38,7 +38,7 @@ class Distances:
         self._far: set[NodeId] = set()
         self._look_at = 0.0
 
-    def usual_s(self, peer: NodeId) -> float | None:
+    def median_s(self, peer: NodeId) -> float | None:
         """Return the median of the recent round trips, or None if the current connection has no samples."""
         stats = self._traffic().get(peer)
         return median(stats.round_trips_s) if stats is not None and stats.round_trips_s else None

@@ -154,7 +154,7 @@ cdef class FastReady:
         """True if the fast path covers all of the core's pending work. Changes nothing."""
         cdef Raft raft = self.raft
         cdef RaftLog raftlog = self.raftlog
-        cdef uint64_t first = raftlog.handed_index + 1
+        cdef uint64_t first = raftlog.storing_index + 1
         cdef Message message
         if raft.read_states or raft.reads_to_confirm or raftlog.snapshot is not None or self.reads.waiting:
             return False
@@ -193,7 +193,7 @@ cdef class FastReady:
         commit_advanced = core.take_commit()
         entries = raftlog.next_entries()
         committed = raftlog.next_committed(False)
-        raftlog.handed_index = raftlog.last_index
+        raftlog.storing_index = raftlog.last_index
         if entries.last and self.direct:
             spans = self.log.spans(entries.first, entries.last)
             self.store(entries, spans, answers)

@@ -167,7 +167,7 @@ class DiskHealth:
         hangs = age_s > HANG_TIMEOUTS * self._timeout_s
         if hangs or pace.last_at_least(SLOW_WRITES, limit_s):
             if not self._slow_since:
-                log.warning("disk is slow writing_for_ms=%d usual_write_ms=%d", age_s * 1000, pace.usual_s * 1000)
+                log.warning("disk is slow writing_for_ms=%d usual_write_ms=%d", age_s * 1000, pace.median_s * 1000)
             self._slow_since = now
             self._probe()
         elif self._slow_since:
@@ -176,7 +176,7 @@ class DiskHealth:
                 self._probe()
             elif now - self._slow_since > QUICK_FOR_S:
                 self._slow_since = 0.0
-                log.warning("disk keeps up again usual_write_ms=%d", pace.usual_s * 1000)
+                log.warning("disk keeps up again usual_write_ms=%d", pace.median_s * 1000)
         return hangs
 
     def _is_quick(self, age_s: float) -> bool:

@@ -61,23 +61,23 @@ _DOMAIN: Final = re.compile(r'(?<=@)[^\s<>@,;()"]{1,255}')
 _FOR: Final = re.compile(r"(?<![ \t])[ \t]++for[ \t]++[^\s;]*+(?=[ \t]*+;)")
 
 
-def in_ascii(field: bytes, *, certainly: bool = False) -> bytes:
+def in_ascii(field: bytes, *, force_ascii: bool = False) -> bytes:
     """Return the field in ASCII, or unchanged if it has no ASCII form, is not UTF-8, or exceeds `FIELD_BYTES_MAX`.
 
-    With `certainly` the result is always ASCII: where there is no other way, octets above 127 become `?`.
+    With `force_ascii` the result is always ASCII: where there is no other way, octets above 127 become `?`.
     """
     if field.isascii():
         return field
     if len(field) > FIELD_BYTES_MAX:
-        return masked(field) if certainly else field
+        return masked(field) if force_ascii else field
     name = header.name(field)
     text = field.decode("utf-8", "surrogateescape")
-    if name and (certainly or not _is_not_utf8(text)) and not _KEPT.fullmatch(name):
+    if name and (force_ascii or not _is_not_utf8(text)) and not _KEPT.fullmatch(name):
         label, _, value = text.partition(":")
         written = _writer(name)(value.replace("\r\n", "").rstrip(" \t"))
         if written.isascii():
             return _filled(f"{label}:{written}").encode("ascii") + (b"\r\n" if field.endswith(b"\n") else b"")
-    return masked(field) if certainly else field
+    return masked(field) if force_ascii else field
 
 
 def encoded_words(text: str) -> str:

@@ -53,7 +53,7 @@ class ContentLimits:
     """Encode octets above 127 wherever MIME allows it."""
     utf8_header: bool = False
     """Encode UTF-8 header fields in ASCII, even in a message without MIME."""
-    certainly: bool = False
+    force_ascii: bool = False
     """Leave no octet above 127, even if that loses data. Only for the copy of a message in a notification."""
 
 
@@ -72,21 +72,21 @@ def fitted(message: bytes, limits: ContentLimits) -> list[bytes]:
     """Return the message as blocks that meet `limits` and have no line over 998 octets."""
     section_end, body_start = header.end_of(message)
     fields = header.fields(message[:section_end])
-    if limits.certainly or any(header.name(field) in _MIME_FIELDS for field in fields):
+    if limits.force_ascii or any(header.name(field) in _MIME_FIELDS for field in fields):
         with contextlib.suppress(_TooComplex):
             return _Converter(message, limits).part(0, len(message)).blocks
-    if limits.utf8_header or limits.certainly:
+    if limits.utf8_header or limits.force_ascii:
         fields = _AsciiWriter(limits).written(fields)
     text = lines.folded(lines.chunks(message, body_start, len(message)))
     section = b"".join(map(folded, fields)) + message[section_end:body_start]
-    return [section, *(map(lines.masked, text) if limits.certainly else text)]
+    return [section, *(map(lines.masked, text) if limits.force_ascii else text)]
 
 
 class _AsciiWriter:
     """Writes the header fields of one message in ASCII, up to `REWRITTEN_BYTES_MAX`; later ones stay as they are."""
 
     def __init__(self, limits: ContentLimits) -> None:
-        self._certainly = limits.certainly
+        self._certainly = limits.force_ascii
         self._bytes_left = REWRITTEN_BYTES_MAX
 
     def written(self, fields: list[bytes]) -> list[bytes]:
@@ -96,7 +96,7 @@ class _AsciiWriter:
         if len(field) > self._bytes_left:
             return lines.masked(field) if self._certainly else field
         self._bytes_left -= len(field)
-        return asciiheader.in_ascii(field, certainly=self._certainly)
+        return asciiheader.in_ascii(field, force_ascii=self._certainly)
 
 
 class _Converter:
@@ -104,8 +104,8 @@ class _Converter:
 
     def __init__(self, message: bytes, limits: ContentLimits) -> None:
         self._message = message
-        self._certainly = limits.certainly
-        self._seven_bit = limits.eight_bit or limits.certainly
+        self._certainly = limits.force_ascii
+        self._seven_bit = limits.eight_bit or limits.force_ascii
         self._ascii_fields = self._seven_bit or limits.utf8_header
         self._ascii_writer = _AsciiWriter(limits)
         self._parts_left = PARTS_MAX

@@ -61,7 +61,7 @@ def suits_all(content: Sequence[bytes]) -> bool:
 class MailText:
     """One outgoing message and its converted forms. `blocks` is the message without `Bcc:` and similar fields."""
 
-    __slots__ = ("_as_it_is", "_forms", "_sandbox", "_smtputf8", "_suits_all", "_too_long", "blocks")
+    __slots__ = ("_forms", "_sandbox", "_smtputf8", "_suits_all", "_too_long", "_unconverted", "blocks")
 
     def __init__(self, content: Sequence[bytes], smtputf8: bool = False, sandbox: Sandbox = _IN_PROCESS) -> None:
         """`content` has CRLF line ends, in blocks cut anywhere. `smtputf8` is True if the client declared SMTPUTF8."""
@@ -70,7 +70,7 @@ class MailText:
         self._too_long = False
         self._suits_all = suits_all(content)
         self.blocks = content if self._suits_all else header.mended(content)
-        self._as_it_is = Form(content, len(content[0]), False, False) if self._suits_all else None
+        self._unconverted = Form(content, len(content[0]), False, False) if self._suits_all else None
         self._forms: dict[mime.ContentLimits, Form] = {}
 
     def form(self, eight_bit: bool, smtputf8: bool) -> Form | None:
@@ -78,40 +78,41 @@ class MailText:
 
         None if the message must be converted first: see `converted`.
         """
-        as_it_is = self._as_it_is or self.as_it_is
+        unconverted = self._unconverted or self.unconverted
         if self._suits_all:
-            return as_it_is
+            return unconverted
         limits = self._limits(eight_bit, smtputf8)
-        return as_it_is if limits is None else self._forms.get(limits)
+        return unconverted if limits is None else self._forms.get(limits)
 
     async def converted(self, eight_bit: bool, smtputf8: bool) -> Form:
         """Like `form`, but convert the message in the sandbox if needed. Raises StepFailed."""
         limits = self._limits(eight_bit, smtputf8)
         if limits is None:
-            return self.as_it_is
+            return self.unconverted
         return self._keep(limits, await self._sandbox.run(conversion, limits, self.blocks))
 
     @property
-    def as_it_is(self) -> Form:
+    def unconverted(self) -> Form:
         """The unconverted form."""
-        if self._as_it_is is None:
-            self._as_it_is = _form(self.blocks, self._smtputf8)
+        if self._unconverted is None:
+            self._unconverted = _form(self.blocks, self._smtputf8)
             self._too_long = lines.any_long(self.blocks)
-            self._suits_all = not (self._too_long or self._as_it_is.eight_bit)
-        return self._as_it_is
+            self._suits_all = not (self._too_long or self._unconverted.eight_bit)
+        return self._unconverted
 
     def make_form(self, eight_bit: bool, smtputf8: bool) -> Form:
         """Like `form`, but convert the message in this thread if needed."""
-        as_it_is = self.as_it_is
+        unconverted = self.unconverted
         limits = self._limits(eight_bit, smtputf8)
-        return as_it_is if limits is None else self._keep(limits, conversion(limits, self.blocks))
+        return unconverted if limits is None else self._keep(limits, conversion(limits, self.blocks))
 
     def _limits(self, eight_bit: bool, smtputf8: bool) -> mime.ContentLimits | None:
         """Return the limits to convert the message for, or None if the server takes it unchanged."""
-        as_it_is = self.as_it_is
+        unconverted = self.unconverted
         takes_eight_bit = eight_bit or smtputf8  # a server that offers SMTPUTF8 must accept 8 bits too (RFC 6531 §3.1)
         limits = mime.ContentLimits(
-            eight_bit=as_it_is.eight_bit and not takes_eight_bit, utf8_header=as_it_is.utf8_header and not smtputf8
+            eight_bit=unconverted.eight_bit and not takes_eight_bit,
+            utf8_header=unconverted.utf8_header and not smtputf8,
         )
         return limits if self._too_long or limits != _NONE else None
 
@@ -126,7 +127,7 @@ async def examined(content: Sequence[bytes], smtputf8: bool = False, sandbox: Sa
 
     def examine() -> MailText:
         text = MailText(content, smtputf8, sandbox)
-        _ = text.as_it_is
+        _ = text.unconverted
         return text
 
     size_bytes = sum(map(len, content))

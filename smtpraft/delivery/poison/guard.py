@@ -24,7 +24,7 @@ from smtpraft.delivery.destination import Item, Job
 from smtpraft.delivery.interfaces import MailQueue
 from smtpraft.delivery.poison.rehearsal import rehearsal
 from smtpraft.delivery.routes import RouteKind
-from smtpraft.delivery.workers import Desk
+from smtpraft.delivery.workers import WorkSource
 from smtpraft.errors import NotReplicated, OutcomeUnknown, Stopped
 from smtpraft.sandbox import Sandbox, StepFailed
 from smtpraft.spool.types import INDEX_MAX, MessageId, MessageNotFound, index_of
@@ -42,7 +42,7 @@ class PoisonGuard:
 
     def __init__(
         self,
-        desk: Desk,
+        source: WorkSource,
         client: MailQueue,
         sandbox: Sandbox,
         *,
@@ -54,7 +54,7 @@ class PoisonGuard:
 
         `can_mark` is true if all members know the command that marks a message as poison; until then it is only held.
         """
-        self._desk = desk
+        self._source = source
         self._client = client
         self._sandbox = sandbox
         self._resume = resume
@@ -94,21 +94,21 @@ class PoisonGuard:
             await self._run_rehearsal(job)
             item.rehearsed = True
         except MessageNotFound:
-            give_back = self._desk.doubt
+            give_back = self._source.doubt
         except StepFailed as error:
             await self.hold(job, error)
-            give_back = self._desk.put_back
+            give_back = self._source.put_back
         for waiting in self._waiting.pop(item):
             waiting.queue.rehearsing -= 1
             give_back(waiting)
-            self._desk.kick(waiting.queue)
+            self._source.kick(waiting.queue)
 
     async def _run_rehearsal(self, job: Job) -> None:
         info, memory = job.item.info, job.queue.memory
         await memory.acquire(info.size_bytes)
         try:
             async with self._places:
-                content = self._desk.body_in_memory(info) or await self._desk.body(info)
+                content = self._source.body_in_memory(info) or await self._source.body(info)
                 await self._sandbox.run(rehearsal, info, content)
         finally:
             memory.release(info.size_bytes)

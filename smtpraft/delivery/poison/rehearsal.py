@@ -26,7 +26,7 @@ _HOST: Final = "rehearsal.invalid"
 def rehearsal(info: MessageInfo, content: Sequence[bytes]) -> Sequence[bytes]:
     """Prepare the message for a Maildir, and for servers with all and with no extensions. The result is empty."""
     text = MailText(content, smtputf8=info.smtputf8)
-    form = text.as_it_is
+    form = text.unconverted
     deque(wire_pieces(DotStuffer(), form.blocks), maxlen=0)
     deque(maildir.local_text(text.blocks), maxlen=0)
     recipients = [recipient.address for recipient in info.recipients]

@@ -59,7 +59,7 @@ SEALED_BYTES_MAX: Final = RECORD_BYTES_MAX - len(FINAL_DOT)
 FULL_POLL_S: Final = 0.01  # the dot bypasses the transport, so there is no callback when the socket has room
 
 _TOO_MANY: Final = {452: ("4.0.0", "4.5.3"), 552: ("5.0.0", "5.5.3")}
-USUAL_ADDRESS: Final = re.compile(r"[A-Za-z0-9.!#$%&'*+/=?^_`{|}~@-]+")
+PLAIN_ADDRESS: Final = re.compile(r"[A-Za-z0-9.!#$%&'*+/=?^_`{|}~@-]+")
 _NO_LINE_END: Final = re.compile(rb"\r(?!\n)|(?<!\r)\n|\0")
 
 
@@ -92,7 +92,7 @@ class SmtpConnection(OutgoingSession):
         """True if the last transaction's final dot was written. The server may then have the message."""
 
     @property
-    def takes_usual_mail(self) -> bool:
+    def allows_fast_path(self) -> bool:
         """True if `pipeline` may send on this connection."""
         return self.extensions.pipelining
 
@@ -124,7 +124,7 @@ class SmtpConnection(OutgoingSession):
         if form is None:
             form = await text.converted(extensions.eight_bit, extensions.smtputf8)
         if 0 < extensions.size_bytes_max < form.size_bytes:
-            form = text.as_it_is  # converted text is longer: better 8 bits than a bounce
+            form = text.unconverted  # converted text is longer: better 8 bits than a bounce
         plan = EnvelopePlan(transaction, form, extensions, self.peer)
         if plan.commands:
             try:
@@ -144,7 +144,7 @@ class SmtpConnection(OutgoingSession):
         """Probe up to 100 recipients with a null sender and RCPT, without sending a message."""
         self.messages += 1
         transaction = OutgoingMail("", "", recipients, MailText(()), lambda: True, lambda: True)
-        plan = EnvelopePlan(transaction, transaction.text.as_it_is, self.extensions, self.peer)
+        plan = EnvelopePlan(transaction, transaction.text.unconverted, self.extensions, self.peer)
         if plan.commands:
             commands = [*([b"RSET\r\n"] if self.in_transaction else []), *plan.commands, b"RSET\r\n"]
             first = len(commands) - len(plan.commands) - 1
@@ -474,7 +474,7 @@ def _not_now(answer: Answer) -> Answer:
 
 def _path(address: str, extensions: Extensions, command: str, peer: str) -> bytes | Answer:
     """Return `address` as bytes that may stand between angle brackets, or why it may not."""
-    if USUAL_ADDRESS.fullmatch(address):
+    if PLAIN_ADDRESS.fullmatch(address):
         return address.encode("ascii")
     try:
         addresses.check(address)

@@ -44,7 +44,7 @@ class Mailboxes:
         )
         self._servers: dict[Destination, _Server] = {}
 
-    def keeper(self, domain: str) -> str:
+    def route_kind(self, domain: str) -> str:
         """Return the transport of a domain's route: `lmtp`, `maildir`, `smtp`, `discard`, or "" if it has no route."""
         destination = self._routes.find(f"@{domain}")
         return "" if destination is None else destination.transport.value

@@ -24,13 +24,13 @@ from smtpraft.delivery.destination import DestinationQueue, Job
 from smtpraft.delivery.smtp.client import (
     FINAL_DOT,
     PIECE_BYTES,
-    USUAL_ADDRESS,
+    PLAIN_ADDRESS,
     DotStuffer,
     SmtpConnection,
     Stage,
 )
 from smtpraft.delivery.smtp.session import Extensions
-from smtpraft.delivery.workers import Desk
+from smtpraft.delivery.workers import WorkSource
 from smtpraft.spool.types import MessageInfo, Recipient
 from smtpraft.tls.layer import RECORD_BYTES_MAX
 
@@ -60,13 +60,15 @@ class Attempt:
 class Pipeline:
     """Runs the fast path on one connection."""
 
-    def __init__(self, desk: Desk, queue: DestinationQueue, connection: SmtpConnection, peer: RemoteHost) -> None:
-        self._desk = desk
+    def __init__(
+        self, source: WorkSource, queue: DestinationQueue, connection: SmtpConnection, peer: RemoteHost
+    ) -> None:
+        self._source = source
         self._queue = queue
         self._connection = connection
         self._peer = peer
         self._loop = asyncio.get_running_loop()
-        self._messages_max = queue.messages_per_connection or desk.settings.messages_per_connection
+        self._messages_max = queue.messages_per_connection or source.settings.messages_per_connection
         self._current: Attempt | None = None
         self._next: Attempt | None = None
         self._over: asyncio.Future[None] = self._loop.create_future()
@@ -84,7 +86,7 @@ class Pipeline:
             await self._over
         finally:
             connection.on_event = None
-            self._desk.taken_ahead -= self._next is not None
+            self._source.taken_ahead -= self._next is not None
             self._end_idling()
         return [attempt for attempt in (self._current, self._next) if attempt is not None]
 
@@ -112,12 +114,12 @@ class Pipeline:
         if behind is None:
             return False
         self._next = None
-        self._desk.taken_ahead -= 1
+        self._source.taken_ahead -= 1
         if behind.stage is Stage.ENVELOPE:
             connection.is_spent = True  # the server has its envelope, but no text will follow
             connection.next_has_begun = False
-        self._desk.put_back(behind.job, first=True)
-        self._desk.kick(self._queue)
+        self._source.put_back(behind.job, first=True)
+        self._source.kick(self._queue)
         connection.expect(max(0.0, connection.timeouts.dot_s - PATIENCE_S))
         return True
 
@@ -168,7 +170,7 @@ class Pipeline:
         behind = None
         if len(queue.ready) >= queue.connections:
             behind = self._next = self._taken()
-            self._desk.taken_ahead += behind is not None
+            self._source.taken_ahead += behind is not None
         if len(connection.replies) != 3:
             self._leave()
             return
@@ -197,20 +199,20 @@ class Pipeline:
 
     def _may_complete(self) -> bool:
         assert self._current is not None
-        return self._desk.may_complete(self._current.job)
+        return self._source.may_complete(self._current.job)
 
     def _delivered(self, attempt: Attempt) -> None:
         """Conclude a message that the server has accepted, and continue with the next one."""
         connection, behind = self._connection, self._next
         reply = connection.replies.popleft()
         self._current, self._next = behind, None
-        self._desk.taken_ahead -= behind is not None
+        self._source.taken_ahead -= behind is not None
         connection.next_has_begun = False
         connection.in_transaction = behind is not None and behind.stage is Stage.ENVELOPE
         assert attempt.content is not None
         answered = [(attempt.job.recipients[0], answer_of(reply, END_OF_DATA))]
-        self._desk.conclude(attempt.job, answered, attempt.content, self._peer, self._loop.time() - attempt.started)
-        self._desk.session_worked(self._queue)
+        self._source.conclude(attempt.job, answered, attempt.content, self._peer, self._loop.time() - attempt.started)
+        self._source.session_worked(self._queue)
         if behind is None:
             self._begin()
         elif behind.stage is Stage.NEW:
@@ -222,7 +224,7 @@ class Pipeline:
 
     def _taken(self) -> Attempt | None:
         """Take the next due job, prepared for the fast path if possible. Return None if there is none."""
-        job = self._desk.take(self._queue)
+        job = self._source.take(self._queue)
         if job is None:
             return None
         attempt = Attempt(job, self._loop.time())
@@ -241,7 +243,7 @@ class Pipeline:
         envelope = fast_path_envelope(info, job.recipients[0], connection.extensions)
         if not envelope or len(envelope) > ENVELOPE_BYTES_MAX:
             return
-        content = self._desk.body_in_memory(info)
+        content = self._source.body_in_memory(info)
         if content is None or not suits_all(content):
             return
         stuffer = DotStuffer()
@@ -253,11 +255,15 @@ class Pipeline:
 
     def _idle(self) -> None:
         connection = self._connection
-        if self._desk.draining or not connection.usable or (connection.site is not None and connection.site.is_wanted):
+        if (
+            self._source.draining
+            or not connection.usable
+            or (connection.site is not None and connection.site.is_wanted)
+        ):
             self._leave()
             return
         self._queue.idle.append(self._wake)
-        self._idle_timer = self._loop.call_later(self._desk.settings.idle_timeout_s, self._leave)
+        self._idle_timer = self._loop.call_later(self._source.settings.idle_timeout_s, self._leave)
 
     def _wake(self) -> None:
         """Look for work in the next iteration of the loop, not inside the caller."""
@@ -287,8 +293,8 @@ def fast_path_envelope(info: MessageInfo, recipient: Recipient, extensions: Exte
         info.dsn is not None
         or info.forwarded is not None
         or 0 < extensions.size_bytes_max < info.size_bytes
-        or not USUAL_ADDRESS.fullmatch(address)
-        or not (sender == "" or USUAL_ADDRESS.fullmatch(sender))
+        or not PLAIN_ADDRESS.fullmatch(address)
+        or not (sender == "" or PLAIN_ADDRESS.fullmatch(sender))
     ):
         return b""
     size = f" SIZE={info.size_bytes}" if extensions.size else ""

@@ -13,7 +13,7 @@ from functools import partial
 
 from smtpraft.delivery.attempt import (
     MAIL,
-    NOBODY,
+    NO_HOST,
     Abandoned,
     Answer,
     Concern,
@@ -30,7 +30,7 @@ from smtpraft.delivery.schedule import Job
 from smtpraft.delivery.smtp.client import RECIPIENTS_PER_TRANSACTION, SmtpConnection, Stage
 from smtpraft.delivery.smtp.pipeline import Attempt, Pipeline
 from smtpraft.delivery.smtp.session import Server, Timeouts
-from smtpraft.delivery.workers import INTERNAL_ERROR, Answered, Desk
+from smtpraft.delivery.workers import INTERNAL_ERROR, Answered, WorkSource
 from smtpraft.sandbox import StepFailed
 from smtpraft.spool.types import DsnRequest, MessageInfo, MessageNotFound, Recipient
 
@@ -40,28 +40,28 @@ log = logging.getLogger(__name__)
 class SmtpWorker:
     """Delivers the due messages of one destination, over one connection at a time."""
 
-    def __init__(self, desk: Desk, queue: DestinationQueue, timeouts: Timeouts) -> None:
-        self._desk = desk
+    def __init__(self, source: WorkSource, queue: DestinationQueue, timeouts: Timeouts) -> None:
+        self._source = source
         self._queue = queue
         self._timeouts = timeouts
         self._memory = queue.memory
         self._loop = asyncio.get_running_loop()
         self._connection: SmtpConnection | None = None
-        self._peer = NOBODY
+        self._peer = NO_HOST
 
     async def run(self) -> None:
         """Work until there is nothing to do."""
         try:
-            while not self._desk.draining and (self._connection is not None or self._may_connect()):
+            while not self._source.draining and (self._connection is not None or self._may_connect()):
                 connection = self._connection
-                if connection is not None and connection.takes_usual_mail:
-                    left = await Pipeline(self._desk, self._queue, connection, self._peer).run()
+                if connection is not None and connection.allows_fast_path:
+                    left = await Pipeline(self._source, self._queue, connection, self._peer).run()
                     if not left:
                         break
                     for attempt in left:
                         await self._go_on(attempt, connection)
                     continue
-                job = self._desk.take(self._queue)
+                job = self._source.take(self._queue)
                 if job is not None:
                     await self._work(job)
                 elif self._connection is None or not await self._idle(self._connection):
@@ -73,7 +73,7 @@ class SmtpWorker:
 
     def _unblock(self) -> None:
         self._queue.blocked = False
-        self._desk.kick(self._queue)
+        self._source.kick(self._queue)
 
     def _may_connect(self) -> bool:
         return self._queue.slots <= self._queue.slots_allowed(self._loop.time())
@@ -85,7 +85,7 @@ class SmtpWorker:
         woken: asyncio.Future[bool] = self._loop.create_future()
         connection.lost = self._loop.create_future()
         connection.lost.add_done_callback(lambda _: _wake(woken, False))
-        timer = self._loop.call_later(self._desk.settings.idle_timeout_s, _wake, woken, False)
+        timer = self._loop.call_later(self._source.settings.idle_timeout_s, _wake, woken, False)
         wake_for_work = partial(_wake, woken, True)
         self._queue.idle.append(wake_for_work)
         try:
@@ -108,10 +108,10 @@ class SmtpWorker:
         info = job.item.info
         await self._memory.acquire(info.size_bytes)
         try:
-            content = await self._desk.body(info)
+            content = await self._source.body(info)
             await self._attempt(job, info, content)
         except MessageNotFound:
-            self._desk.doubt(job)
+            self._source.doubt(job)
         finally:
             self._memory.release(info.size_bytes)
 
@@ -128,10 +128,10 @@ class SmtpWorker:
         try:
             await self._transactions(job, info, content, pending, answered, begun)
         except Abandoned:
-            self._desk.metrics.abandoned += 1
+            self._source.metrics.abandoned += 1
             log.info("abandoned id=%s destination=%s", info.id, self._queue.destination)
         except DestinationFailed as error:
-            crowded = self._desk.session_failed(self._queue, error.answer) is FailureEffect.CROWDED
+            crowded = self._source.session_failed(self._queue, error.answer) is FailureEffect.CROWDED
             if answered or not crowded:
                 answered += [(recipient, error.answer) for recipient in pending]
         except SiteFull as full:
@@ -139,18 +139,18 @@ class SmtpWorker:
             full.wait(self._unblock)
         except Undeliverable as error:
             answered += [(recipient, error.answer) for recipient in pending]
-            self._desk.session_worked(self._queue)
+            self._source.session_worked(self._queue)
         except StepFailed as error:
-            await self._desk.hold(job, error)
+            await self._source.hold(job, error)
         except Exception:
             # A bug must not stop other mail, nor be retried in a tight loop.
             log.exception("attempt failed id=%s destination=%s", info.id, self._queue.destination)
             answered += [(recipient, INTERNAL_ERROR) for recipient in pending]
             self._leave(politely=False)
         if answered:
-            self._desk.conclude(job, answered, content, self._peer, self._loop.time() - started)
+            self._source.conclude(job, answered, content, self._peer, self._loop.time() - started)
         else:
-            self._desk.put_back(job, first=crowded)
+            self._source.put_back(job, first=crowded)
         if self._connection is not None and not self._connection.usable:
             self._leave()
 
@@ -168,8 +168,8 @@ class SmtpWorker:
         A reply that concerns the session or the server is not final while another session can be tried: a new one if
         this one was reused, then one with each other server of the destination.
         """
-        may_send, in_contact = self._desk.may_send(job), self._desk.in_contact
-        text = await examined(content, info.smtputf8, self._desk.sandbox)
+        may_send, in_contact = self._source.may_send(job), self._source.in_contact
+        text = await examined(content, info.smtputf8, self._source.sandbox)
         asked: set[Server] = set()
         while pending:
             batch = _first_batch(info, pending)
@@ -193,7 +193,7 @@ class SmtpWorker:
             if len(answers) == 1 and answers[0].verdict is Verdict.DELIVERED:  # nearly all mail
                 answered.append((batch[0], answers[0]))
                 del pending[0]
-                self._desk.session_worked(self._queue)
+                self._source.session_worked(self._queue)
                 continue
             if not was_used or any(answer.concern is Concern.SERVER for answer in answers):
                 asked.add(connection.server)
@@ -214,34 +214,34 @@ class SmtpWorker:
                     log.info("server does not serve destination=%s reason=%r", self._queue.destination, reason)
                 self._leave()
             elif _is_outage(answers, usable=connection.usable):
-                self._desk.session_broke(self._queue, answers[-1])
+                self._source.session_broke(self._queue, answers[-1])
                 answered += [(recipient, answers[-1]) for recipient in rest]  # they would fare no better
                 return
             else:
-                self._desk.session_worked(self._queue)
+                self._source.session_worked(self._queue)
             pending += rest
 
     async def _ready_connection(self, asked: Collection[Server]) -> SmtpConnection:
         """Return a connection that can take another message; a new one avoids the servers in `asked`."""
         connection = self._connection
         if connection is not None:
-            messages_max = self._queue.messages_per_connection or self._desk.settings.messages_per_connection
+            messages_max = self._queue.messages_per_connection or self._source.settings.messages_per_connection
             if connection.usable and connection.messages < messages_max:
                 return connection
             self._leave()
         try:
             connection = await self._queue.servers.connect(
-                hostname=self._desk.hostname, timeouts=self._timeouts, tls=self._desk.tls, avoided=asked
+                hostname=self._source.hostname, timeouts=self._timeouts, tls=self._source.tls, avoided=asked
             )
         except DestinationFailed:
-            self._desk.metrics.connections_failed += 1
+            self._source.metrics.connections_failed += 1
             raise
         self._connection = connection
         self._peer = RemoteHost(connection.peer, connection.security, connection.host)
-        self._desk.metrics.connections_opened += 1
-        self._desk.metrics.connections += 1
+        self._source.metrics.connections_opened += 1
+        self._source.metrics.connections += 1
         self._queue.connected()
-        self._desk.kick(self._queue)  # the server is up, so more workers may start
+        self._source.kick(self._queue)  # the server is up, so more workers may start
         return connection
 
     def _leave(self, *, politely: bool = True) -> None:
@@ -249,7 +249,7 @@ class SmtpWorker:
         if connection is None:
             return
         self._connection = None
-        self._desk.metrics.connections -= 1
+        self._source.metrics.connections -= 1
         self._queue.disconnected()
         if connection.site is not None:
             connection.site.leave()

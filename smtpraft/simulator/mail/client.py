@@ -8,7 +8,7 @@ from random import Random
 from typing import Final, cast
 
 from smtpraft.simulator.internet import Party
-from smtpraft.simulator.mail.judge import MailChecker, SentMessage, Speaker
+from smtpraft.simulator.mail.checker import MailChecker, MailOrigin, SentMessage
 from smtpraft.simulator.timeline import MS, S, Timeline
 
 REPLY_TIMEOUT_US: Final = 12 * S
@@ -54,7 +54,7 @@ class MailClient(Party):
     # The connection.
 
     def received(self, data: bytes, sender_state: object) -> None:
-        self._commit_index = cast(Speaker, sender_state).commit_index
+        self._commit_index = cast(MailOrigin, sender_state).commit_index
         *lines, self._received = (self._received + data).split(b"\r\n")
         self._replies += [line.decode() for line in lines if line[3:4] != b"-"]
         while self._wanted and len(self._replies) >= self._wanted:

@@ -8,7 +8,7 @@ from random import Random
 from typing import Final, cast
 
 from smtpraft.simulator.internet import BLACK_HOLE, Party
-from smtpraft.simulator.mail.judge import Arrival, MailChecker, Speaker
+from smtpraft.simulator.mail.checker import Arrival, MailChecker, MailOrigin
 from smtpraft.simulator.timeline import MS
 from smtpraft.simulator.violation import Violation
 
@@ -66,13 +66,13 @@ class _Session(Party):
         self._sender: str | None = None
         """None if the last MAIL was refused."""
         self._recipients: list[str] = []
-        self._speaker = Speaker("", 0, 0)
+        self._speaker = MailOrigin("", 0, 0)
 
     def connected(self) -> None:
         self._answer(b"220 destination\r\n", 0.02)
 
     def received(self, data: bytes, sender_state: object) -> None:
-        self._speaker = cast(Speaker, sender_state)
+        self._speaker = cast(MailOrigin, sender_state)
         self._received += data
         while not self._silent:
             end = b"\r\n.\r\n" if self._in_content else b"\r\n"

@@ -11,8 +11,8 @@ from random import Random
 from typing import Final
 
 from smtpraft.simulator.cluster import Cluster
+from smtpraft.simulator.mail.checker import SentMessage
 from smtpraft.simulator.mail.client import DOMAINS, Dialogue, MailClient, Send
-from smtpraft.simulator.mail.judge import SentMessage
 from smtpraft.simulator.mail.node import smtp_address
 from smtpraft.simulator.mail.traffic import MailTraffic
 from smtpraft.simulator.process import Process

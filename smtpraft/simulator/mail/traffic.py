@@ -7,9 +7,9 @@ from typing import Final
 
 from smtpraft.cluster.base.machine import Command
 from smtpraft.simulator.cluster import Cluster
+from smtpraft.simulator.mail.checker import MailChecker
 from smtpraft.simulator.mail.client import MailClient
 from smtpraft.simulator.mail.destination import RemoteServer
-from smtpraft.simulator.mail.judge import MailChecker
 from smtpraft.simulator.mail.node import DESTINATIONS, smtp_address
 from smtpraft.simulator.timeline import S
 from smtpraft.simulator.violation import Violation

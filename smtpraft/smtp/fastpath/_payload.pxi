@@ -147,7 +147,7 @@ cdef class ProposedMessage(LaneProposal):
             announced = self._queue.announced
             if announced:
                 (<list>announced).append(self)
-            elif self._queue.tells_committed:
+            elif self._queue.has_commit_subscribers:
                 self._queue.announce(self)
             if self._session._front._log_event is not None:
                 self._log_reception(message, waited_s)

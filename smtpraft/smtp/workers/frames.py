@@ -37,7 +37,7 @@ from smtpraft.dkim.keys import DkimKey
 from smtpraft.errors import NotReplicated, OutcomeUnknown, Stopped
 from smtpraft.smtp.statistics import SmtpStatistics
 from smtpraft.spool.types import Envelope
-from smtpraft.tls.certificates import Certificates, Shown
+from smtpraft.tls.certificates import Certificates, ServerCertificate
 
 FRAME_BYTES_MAX: Final = 8 * 1024 * 1024  # a command has under 1 MiB of content, and at most 3 MiB of recipients
 PART_BYTES: Final = 128 * 1024
@@ -130,7 +130,7 @@ class Begin(msgspec.Struct, array_like=True, frozen=True):
 OTHER_RELEASE: Final = 76
 """Exit status of a worker whose node runs another release (EX_PROTOCOL)."""
 
-_STRUCTS: Final = (NodeState, SmtpSettings, DkimKey, Shown, Certificates, Configuration, Begin, Envelope)
+_STRUCTS: Final = (NodeState, SmtpSettings, DkimKey, ServerCertificate, Certificates, Configuration, Begin, Envelope)
 _FIELDS: Final = [
     *(each.__struct_fields__ for each in _STRUCTS),
     [each.name for each in dataclasses.fields(SmtpStatistics)],

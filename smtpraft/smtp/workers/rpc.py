@@ -18,7 +18,7 @@ import msgspec
 from smtpraft.logins.bans import network_of
 from smtpraft.logins.conversation import Conversation, LoginResult, Step
 from smtpraft.recipients.result import RecipientAnswer
-from smtpraft.smtp.services import People as People
+from smtpraft.smtp.services import People
 from smtpraft.smtp.workers.frames import NUMBER, FrameKind, NodeState, encode, frame
 
 log = logging.getLogger("smtpraft.smtp.workers.questions")
@@ -143,7 +143,7 @@ class Responder:
                 self._conversations.pop(number, None)
             answer(step)
 
-        conversation.hear(request.response, done)
+        conversation.respond(request.response, done)
 
     def close(self) -> None:
         """End all SASL exchanges, because the worker has exited."""
@@ -161,7 +161,7 @@ class _RemoteConversation:
         self._client = client
         self._number = 0
 
-    def hear(self, response: bytes | None, done: Callable[[Step], None]) -> None:
+    def respond(self, response: bytes | None, done: Callable[[Step], None]) -> None:
         if self._number:
             request = SaslResponse(self._number, response)
         else:

@@ -17,13 +17,13 @@ import msgspec
 
 from smtpraft.cluster.base.threads import started_pool
 from smtpraft.spool.database.scrub import Place, check_piece
-from smtpraft.spool.database.store import DAMAGE, RotError, read_bodies, read_messages
+from smtpraft.spool.database.store import DAMAGE, CorruptRow, read_bodies, read_messages
 from smtpraft.spool.database.sums import row_sum
 from smtpraft.spool.errors import SpoolDamaged
 from smtpraft.spool.keyvalues import KeyInfo, KeyValue
 from smtpraft.spool.listing import read_listing
 from smtpraft.spool.records import read_records
-from smtpraft.spool.types import WHENEVER_MS, BodyPart, EndedMessage, MessageInfo, Recipient, Record, id_of_number
+from smtpraft.spool.types import TIME_MAX_MS, BodyPart, EndedMessage, MessageInfo, Recipient, Record, id_of_number
 from smtpraft.types import NodeId
 
 log = logging.getLogger("smtpraft.spool.reader")
@@ -170,7 +170,7 @@ class Reader:
 
     @_verified
     def owned(
-        self, node: str, after: int, limit: int, due_by_ms: int = WHENEVER_MS
+        self, node: str, after: int, limit: int, due_by_ms: int = TIME_MAX_MS
     ) -> tuple[list[MessageInfo], int | None]:
         """Return up to `limit` messages owned by `node` with a number above `after`, in order, and the next `after`.
 
@@ -253,7 +253,7 @@ class Reader:
     @_verified
     def lacks(self, part: BodyPart) -> None:
         """Report as damage that the copy of a queued message's body part is missing."""
-        raise RotError(f"the copy of body {part.number:x} is missing")
+        raise CorruptRow(f"the copy of body {part.number:x} is missing")
 
     @_verified
     def ended(self, number: int) -> EndedMessage | None:
@@ -291,7 +291,7 @@ class Reader:
             return None
         value, revision, found = rows[0]
         if found not in {None, row_sum((key, value, revision))}:
-            raise RotError(f"key {key!r} is not what was written")
+            raise CorruptRow(f"key {key!r} is not what was written")
         return KeyValue(key, value, revision)
 
     @_verified

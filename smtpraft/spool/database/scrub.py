@@ -16,7 +16,7 @@ import apsw
 import msgspec
 
 from smtpraft.spool.counters import decode_counters
-from smtpraft.spool.database.store import RotError, each_body, read_messages
+from smtpraft.spool.database.store import CorruptRow, each_body, read_messages
 from smtpraft.spool.database.sums import row_sum
 from smtpraft.spool.errors import SpoolDamaged
 from smtpraft.spool.message import QueuedMessage
@@ -39,14 +39,14 @@ def check_piece(cursor: apsw.Cursor, place: Place) -> tuple[Place | None, int]:
     """Verify the next rows after `place`; return the next position (None at the end) and the approximate bytes read.
 
     Raises:
-        RotError, apsw.Error, UnicodeDecodeError: the database is damaged.
+        CorruptRow, apsw.Error, UnicodeDecodeError: the database is damaged.
     """
     table, after = place
     match table:
         case "messages":
             messages = read_messages(cursor, "id > ? ORDER BY id LIMIT ?", (after, PIECE_ROWS))
             if any(message.open_count == 0 for message in messages):
-                raise RotError("a message without open recipients is in the queue")
+                raise CorruptRow("a message without open recipients is in the queue")
             _check_copies(cursor, messages)
             rows = sum(1 + len(message.recipients) for message in messages)
             following = (table, messages[-1].number) if messages else ("bodies", 0)
@@ -65,7 +65,7 @@ def check_piece(cursor: apsw.Cursor, place: Place) -> tuple[Place | None, int]:
                 "SELECT key, value, revision, sum FROM keys WHERE key > ? ORDER BY key LIMIT ?", (after, PIECE_ROWS)
             ):
                 if found not in {None, row_sum(columns)}:
-                    raise RotError(f"key {columns[0]!r} is not what was written")
+                    raise CorruptRow(f"key {columns[0]!r} is not what was written")
                 after = cast(str, columns[0])
                 size_bytes += ROW_BYTES + len(cast(bytes, columns[1]))
             return (table, after) if size_bytes else ("records", 0), size_bytes
@@ -90,7 +90,7 @@ def _check_copies(cursor: apsw.Cursor, messages: Sequence[QueuedMessage]) -> Non
     numbers = msgspec.json.encode(sorted(wanted)).decode()
     there = cursor.execute("SELECT part FROM bodies WHERE part IN (SELECT value FROM json_each(?))", (numbers,))
     if missing := wanted.difference(cast(int, part) for (part,) in there):
-        raise RotError(f"the copy of body {min(missing):x} is missing")
+        raise CorruptRow(f"the copy of body {min(missing):x} is missing")
 
 
 def _check_counts(cursor: apsw.Cursor) -> None:
@@ -100,7 +100,7 @@ def _check_counts(cursor: apsw.Cursor) -> None:
     counters = decode_counters(cast(str, counters_json).encode())
     expected = counters.queued + counters.deferred + counters.held
     if count != expected:
-        raise RotError(f"the queue has {count} messages, and should have {expected}")
+        raise CorruptRow(f"the queue has {count} messages, and should have {expected}")
 
 
 def check_all(cursor: apsw.Cursor, rest: Callable[[], object]) -> None:

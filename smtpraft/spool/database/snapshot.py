@@ -19,7 +19,7 @@ import apsw
 from smtpraft.fastlog import Compacted
 from smtpraft.spool.database.files import remove_mark, remove_sides, sync_directory
 from smtpraft.spool.database.scrub import check_all
-from smtpraft.spool.database.store import Meta, RotError, Store
+from smtpraft.spool.database.store import CorruptRow, Meta, Store
 from smtpraft.spool.errors import SpoolFull
 from smtpraft.spool.types import ORDINAL_BITS, BodyPart
 
@@ -36,7 +36,7 @@ def write_copy(source: str, target: str, read_entry: Callable[[int], bytes], *, 
 
     Raises:
         SpoolFull: the disk is full; `target` is incomplete and unusable.
-        apsw.Error, RotError, UnicodeDecodeError: one of the files is damaged, or the disk failed.
+        apsw.Error, CorruptRow, UnicodeDecodeError: one of the files is damaged, or the disk failed.
     """
     pause = threading.Event()
     live = apsw.Connection(source, flags=apsw.SQLITE_OPEN_READONLY)
@@ -97,7 +97,7 @@ def put_bodies(store: Store, parts: list[BodyPart], read_entry: Callable[[int], 
                 command = read_entry(index)
             except Compacted:
                 # The log is compacted only after its bodies are copied and synced, so the disk lost that copy.
-                raise RotError(f"the copies of bodies in entries from {index} on are gone") from None
+                raise CorruptRow(f"the copies of bodies in entries from {index} on are gone") from None
         content = memoryview(command)[part.offset : part.offset + part.length]
         assert len(content) == part.length, f"entry {index} is shorter than its body"
         store.put_body(part.number, content)

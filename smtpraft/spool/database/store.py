@@ -98,11 +98,11 @@ class Meta(msgspec.Struct, array_like=True):
     copied_index: int
 
 
-class RotError(Exception):
+class CorruptRow(Exception):
     """A stored row is corrupt or missing. A caller that knows the database's path converts this to `SpoolDamaged`."""
 
 
-DAMAGE: Final = (RotError, apsw.CorruptError, apsw.NotADBError, apsw.SQLError, UnicodeDecodeError)
+DAMAGE: Final = (CorruptRow, apsw.CorruptError, apsw.NotADBError, apsw.SQLError, UnicodeDecodeError)
 """The errors that a damaged database can raise. SQLError is included because the schema is stored in its pages too."""
 
 
@@ -483,13 +483,13 @@ def read_messages(cursor: apsw.Cursor, condition: str, values: tuple[int | str, 
     """Return the messages that meet `condition`, with recipients and chunks. It may end in ORDER BY and LIMIT.
 
     Raises:
-        RotError: a row fails its checksum.
+        CorruptRow: a row fails its checksum.
     """
     messages: list[QueuedMessage] = []
     sums: list[int | None] = []
     for *row, found in cursor.execute(f"SELECT {_MESSAGE_COLUMNS}, sum FROM messages WHERE {condition}", values):
         if not (isinstance(row[0], int) and isinstance(row[1], str) and isinstance(row[2], int)):
-            raise RotError(f"message {row[0]!r} is not what was written")
+            raise CorruptRow(f"message {row[0]!r} is not what was written")
         messages.append(QueuedMessage(*cast(MessageRow, row), recipients=[], open_count=0, chunks=(), stored=True))
         sums.append(cast("int | None", found))
     if not messages:
@@ -504,7 +504,7 @@ def read_messages(cursor: apsw.Cursor, condition: str, values: tuple[int | str, 
     ):
         number, ordinal, address, state, *rest = columns
         if found not in {None, row_sum(columns)}:
-            raise RotError(f"recipient {ordinal} of message {number:x} is not what was written")
+            raise CorruptRow(f"recipient {ordinal} of message {number:x} is not what was written")
         message = by_number[cast(int, number)]
         recipient = Recipient(ordinal, address, states[state], *rest)
         message.recipients.append(recipient)
@@ -519,7 +519,7 @@ def read_messages(cursor: apsw.Cursor, condition: str, values: tuple[int | str, 
         _read_extras(cursor, by_number)
     for message, found in zip(messages, sums, strict=True):
         if found not in {None, message_sum(message_row(message), len(message.recipients), message.chunks)}:
-            raise RotError(f"message {message.number:x} is not what was written")
+            raise CorruptRow(f"message {message.number:x} is not what was written")
     return messages
 
 
@@ -532,18 +532,18 @@ def _read_extras(cursor: apsw.Cursor, messages: dict[int, QueuedMessage]) -> Non
     ):
         number, content = cast(tuple[int, bytes], columns)
         if found != row_sum(columns):
-            raise RotError(f"the extras of message {number:x} are not what was written")
+            raise CorruptRow(f"the extras of message {number:x} are not what was written")
         messages[number].dsn, messages[number].forwarded = msgspec.msgpack.decode(content, type=_Extras)
         wanted.discard(number)
     if wanted:
-        raise RotError(f"the extras of message {min(wanted):x} are missing")
+        raise CorruptRow(f"the extras of message {min(wanted):x} are missing")
 
 
 def read_bodies(cursor: apsw.Cursor, condition: str, values: tuple[int | str, ...]) -> dict[int, bytes]:
     """Return the stored body copies that meet `condition`, by part number.
 
     Raises:
-        RotError: a copy fails its checksum.
+        CorruptRow: a copy fails its checksum.
     """
     return dict(each_body(cursor, condition, values))
 
@@ -552,7 +552,7 @@ def each_body(cursor: apsw.Cursor, condition: str, values: tuple[int | str, ...]
     """Yield (part number, content) for each verified body copy that meets `condition`."""
     for part, content, found in cursor.execute(f"SELECT part, content, sum FROM bodies WHERE {condition}", values):
         if not isinstance(content, bytes) or found not in {None, body_sum(cast(int, part), content)}:
-            raise RotError(f"the copy of body {part:x} is not what was written")
+            raise CorruptRow(f"the copy of body {part:x} is not what was written")
         yield cast(int, part), content
 
 

@@ -176,7 +176,7 @@ LANE: Final = (
     Bug(
         "the pipeline sends a final dot without a lease",
         _PIPELINE,
-        "return self._desk.may_complete(self._current.job)",
+        "return self._source.may_complete(self._current.job)",
         "return True",
         needs="exile",
     ),

@@ -16,7 +16,7 @@ from typing import Final
 
 import smtpraft
 from smtpraft.cluster.commands import lane
-from smtpraft.simulator.campaign import Order, live_order
+from smtpraft.simulator.campaign import RunSpec, run_spec
 from smtpraft.simulator.plan import Plan
 from smtpraft.smtp import server
 from smtpraft.spool import machine
@@ -57,7 +57,7 @@ def main() -> None:
     seed = first
     while seed < first + count and not found and time.process_time() < until_s:
         if Plan.draw(seed, seconds=seconds).faults.issuperset(sys.argv[6].split()):
-            _, day = live_order(Order(seed, seconds=seconds))
+            _, day = run_spec(RunSpec(seed, seconds=seconds))
             if day.failed:
                 found = {"seed": seed, "rule": day.rule, "text": day.text[:2000]}
             else:

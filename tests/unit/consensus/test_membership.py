@@ -340,7 +340,7 @@ def test_leadership_goes_to_who_has_everything() -> None:
     assert [message.to for message in of_type(solo.outputs(), MessageType.TIMEOUT_NOW)] == [N2]
     with pytest.raises(ProposalDropped):
         solo.core.propose([b"x"])
-    assert solo.core.hands_over
+    assert solo.core.transfer_in_progress
     solo.core.transfer_leader(N1)  # Itself: no transfer.
     solo.core.propose([b"x"])
     solo.settle()

@@ -13,8 +13,8 @@ from smtpraft.delivery.bounce import (
     HEADER_BYTES_MAX,
     RETURNED_BYTES_MAX,
     Notification,
-    Returned,
-    Undelivered,
+    OriginalMessage,
+    ReportedRecipient,
     notification,
 )
 
@@ -22,14 +22,16 @@ NO_USER = Answer(Verdict.FAILED, 550, "5.1.1", "5.1.1 no such user", "RCPT TO")
 ORIGINAL = b"Received: by mx\r\nSubject: hello\r\nFrom: sender@example.net\r\n\r\nthe body\r\n"
 
 
-def undelivered(address: str = "a@example.org", answer: Answer = NO_USER, *, expired: bool = False) -> Undelivered:
-    return Undelivered(address, answer, "4.4.7" if expired else answer.status, expired, "mail.example.org")
+def undelivered(
+    address: str = "a@example.org", answer: Answer = NO_USER, *, expired: bool = False
+) -> ReportedRecipient:
+    return ReportedRecipient(address, answer, "4.4.7" if expired else answer.status, expired, "mail.example.org")
 
 
 def made(
-    *recipients: Undelivered, content: tuple[bytes, ...] = (ORIGINAL,), sender: str = "sender@example.net"
+    *recipients: ReportedRecipient, content: tuple[bytes, ...] = (ORIGINAL,), sender: str = "sender@example.net"
 ) -> Notification:
-    returned = Returned("00000000000A", sender, 1_700_000_000_000, content)
+    returned = OriginalMessage("00000000000A", sender, 1_700_000_000_000, content)
     what = notification(returned, recipients, hostname="mx.example.org", now_ms=1_700_000_060_000, token="abc123")
     assert what is not None
     return what
@@ -99,7 +101,7 @@ def test_several_recipients_are_told_of_in_one_notification() -> None:
 def test_nobody_is_told_about_a_message_from_nobody() -> None:
     """RFC 5321 §6.1."""
     for sender in ("", "evil\r\nBcc: all@example.org"):
-        returned = Returned("00000000000A", sender, 0, (ORIGINAL,))
+        returned = OriginalMessage("00000000000A", sender, 0, (ORIGINAL,))
         assert notification(returned, [undelivered()], hostname="mx", now_ms=0, token="abc") is None
 
 
@@ -207,7 +209,7 @@ def test_only_who_has_no_ascii_address_is_told_in_utf8() -> None:
 )
 def test_the_server_that_refused_is_named_by_its_type(remote: str, written: str) -> None:
     """RFC 3464 §2.1.2."""
-    what = made(Undelivered("a@example.org", NO_USER, "5.1.1", False, remote))
+    what = made(ReportedRecipient("a@example.org", NO_USER, "5.1.1", False, remote))
     assert f"\r\nRemote-MTA: {written}\r\n".encode() in what.content
 
 

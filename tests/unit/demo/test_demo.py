@@ -8,7 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from smtpraft.demo.book import ID_FIELD, Book, Kill, MessageFate
+from smtpraft.demo.book import ID_FIELD, AttemptLog, AttemptOutcome, Kill
 from smtpraft.demo.messages import demo_messages, sample_messages
 from smtpraft.demo.sink import SinkSession
 
@@ -19,22 +19,22 @@ def content_of(attempt_id: str, text: bytes = b"Received: own\r\n\r\nhello\r\n")
     return ID_FIELD + attempt_id.encode() + b"\r\n" + text
 
 
-def book_with(attempt_id: str, outcome: MessageFate, recipients: tuple[str, ...] = ("a",)) -> Book:
-    book = Book()
+def book_with(attempt_id: str, outcome: AttemptOutcome, recipients: tuple[str, ...] = ("a",)) -> AttemptLog:
+    book = AttemptLog()
     book.open(attempt_id, content_of(attempt_id), recipients)
     book.close(attempt_id, outcome)
     return book
 
 
 def test_an_acknowledged_message_that_does_not_arrive_is_lost() -> None:
-    book = book_with("1", MessageFate.ACKNOWLEDGED)
+    book = book_with("1", AttemptOutcome.ACKNOWLEDGED)
     assert (book.lost, book.undelivered) == (1, 1)
     book.arrived(["a"], TRACE + content_of("1"))
     assert (book.lost, book.undelivered, book.repeated, book.damaged) == (0, 0, 0, 0)
 
 
 def test_every_recipient_must_have_it() -> None:
-    book = book_with("1", MessageFate.ACKNOWLEDGED, ("a", "b"))
+    book = book_with("1", AttemptOutcome.ACKNOWLEDGED, ("a", "b"))
     book.arrived(["a"], content_of("1"))
     assert book.lost == 1
     book.arrived(["b"], content_of("1"))
@@ -42,35 +42,35 @@ def test_every_recipient_must_have_it() -> None:
 
 
 def test_a_second_copy_is_a_repeat() -> None:
-    book = book_with("1", MessageFate.ACKNOWLEDGED)
+    book = book_with("1", AttemptOutcome.ACKNOWLEDGED)
     for _ in range(3):
         book.arrived(["a"], content_of("1"))
     assert book.repeated == 2
 
 
 def test_arriving_before_the_reply_counts_too() -> None:
-    book = Book()
+    book = AttemptLog()
     book.open("1", content_of("1"), ("a",))
     book.arrived(["a"], content_of("1"))
-    book.close("1", MessageFate.ACKNOWLEDGED)
+    book.close("1", AttemptOutcome.ACKNOWLEDGED)
     assert (book.lost, book.undelivered) == (0, 0)
 
 
 def test_a_refused_message_that_arrives_is_told() -> None:
-    book = book_with("1", MessageFate.REFUSED)
+    book = book_with("1", AttemptOutcome.REFUSED)
     book.arrived(["a"], content_of("1"))
     assert book.refused_but_delivered == 1
 
 
 def test_an_unknown_outcome_may_go_either_way() -> None:
-    book = book_with("1", MessageFate.UNKNOWN)
+    book = book_with("1", AttemptOutcome.UNKNOWN)
     assert (book.lost, book.refused_but_delivered) == (0, 0)
     book.arrived(["a"], content_of("1"))
     assert (book.lost, book.refused_but_delivered) == (0, 0)
 
 
 def test_a_changed_byte_is_damage_and_a_foreign_message_is_strange() -> None:
-    book = book_with("1", MessageFate.ACKNOWLEDGED)
+    book = book_with("1", AttemptOutcome.ACKNOWLEDGED)
     book.arrived(["a"], content_of("1")[:-3] + b"\r\n")
     book.arrived(["a"], b"X-Other: 1\r\n" + content_of("1"))
     book.arrived(["a"], content_of("2"))
@@ -79,11 +79,11 @@ def test_a_changed_byte_is_damage_and_a_foreign_message_is_strange() -> None:
 
 
 def test_a_failover_is_measured_by_a_message_sent_after_the_kill() -> None:
-    book = Book()
+    book = AttemptLog()
     book.kills.append(Kill("n", at=100.0))
     for attempt_id, sent_at in (("1", 99.0), ("2", 101.0)):
         book.open(attempt_id, b"", ())
-        book.close(attempt_id, MessageFate.ACKNOWLEDGED, sent_at)
+        book.close(attempt_id, AttemptOutcome.ACKNOWLEDGED, sent_at)
         assert (book.kills[0].seconds is None) == (sent_at < 100)
 
 

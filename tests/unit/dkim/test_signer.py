@@ -95,7 +95,7 @@ def test_the_closest_domain_with_a_key_signs(author: str, signed_by: bytes) -> N
     mail = f"From: Joe <{author}>\r\n\r\nText\r\n".encode()
     signer = signer_of(keys)
     message = sent(mail, signer)
-    assert signer.concerns([mail]) == bool(signed_by)
+    assert signer.has_key_for([mail]) == bool(signed_by)
     assert message.count(b"DKIM-Signature") == bool(signed_by)
     assert b"d=" + signed_by in message or not signed_by
 

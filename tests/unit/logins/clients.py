@@ -13,7 +13,7 @@ from smtpraft.logins.conversation import Conversation, LoginResult, Logins, Step
 async def said_to(conversation: Conversation, response: bytes | None) -> Step:
     """Say something, return the answer."""
     heard: asyncio.Future[Step] = asyncio.get_running_loop().create_future()
-    conversation.hear(response, heard.set_result)
+    conversation.respond(response, heard.set_result)
     async with asyncio.timeout(30):
         return await heard
 

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from smtpraft.recipients.grants import GrantError, Grants, UnknownGrant
-from smtpraft.spool.recordclient import NotYet, Records
+from smtpraft.spool.recordclient import LevelTooLow, Records
 from smtpraft.spool.records import GRANTS_LEVEL, Space
 
 pytestmark = pytest.mark.virtual_time
@@ -47,6 +47,6 @@ async def test_nothing_is_written_while_an_older_release_takes_part(
     records: Records, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(records, "_level", lambda: GRANTS_LEVEL - 1)
-    with pytest.raises(NotYet, match="upgrade"):
+    with pytest.raises(LevelTooLow, match="upgrade"):
         await Grants(records).grant(ANN, "@example.org")
     assert not records.of(Space.GRANTS)

@@ -29,7 +29,7 @@ class Store:
         self.known = known
         self.asked: list[str] = []
 
-    def keeper(self, domain: str) -> str:
+    def route_kind(self, domain: str) -> str:
         return self.kept
 
     def ask(self, address: str, answered: Callable[[bool | None], None]) -> None:
@@ -195,7 +195,7 @@ async def test_the_first_domain_with_a_route_has_the_postmaster(records: Records
     """A node's own name rarely has one: mail there would wait for days, and nobody would know."""
 
     class Routed(Store):
-        def keeper(self, domain: str) -> str:
+        def route_kind(self, domain: str) -> str:
             return "" if domain == "mx.example.org" else "lmtp"
 
     town = Town(records, Routed(), recipients="known")

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from smtpraft.simulator.judges.linearizability import (
+from smtpraft.simulator.checkers.linearizability import (
     ABSENT,
     Delete,
     Get,

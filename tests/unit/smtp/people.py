@@ -23,7 +23,7 @@ class Chat:
         self._mechanism = mechanism
         self._name: bytes | None = None
 
-    def hear(self, response: bytes | None, heard: Callable[[Step], None]) -> None:
+    def respond(self, response: bytes | None, heard: Callable[[Step], None]) -> None:
         self._people.answer(heard, self._step(response))
 
     def _step(self, response: bytes | None) -> Step:

@@ -32,7 +32,7 @@ class Slow:
         self.threads: list[str] = []
         self._fails = fails
 
-    def concerns(self, blocks: Sequence[bytes]) -> bool:
+    def has_key_for(self, blocks: Sequence[bytes]) -> bool:
         return True
 
     def signed(

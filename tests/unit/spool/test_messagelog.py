@@ -28,8 +28,8 @@ from smtpraft.spool.messagelog import (
     USER_RECEPTION,
     MessageEvent,
     Shape,
-    go_straight_to,
-    tell,
+    log_event,
+    set_sink,
 )
 from smtpraft.spool.types import message_id
 
@@ -87,13 +87,13 @@ def test_an_event_takes_the_short_way_in_its_turn(tmp_path: Path, monkeypatch: p
         monkeypatch.setattr(logging.getLogger(), "handlers", [handler])
         monkeypatch.setattr(logging.getLogger(), "level", logging.INFO)
         logging.getLogger().manager._clear_cache()  # type: ignore[attr-defined]
-        go_straight_to(handler.take_event)
+        set_sink(handler.take_event)
         try:
             log.info("before")
-            tell(log, event_of(RECEPTION))
+            log_event(log, event_of(RECEPTION))
             log.info("after")
         finally:
-            go_straight_to(None)
+            set_sink(None)
             handler.close()
     before, event, after = (tmp_path / "log").read_text().splitlines()
     assert before.endswith("before")
@@ -106,11 +106,11 @@ def test_who_else_listens_gets_a_record(caplog: pytest.LogCaptureFixture) -> Non
     """The short way is that of a single handler: another one must not miss what it would be told."""
     caplog.set_level(logging.INFO)
     taken: list[MessageEvent] = []
-    go_straight_to(lambda name, event: taken.append(event))
+    set_sink(lambda name, event: taken.append(event))
     try:
-        tell(logging.getLogger("smtpraft.smtp.handler"), event_of(RECEPTION))
+        log_event(logging.getLogger("smtpraft.smtp.handler"), event_of(RECEPTION))
     finally:
-        go_straight_to(None)
+        set_sink(None)
     assert not taken
     assert caplog.messages[0].startswith(f"Reception id={message_id(42)} ")
 

@@ -15,7 +15,7 @@ from smtpraft.spool.commands import Refusal, encode_record
 from smtpraft.spool.errors import SpoolDamaged
 from smtpraft.spool.keyvalues import KeyConflict
 from smtpraft.spool.machine import SpoolMachine
-from smtpraft.spool.recordclient import NotYet, Records
+from smtpraft.spool.recordclient import LevelTooLow, Records
 from smtpraft.spool.records import Space, SpaceFull
 
 from .journal import B, Bench, Single, replay, tables
@@ -56,7 +56,7 @@ async def test_a_record_is_there_for_all_who_come_later(client: SpoolClient, ben
 
 async def test_nothing_is_written_while_an_older_release_takes_part(client: SpoolClient, bench: Bench) -> None:
     records = Records(Single(bench), bench.machine, client, level=lambda: table.LEVEL - 1)
-    with pytest.raises(NotYet):
+    with pytest.raises(LevelTooLow):
         await records.write(Space.SUSPENDED, "mx:example.org", b"")
     assert not bench.journal.items
 

@@ -14,7 +14,7 @@ from smtpraft.fastlog import Compacted
 from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.database import snapshot
 from smtpraft.spool.database.reader import Reader
-from smtpraft.spool.database.store import RotError
+from smtpraft.spool.database.store import CorruptRow
 from smtpraft.spool.machine import SpoolMachine
 from smtpraft.spool.types import Changes, Recipient, delivered, number_of
 
@@ -170,5 +170,5 @@ def test_a_body_that_the_log_has_forgotten_is_an_error_not_a_hole(bench: Bench, 
     def forgotten(index: int) -> bytes:
         raise Compacted(index)
 
-    with pytest.raises(RotError, match="copies of bodies"):
+    with pytest.raises(CorruptRow, match="copies of bodies"):
         snapshot.write_copy(str(tmp_path / "spool.db"), str(tmp_path / "copy"), forgotten)

@@ -30,7 +30,7 @@ def test_no_flipped_bit_makes_it_another_directory(tmp_path: Path) -> None:
     """Another incarnation, another standing, another founder: whoever believed it would vote as somebody else."""
     first = take(tmp_path)
     first.record(Standing.FOUNDER, {"node-1": first.facts.incarnation, "node-2": 1 << 40})
-    first.note_company(True)
+    first.record_has_peers(True)
     first.close()
     path = tmp_path / "identity.json"
     data = path.read_bytes()

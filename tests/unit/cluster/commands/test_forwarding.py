@@ -22,7 +22,7 @@ N1, N2 = NodeId("node-1"), NodeId("node-2")
 class Core(RawNode):
     """A core that does what a test sets: plain attributes stand in the place of its properties."""
 
-    role, term, leader_id, hands_over, commit_index = Role.LEADER, 1, N1, False, 9
+    role, term, leader_id, transfer_in_progress, commit_index = Role.LEADER, 1, N1, False, 9
 
     def __init__(self, propose) -> None:
         self.id, self.log, self.propose = N1, SimpleNamespace(last_index=9), propose
@@ -65,21 +65,21 @@ def bench() -> Bench:
 
 
 def test_what_is_forwarded_while_leadership_moves_is_proposed_if_nobody_takes_over(bench: Bench) -> None:
-    bench.core.hands_over = True
+    bench.core.transfer_in_progress = True
     bench.forward(b"a")
     bench.forward(b"b")
     assert bench.proposed == []
     assert bench.proposing.has_some
-    bench.core.hands_over = False
+    bench.core.transfer_in_progress = False
     bench.proposing.turn(100.0)
     assert bench.proposed == [[b"a", b"b"]]
     assert not bench.proposing.has_some
 
 
 def test_what_is_forwarded_while_leadership_moves_is_its_senders_to_repeat_once_it_has_moved(bench: Bench) -> None:
-    bench.core.hands_over = True
+    bench.core.transfer_in_progress = True
     bench.forward(b"a")
-    bench.core.hands_over = False
+    bench.core.transfer_in_progress = False
     bench.core.role, bench.core.leader_id = Role.FOLLOWER, N2
     bench.proposing.turn(100.0)
     bench.core.role, bench.core.leader_id = Role.LEADER, N1
@@ -89,10 +89,10 @@ def test_what_is_forwarded_while_leadership_moves_is_its_senders_to_repeat_once_
 
 def test_what_is_held_meanwhile_is_bounded(bench: Bench) -> None:
     """What does not fit is dropped, and what comes after it too: so its sender notices (see `proposals`)."""
-    bench.core.hands_over = True
+    bench.core.transfer_in_progress = True
     for payload in (b"first", bytes(HELD_BYTES_MAX), b"too many"):
         bench.forward(payload)
-    bench.core.hands_over = False
+    bench.core.transfer_in_progress = False
     bench.proposing.turn(100.0)
     assert [len(payload) for payload in bench.proposed[0]] == [5, HELD_BYTES_MAX]
     bench.forward(b"after")

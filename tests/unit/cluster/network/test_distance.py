@@ -99,7 +99,7 @@ def test_a_member_that_is_gone_is_forgotten_and_told_of_anew_if_it_comes_back(ca
 def test_the_usual_round_trip_is_the_median() -> None:
     network = Network(n2=NEAR_S)
     network.round_trips_s[TWO][:3] = [0.5] * 3
-    assert network.distances.usual_s(TWO) == NEAR_S
-    assert network.distances.usual_s(THREE) is None
+    assert network.distances.median_s(TWO) == NEAR_S
+    assert network.distances.median_s(THREE) is None
     network.round_trips_s[TWO] = []
-    assert network.distances.usual_s(TWO) is None
+    assert network.distances.median_s(TWO) is None

@@ -87,7 +87,7 @@ def test_parts_are_converted_up_to_their_limit_and_pass_unchanged_beyond_it() ->
     assert converted(message(mime.PARTS_MAX)).isascii()
     too_many = message(mime.PARTS_MAX + 1)
     assert converted(too_many) == too_many
-    assert converted(too_many, ContentLimits(certainly=True)) == too_many.replace(b"\xe9", b"?")
+    assert converted(too_many, ContentLimits(force_ascii=True)) == too_many.replace(b"\xe9", b"?")
 
 
 @pytest.mark.parametrize(
@@ -126,7 +126,7 @@ def test_a_field_to_drop_is_found_wherever_the_quick_search_ends() -> None:
 def test_a_field_over_its_limit_is_not_written_in_ascii() -> None:
     field = b"Subject: " + UMLAUT + b"a" * asciiheader.FIELD_BYTES_MAX + b"\r\n"
     assert asciiheader.in_ascii(field) == field
-    assert asciiheader.in_ascii(field, certainly=True) == field.replace(UMLAUT, b"??")
+    assert asciiheader.in_ascii(field, force_ascii=True) == field.replace(UMLAUT, b"??")
 
 
 @pytest.mark.parametrize(
@@ -148,7 +148,7 @@ def test_fields_are_written_in_ascii_up_to_a_limit_for_the_message(before: bytes
     field = (b"Subject: " + UMLAUT + b" ").ljust(510, b"a") + b"\r\n"
     message = before + field * (mime.REWRITTEN_BYTES_MAX // len(field) + 3) + b"\r\n"
     assert converted(message).count(UMLAUT) == 3
-    assert converted(message, ContentLimits(certainly=True)).isascii()
+    assert converted(message, ContentLimits(force_ascii=True)).isascii()
 
 
 def test_words_that_end_in_a_colon_are_folded_like_others() -> None:

@@ -26,7 +26,7 @@ from smtpraft.mail.header import end_of
 TRACE = b"Received: from client ([192.0.2.1])\r\n\tby mx; Thu, 26 Nov 2026 12:00:00 +0000\r\n"
 GRUESSE = "Grüße aus Köln".encode()
 SEVEN_BIT = ContentLimits(eight_bit=True)
-REPORT = ContentLimits(certainly=True)
+REPORT = ContentLimits(force_ascii=True)
 
 
 def text(*rows: str | bytes) -> bytes:
@@ -446,7 +446,7 @@ def test_long_names_are_written_in_sections() -> None:
 def test_a_header_that_is_not_utf8_stays_or_is_shown_as_unknown() -> None:
     field = b"Subject: Gr\xfc\xdfe\r\n"
     assert asciiheader.in_ascii(field) == field
-    assert asciiheader.in_ascii(field, certainly=True) == b"Subject: =?unknown-8bit?q?Gr=FC=DFe?=\r\n"
+    assert asciiheader.in_ascii(field, force_ascii=True) == b"Subject: =?unknown-8bit?q?Gr=FC=DFe?=\r\n"
 
 
 def test_only_a_declared_header_is_written_anew_for_a_server_without_smtputf8() -> None:
@@ -481,5 +481,5 @@ async def test_a_message_is_converted_once_and_only_on_request() -> None:
 async def test_only_a_long_header_or_a_large_message_is_examined_in_a_thread(content, in_thread, monkeypatch) -> None:
     threads = []
     monkeypatch.setattr(header, "mended", lambda blocks: threads.append(threading.current_thread()) or blocks)
-    assert (await examined(content)).as_it_is.eight_bit
+    assert (await examined(content)).unconverted.eight_bit
     assert (threads != [threading.current_thread()]) == in_thread

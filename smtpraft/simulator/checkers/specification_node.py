@@ -23,8 +23,8 @@ from smtpraft.consensus import (
 from smtpraft.consensus.election import TRANSFER
 from smtpraft.fastlog import ENTRY_CONF_CHANGE_V2, Log, block_range
 from smtpraft.simulator import records
-from smtpraft.simulator.judges import specification
-from smtpraft.simulator.judges.specification import State, Taken, Unexplained, need
+from smtpraft.simulator.checkers import specification
+from smtpraft.simulator.checkers.specification import AppendResult, State, Unexplained, require
 from smtpraft.simulator.violation import Violation
 from smtpraft.storage import HardState as StoredState
 from smtpraft.types import NO_NODE, NodeId
@@ -132,7 +132,7 @@ class SpecifiedNode(RawNode):
             self._next_check = self._ticks + election_ticks
             self._heard[self.id] = self._ticks
             try:
-                specification.hears_a_quorum(self._ticks, self._heard, raft.tracker.membership, election_ticks)
+                specification.check_quorum(self._ticks, self._heard, raft.tracker.membership, election_ticks)
             except Unexplained as missing:
                 self._refuse(None, self._at, missing)
 
@@ -202,15 +202,15 @@ class SpecifiedNode(RawNode):
                 self._led.add(to.term)
                 self._hears_all()
             elif to.role is FOLLOWER:
-                specification.follow_again(at, middle)
+                specification.step_down(at, middle)
             elif to.role is PRE_CANDIDATE:
-                specification.stands(membership, self.id)
+                specification.may_campaign(membership, self.id)
                 specification.pre_vote(at, middle)
                 self._votes.clear()
             at = middle if to.role is not CANDIDATE else at
         if to.term != at.term:
             middle = State(to.term, to.vote, to.role, *at[3:])
-            specification.stands(membership, self.id)
+            specification.may_campaign(membership, self.id)
             specification.timeout(at, middle, self.id)
             self._votes.clear()
             self._stood.add(to.term)
@@ -241,7 +241,7 @@ class SpecifiedNode(RawNode):
             return
         raft = self.raft
         before, sent = len(raft.after_append), len(raft.messages)
-        taken: Taken | None = None
+        taken: AppendResult | None = None
         matched = 0
         if kind is APP:
             taken = self._take(at, message)
@@ -298,28 +298,28 @@ class SpecifiedNode(RawNode):
             self._refuse(message, to, missing)
         self._at = to
 
-    def _take(self, at: State, message: Message) -> Taken | None:
+    def _take(self, at: State, message: Message) -> AppendResult | None:
         """Return the expected result of an append; None if the log does not match, or the message's term is stale."""
         log, index = self.log, message.index
         if message.term < at.term or index > at.last_index:
             return None
         if index < at.commit_index:
-            return Taken(index, at.last_index, at.last_term)  # A stale append: the node has committed more.
+            return AppendResult(index, at.last_index, at.last_term)  # A stale append: the node has committed more.
         if log.term(index) != message.log_term:
             return None
         if not message.block:
-            return Taken(index, at.last_index, at.last_term)
+            return AppendResult(index, at.last_index, at.last_term)
         if index == at.last_index:
             _, _, last, last_term = block_range(message.block)
-            return Taken(last, last, last_term)
+            return AppendResult(last, last, last_term)
         entries = [(each, mark.term) for each, mark in records.marks([message.block])]
         return specification.take(at, message, entries, log.term)
 
-    def _appended(self, at: State, to: State, message: Message, taken: Taken | None) -> None:
+    def _appended(self, at: State, to: State, message: Message, taken: AppendResult | None) -> None:
         specification.handle_append_entries_request(at, to, message, taken)
         self._promised_at = self._ticks
         answers = self.raft.after_append
-        need(bool(answers) and answers[-1].to == message.sender, "HandleAppendEntriesRequest", "no answer")
+        require(bool(answers) and answers[-1].to == message.sender, "HandleAppendEntriesRequest", "no answer")
         answer = answers[-1]
         to_whom, term, said = self._said
         if (to_whom, term) != (message.sender, to.term):
@@ -366,7 +366,7 @@ class SpecifiedNode(RawNode):
             if to.role is CANDIDATE and counts is PRE_CANDIDATE:
                 granted = [node for node, vote in self._votes.items() if vote]
                 enough = specification.is_quorum(self.raft.tracker.membership, granted)
-                need(enough, "pre-vote", f"{', '.join(granted) or 'nobody'}: no quorum would vote so")
+                require(enough, "pre-vote", f"{', '.join(granted) or 'nobody'}: no quorum would vote so")
         self._explain(at, to)
 
     # Sending messages.
@@ -392,7 +392,7 @@ class SpecifiedNode(RawNode):
         if kind is APP or kind is HEARTBEAT or kind is SNAP or kind is TIMEOUT_NOW:
             if message.term != at.term or at.role is not LEADER:
                 # The message was queued while its sender was still the leader.
-                need(message.term in self._led, "AppendEntries", "it never led that term")
+                require(message.term in self._led, "AppendEntries", "it never led that term")
             elif kind is APP:
                 specification.append_entries(at, message, self.log.prev_index, self.log.term)
             elif kind is HEARTBEAT:
@@ -405,6 +405,6 @@ class SpecifiedNode(RawNode):
             if message.term == at.term and at.role is CANDIDATE:
                 specification.request_vote(at, message)
             else:
-                need(message.term in self._stood, "RequestVote", "it never stood for election in that term")
+                require(message.term in self._stood, "RequestVote", "it never stood for election in that term")
         else:
             specification.wait_for_disk(message)

@@ -52,7 +52,7 @@ TermAt = Callable[[int], int]
 """Returns the term of an entry in a node's log."""
 
 
-def need(holds: bool, action: str, reason: str) -> None:
+def require(holds: bool, action: str, reason: str) -> None:
     """Check one condition of an action.
 
     Raises:
@@ -67,31 +67,33 @@ def need(holds: bool, action: str, reason: str) -> None:
 
 def restart(to: State, term: int, vote: NodeId) -> None:
     """Restart: the node starts as a follower with the term and vote on its disk. `invariants` checks its log."""
-    need(to.role is FOLLOWER, "Restart", "a node must start as a follower")
-    need((to.term, to.vote) == (term, vote), "Restart", "term and vote are not those on the disk")
-    need(to.commit_index <= to.last_index, "Restart", "more is committed than the log has")
+    require(to.role is FOLLOWER, "Restart", "a node must start as a follower")
+    require((to.term, to.vote) == (term, vote), "Restart", "term and vote are not those on the disk")
+    require(to.commit_index <= to.last_index, "Restart", "more is committed than the log has")
 
 
 def timeout(at: State, to: State, node: NodeId) -> None:
     """Timeout: the node becomes a candidate in the next term. Unlike in the specification, it self-votes at once."""
-    need(at.role is not LEADER, "Timeout", "a leader must not campaign")
-    need(to == (at.term + 1, node, CANDIDATE, *at[3:]), "Timeout", "not a candidate of the next term with its own vote")
+    require(at.role is not LEADER, "Timeout", "a leader must not campaign")
+    require(
+        to == (at.term + 1, node, CANDIDATE, *at[3:]), "Timeout", "not a candidate of the next term with its own vote"
+    )
 
 
 def become_leader(at: State, to: State, membership: Membership, votes: Mapping[NodeId, bool]) -> None:
     """BecomeLeader: the node is a candidate with the votes of a quorum. `votes` are those received in this term."""
-    need(at.role is CANDIDATE, "BecomeLeader", "it was not a candidate")
-    need(to == (at.term, at.vote, LEADER, *at[3:]), "BecomeLeader", "more changes than its role")
+    require(at.role is CANDIDATE, "BecomeLeader", "it was not a candidate")
+    require(to == (at.term, at.vote, LEADER, *at[3:]), "BecomeLeader", "more changes than its role")
     granted = [node for node, vote in votes.items() if vote]
-    need(is_quorum(membership, granted), "BecomeLeader", f"{', '.join(granted) or 'nobody'}: no quorum of votes")
+    require(is_quorum(membership, granted), "BecomeLeader", f"{', '.join(granted) or 'nobody'}: no quorum of votes")
 
 
 def client_request(at: State, to: State) -> None:
     """ClientRequest: a leader appends entries of its own term."""
-    need(at.role is LEADER, "ClientRequest", "only a leader appends new entries")
-    need(to.last_index > at.last_index, "ClientRequest", "the log does not grow")
-    need(to.last_term == at.term, "ClientRequest", "the new entry is of another term")
-    need(to[:4] == at[:4], "ClientRequest", "more changes than the log")
+    require(at.role is LEADER, "ClientRequest", "only a leader appends new entries")
+    require(to.last_index > at.last_index, "ClientRequest", "the log does not grow")
+    require(to.last_term == at.term, "ClientRequest", "the new entry is of another term")
+    require(to[:4] == at[:4], "ClientRequest", "more changes than the log")
 
 
 def advance_commit_index(
@@ -99,12 +101,14 @@ def advance_commit_index(
 ) -> None:
     """AdvanceCommitIndex: a leader commits up to an entry of its own term that a quorum has (Raft §5.4.2)."""
     index = to.commit_index
-    need(at.role is LEADER, "AdvanceCommitIndex", "only a leader counts replicas")
-    need(at.commit_index < index <= at.last_index, "AdvanceCommitIndex", "backwards, or beyond the end of the log")
-    need(to == (*at[:3], index, *at[4:]), "AdvanceCommitIndex", "more changes than the commit index")
-    need(term_at(index) == at.term, "AdvanceCommitIndex", "the entry is of an earlier term")
+    require(at.role is LEADER, "AdvanceCommitIndex", "only a leader counts replicas")
+    require(at.commit_index < index <= at.last_index, "AdvanceCommitIndex", "backwards, or beyond the end of the log")
+    require(to == (*at[:3], index, *at[4:]), "AdvanceCommitIndex", "more changes than the commit index")
+    require(term_at(index) == at.term, "AdvanceCommitIndex", "the entry is of an earlier term")
     agree = [node for node, match in matched.items() if match >= index]
-    need(is_quorum(membership, agree), "AdvanceCommitIndex", f"{', '.join(agree) or 'nobody'}: no quorum has the entry")
+    require(
+        is_quorum(membership, agree), "AdvanceCommitIndex", f"{', '.join(agree) or 'nobody'}: no quorum has the entry"
+    )
 
 
 # ---- sending messages -----------------------------------------------------------------------------------------------
@@ -112,9 +116,9 @@ def advance_commit_index(
 
 def request_vote(at: State, message: Message) -> None:
     """RequestVote: a candidate sends its term, and the index and term of its last entry."""
-    need(at.role is CANDIDATE, "RequestVote", "it is not a candidate")
-    need(message.term == at.term, "RequestVote", "the request is not of the current term")
-    need((message.log_term, message.index) == (at.last_term, at.last_index), "RequestVote", "wrong last log entry")
+    require(at.role is CANDIDATE, "RequestVote", "it is not a candidate")
+    require(message.term == at.term, "RequestVote", "the request is not of the current term")
+    require((message.log_term, message.index) == (at.last_term, at.last_index), "RequestVote", "wrong last log entry")
 
 
 def append_entries(at: State, message: Message, first_index: int, term_at: TermAt) -> None:
@@ -123,14 +127,14 @@ def append_entries(at: State, message: Message, first_index: int, term_at: TermA
     `first_index` is the start of the leader's log; the terms of compacted entries can no longer be checked.
     """
     entries = message.entries
-    need(at.role is LEADER, "AppendEntries", "only a leader sends entries")
-    need(message.commit <= at.commit_index, "AppendEntries", "it sends a commit index above its own")
-    need(message.index <= at.last_index, "AppendEntries", "the previous entry is not in its log")
+    require(at.role is LEADER, "AppendEntries", "only a leader sends entries")
+    require(message.commit <= at.commit_index, "AppendEntries", "it sends a commit index above its own")
+    require(message.index <= at.last_index, "AppendEntries", "the previous entry is not in its log")
     if message.index >= first_index:
-        need(message.log_term == term_at(message.index), "AppendEntries", "the previous entry has another term")
+        require(message.log_term == term_at(message.index), "AppendEntries", "the previous entry has another term")
     if entries:
         follow = message.index + 1 == entries.first <= entries.last <= at.last_index
-        need(follow, "AppendEntries", "the entries are not consecutive, or are not in its log")
+        require(follow, "AppendEntries", "the entries are not consecutive, or are not in its log")
 
 
 # ---- receiving messages ---------------------------------------------------------------------------------------------
@@ -138,33 +142,35 @@ def append_entries(at: State, message: Message, first_index: int, term_at: TermA
 
 def update_term(at: State, message: Message) -> State:
     """UpdateTerm: a node that sees a later term becomes a follower in it, with no vote. Return the new state."""
-    need(message.term > at.term, "UpdateTerm", "the message's term is not a later one")
+    require(message.term > at.term, "UpdateTerm", "the message's term is not a later one")
     return State(message.term, NO_NODE, FOLLOWER, *at[3:])
 
 
 def handle_request_vote_request(at: State, to: State, message: Message, answer: Message | None) -> None:
     """HandleRequestVoteRequest: one vote per term, and only for a log at least as up to date (§5.2, §5.4.1)."""
     action = "HandleRequestVoteRequest"
-    need(to == (at.term, to.vote, *at[2:]), action, "more changes than the vote")
-    need(to.vote == at.vote or to.vote == message.sender, action, "it votes for a node that did not ask")
+    require(to == (at.term, to.vote, *at[2:]), action, "more changes than the vote")
+    require(to.vote == at.vote or to.vote == message.sender, action, "it votes for a node that did not ask")
     granted = answer is not None and not answer.reject
     if to.vote != at.vote or granted:
-        need(message.term == at.term, action, "a vote in another term")
-        need(at.vote in {NO_NODE, message.sender}, action, "a second vote in one term")
-        need((message.log_term, message.index) >= (at.last_term, at.last_index), action, "the candidate's log is older")
-        need(granted, action, "it records the vote but replies with a refusal")
-        need(to.vote == message.sender, action, "it grants the vote but does not record it")
+        require(message.term == at.term, action, "a vote in another term")
+        require(at.vote in {NO_NODE, message.sender}, action, "a second vote in one term")
+        require(
+            (message.log_term, message.index) >= (at.last_term, at.last_index), action, "the candidate's log is older"
+        )
+        require(granted, action, "it records the vote but replies with a refusal")
+        require(to.vote == message.sender, action, "it grants the vote but does not record it")
     if answer is not None:
-        need(answer.to == message.sender and answer.term == at.term, action, "the answer is not for this request")
+        require(answer.to == message.sender and answer.term == at.term, action, "the answer is not for this request")
 
 
 def handle_request_vote_response(at: State, to: State, message: Message) -> None:
     """HandleRequestVoteResponse: a vote counts only in the term in which it was requested."""
-    need(message.term == at.term, "HandleRequestVoteResponse", "a vote of another term")
-    need(to == at, "HandleRequestVoteResponse", "more changes than the votes that are counted")
+    require(message.term == at.term, "HandleRequestVoteResponse", "a vote of another term")
+    require(to == at, "HandleRequestVoteResponse", "more changes than the votes that are counted")
 
 
-class Taken(NamedTuple):
+class AppendResult(NamedTuple):
     """The last index sent in an append, and the expected end of the follower's log afterwards; see `take`."""
 
     last_sent: int
@@ -172,7 +178,7 @@ class Taken(NamedTuple):
     last_term: int
 
 
-def take(at: State, message: Message, entries: Iterable[tuple[int, int]], term_at: TermAt) -> Taken:
+def take(at: State, message: Message, entries: Iterable[tuple[int, int]], term_at: TermAt) -> AppendResult:
     """Return the expected result of appending `entries`, each an (index, term), to a log that matches before them.
 
     The log is truncated only at a conflicting entry (Raft §5.3).
@@ -182,30 +188,30 @@ def take(at: State, message: Message, entries: Iterable[tuple[int, int]], term_a
         if contradicted or sent > at.last_index or term_at(sent) != term:
             contradicted = True
             end = sent, term
-    return Taken(sent, *end)
+    return AppendResult(sent, *end)
 
 
-def handle_append_entries_request(at: State, to: State, message: Message, taken: Taken | None) -> None:
+def handle_append_entries_request(at: State, to: State, message: Message, taken: AppendResult | None) -> None:
     """HandleAppendEntriesRequest: follow this term's leader, and append its entries if the preceding entry matches.
 
     `taken` is None if the preceding entry does not match.
     """
     action = "HandleAppendEntriesRequest"
-    need(message.term == at.term, action, "a request of another term")
-    need(at.role is not LEADER, action, "two leaders in one term")
-    need(to[:3] == (at.term, at.vote, FOLLOWER), action, "term or vote change, or it does not follow")
+    require(message.term == at.term, action, "a request of another term")
+    require(at.role is not LEADER, action, "two leaders in one term")
+    require(to[:3] == (at.term, at.vote, FOLLOWER), action, "term or vote change, or it does not follow")
     if taken is None:
-        need(to[3:] == at[3:], action, "the state changes although the previous entry does not match")
+        require(to[3:] == at[3:], action, "the state changes although the previous entry does not match")
         return
-    need(to[4:] == taken[1:], action, "the log does not end with the appended entries")
+    require(to[4:] == taken[1:], action, "the log does not end with the appended entries")
     commit = max(at.commit_index, min(message.commit, taken.last_sent))
-    need(to.commit_index == commit, action, "the commit index does not follow from the leader's")
+    require(to.commit_index == commit, action, "the commit index does not follow from the leader's")
 
 
 def reject_stale_request(at: State, message: Message, answer: Message | None) -> None:
     """HandleAppendEntriesRequest: a leader of an earlier term gets a response with the current term."""
     told = answer is not None and (answer.to, answer.term) == (message.sender, at.term)
-    need(told, "HandleAppendEntriesRequest", "a leader of an earlier term gets no answer")
+    require(told, "HandleAppendEntriesRequest", "a leader of an earlier term gets no answer")
 
 
 def handle_append_entries_response(at: State, message: Message, before: int, after: int) -> None:
@@ -214,21 +220,21 @@ def handle_append_entries_response(at: State, message: Message, before: int, aft
     The match index never decreases within a term, because responses may arrive out of order.
     """
     action = "HandleAppendEntriesResponse"
-    need(message.term == at.term, action, "an answer of another term")
-    need(at.role is LEADER, action, "only a leader counts answers")
+    require(message.term == at.term, action, "an answer of another term")
+    require(at.role is LEADER, action, "only a leader counts answers")
     expected = before if message.reject else max(before, message.index)
-    need(after == expected, action, "matchIndex does not follow from the response")
+    require(after == expected, action, "matchIndex does not follow from the response")
 
 
 def drop_stale_response(at: State, to: State, message: Message) -> None:
     """DropStaleResponse: a message of an earlier term changes nothing."""
-    need(message.term < at.term, "DropStaleResponse", "the message is not stale")
-    need(to == at, "DropStaleResponse", "a message of an earlier term changes something")
+    require(message.term < at.term, "DropStaleResponse", "the message is not stale")
+    require(to == at, "DropStaleResponse", "a message of an earlier term changes something")
 
 
 def drop_message(at: State, to: State) -> None:
     """DropMessage: the network may lose any message, so a node may ignore any message."""
-    need(to == at, "DropMessage", "the state changes, but no action of the specification applies")
+    require(to == at, "DropMessage", "the state changes, but no action of the specification applies")
 
 
 # ---- additions to the specification ---------------------------------------------------------------------------------
@@ -242,25 +248,25 @@ def is_quorum(membership: Membership, nodes: Iterable[NodeId]) -> bool:
 
 def pre_vote(at: State, to: State) -> None:
     """Check that starting a pre-vote leaves the node's term, vote and log unchanged."""
-    need(at.role is not LEADER, "pre-vote", "a leader must not campaign")
-    need(to == (*at[:2], PRE_CANDIDATE, *at[3:]), "pre-vote", "a pre-vote changes term, vote, or log")
+    require(at.role is not LEADER, "pre-vote", "a leader must not campaign")
+    require(to == (*at[:2], PRE_CANDIDATE, *at[3:]), "pre-vote", "a pre-vote changes term, vote, or log")
 
 
 def answer_pre_vote(at: State, to: State, message: Message, answer: Message | None) -> None:
     """Check a pre-vote response: it is never granted to an older log. A pre-candidate may withdraw for its rival."""
     withdraws = at.role is PRE_CANDIDATE and to == at._replace(role=FOLLOWER)
-    need(to == at or withdraws, "pre-vote", "answering a pre-vote changes the state")
+    require(to == at or withdraws, "pre-vote", "answering a pre-vote changes the state")
     if answer is not None and not answer.reject:
         older = (message.log_term, message.index) < (at.last_term, at.last_index)
-        need(not older, "pre-vote", "it would vote for an older log")
-        need(answer.term == message.term >= at.term, "pre-vote", "it would vote in a term that is over")
+        require(not older, "pre-vote", "it would vote for an older log")
+        require(answer.term == message.term >= at.term, "pre-vote", "it would vote in a term that is over")
         free = message.term > at.term or at.vote in {NO_NODE, message.sender}
-        need(free, "pre-vote", "it has already voted for another node in this term")
+        require(free, "pre-vote", "it has already voted for another node in this term")
 
 
-def stands(membership: Membership, node: NodeId) -> None:
+def may_campaign(membership: Membership, node: NodeId) -> None:
     """Check that a node that campaigns is a voter."""
-    need(
+    require(
         node in membership.incoming or node in membership.outgoing,
         "learners",
         "it campaigns but is not a voter",
@@ -269,50 +275,50 @@ def stands(membership: Membership, node: NodeId) -> None:
 
 def promise(at: State, to: State, message: Message, answer: Message | None) -> None:
     """Check that a node bound by its leader's read lease ignores a vote request. Leadership transfers are exempt."""
-    need(to == at and answer is None, "leases", f"it answers {message.sender} while its leader's lease is valid")
+    require(to == at and answer is None, "leases", f"it answers {message.sender} while its leader's lease is valid")
 
 
-def follow_again(at: State, to: State) -> None:
+def step_down(at: State, to: State) -> None:
     """Check that a leader without a majority, or a losing candidate, steps down with its term and vote unchanged."""
-    need(at.role is not FOLLOWER, "check-quorum", "it is a follower already")
-    need(to == (*at[:2], FOLLOWER, *at[3:]), "check-quorum", "more changes than the role")
+    require(at.role is not FOLLOWER, "check-quorum", "it is a follower already")
+    require(to == (*at[:2], FOLLOWER, *at[3:]), "check-quorum", "more changes than the role")
 
 
-def hears_a_quorum(ticks: int, heard: Mapping[NodeId, int], membership: Membership, election_ticks: int) -> None:
+def check_quorum(ticks: int, heard: Mapping[NodeId, int], membership: Membership, election_ticks: int) -> None:
     """Check that a leader has had contact with a majority within three election timeouts.
 
     One timeout is for the responses, and two are for quorum checks that just miss them. `heard` is the tick of each
     member's last message.
     """
     present = [node for node, at in heard.items() if ticks - at <= 3 * election_ticks + 1]
-    need(is_quorum(membership, present), "check-quorum", "it still leads without recent contact with a majority")
+    require(is_quorum(membership, present), "check-quorum", "it still leads without recent contact with a majority")
 
 
 def hand_over(at: State, message: Message, membership: Membership) -> None:
     """Check a leadership transfer: only a leader sends TIMEOUT_NOW, and only to a voter."""
-    need(at.role is LEADER, "transfer", "only a leader can transfer leadership")
-    stands(membership, message.to)
+    require(at.role is LEADER, "transfer", "only a leader can transfer leadership")
+    may_campaign(membership, message.to)
 
 
 def heartbeat(at: State, message: Message, matched: int) -> None:
     """Check that a heartbeat's commit index exceeds neither the leader's own nor the follower's match index."""
-    need(at.role is LEADER, "heartbeats", "only a leader sends heartbeats")
-    need(message.commit <= min(at.commit_index, matched), "heartbeats", "commit index above the match index")
+    require(at.role is LEADER, "heartbeats", "only a leader sends heartbeats")
+    require(message.commit <= min(at.commit_index, matched), "heartbeats", "commit index above the match index")
 
 
 def handle_heartbeat(at: State, to: State, message: Message) -> None:
     """Check that a heartbeat only makes its receiver a follower and advances its commit index to the leader's."""
     commit = max(at.commit_index, message.commit)
-    need(at.role is not LEADER, "heartbeats", "two leaders in one term")
-    need(to == (*at[:2], FOLLOWER, commit, *at[4:]), "heartbeats", "more changes than the commit index")
+    require(at.role is not LEADER, "heartbeats", "two leaders in one term")
+    require(to == (*at[:2], FOLLOWER, commit, *at[4:]), "heartbeats", "more changes than the commit index")
 
 
 def learn_committed(at: State, to: State, message: Message, term_at: TermAt) -> None:
     """Check a commit index that a candidate learns from a vote response: its own log must have the same entry."""
-    need(len(message.context) == _COMMITTED.size, "committed entries in votes", "the vote names no committed entry")
+    require(len(message.context) == _COMMITTED.size, "committed entries in votes", "the vote names no committed entry")
     index, term = _COMMITTED.unpack(message.context)
-    need(to == (*at[:3], index, *at[4:]), "committed entries in votes", "the commit index differs from the voter's")
-    need(
+    require(to == (*at[:3], index, *at[4:]), "committed entries in votes", "the commit index differs from the voter's")
+    require(
         index <= at.last_index and term_at(index) == term,
         "committed entries in votes",
         "its log has another entry there",
@@ -322,53 +328,53 @@ def learn_committed(at: State, to: State, message: Message, term_at: TermAt) -> 
 def tell_synced(at: State, message: Message, membership: Membership, own_index: int) -> None:
     """Check a SYNCED message: the follower's acknowledgement alone would let AdvanceCommitIndex commit its index."""
     action = "commit at a follower"
-    need(at.role is LEADER and message.term == at.term, action, "only the leader of this term reports syncs")
-    need(message.index <= own_index, action, "the leader's disk does not have the entry")
-    need(is_quorum(membership, (message.sender, message.to)), action, "leader and follower are not a quorum")
+    require(at.role is LEADER and message.term == at.term, action, "only the leader of this term reports syncs")
+    require(message.index <= own_index, action, "the leader's disk does not have the entry")
+    require(is_quorum(membership, (message.sender, message.to)), action, "leader and follower are not a quorum")
 
 
 def commit_synced(at: State, to: State, told_index: int, stable_index: int, term_at: TermAt) -> None:
     """Check a follower's own commit: the entry is of this term, on its disk, and reported as synced by the leader."""
     action, index = "commit at a follower", to.commit_index
-    need(to == (*at[:3], index, *at[4:]), action, "more changes than the commit index")
-    need(at.commit_index < index <= told_index, action, "the leader of this term has not reported the entry synced")
-    need(index <= stable_index, action, "the follower's disk does not have the entry")
-    need(term_at(index) == at.term, action, "the entry is of an earlier term")
+    require(to == (*at[:3], index, *at[4:]), action, "more changes than the commit index")
+    require(at.commit_index < index <= told_index, action, "the leader of this term has not reported the entry synced")
+    require(index <= stable_index, action, "the follower's disk does not have the entry")
+    require(term_at(index) == at.term, action, "the entry is of an earlier term")
 
 
 def handle_snapshot(at: State, to: State, snapshot: SnapshotMeta, term_at: TermAt) -> None:
     """Check a received snapshot: it replaces a log that lacks its last entry, or else advances the commit index."""
-    need(at.role is not LEADER, "snapshots", "two leaders in one term")
-    need(to[:3] == (at.term, at.vote, FOLLOWER), "snapshots", "term or vote change, or it does not follow")
+    require(at.role is not LEADER, "snapshots", "two leaders in one term")
+    require(to[:3] == (at.term, at.vote, FOLLOWER), "snapshots", "term or vote change, or it does not follow")
     if to[3:] == at[3:]:
         return
     index = snapshot.index
-    need(index > at.commit_index, "snapshots", "the snapshot is not above the commit index")
-    need(to.commit_index == index, "snapshots", "the commit index is not the snapshot's")
+    require(index > at.commit_index, "snapshots", "the snapshot is not above the commit index")
+    require(to.commit_index == index, "snapshots", "the commit index is not the snapshot's")
     if to[4:] == at[4:]:
-        need(index <= at.last_index and term_at(index) == snapshot.term, "snapshots", "the log has another entry")
+        require(index <= at.last_index and term_at(index) == snapshot.term, "snapshots", "the log has another entry")
     else:
-        need(to[4:] == (index, snapshot.term), "snapshots", "the log does not end with the snapshot")
+        require(to[4:] == (index, snapshot.term), "snapshots", "the log does not end with the snapshot")
 
 
-def confirm(to: State, message: Message, taken: Taken | None, answer: Message, said: int) -> None:
+def confirm(to: State, message: Message, taken: AppendResult | None, answer: Message, said: int) -> None:
     """Check an append response. It may cover several appends and committed entries, but never unmatched ones.
 
     `said` is the index already confirmed by a response that waits for the same disk write.
     """
     if taken is None:
-        need(answer.reject, "batching", "the logs do not match, but it accepts")
+        require(answer.reject, "batching", "the logs do not match, but it accepts")
         return
     last = max(said, taken.last_sent if message.index >= to.commit_index else to.commit_index, taken.last_sent)
-    need(not answer.reject, "batching", "the logs match, but it rejects")
-    need(answer.index <= last, "batching", "it acknowledges more than it was sent")
+    require(not answer.reject, "batching", "the logs match, but it rejects")
+    require(answer.index <= last, "batching", "it acknowledges more than it was sent")
 
 
 def wait_for_disk(message: Message) -> None:
     """Check that no vote or append response is sent directly: these must wait for the disk write to complete."""
     kind = message.type
     promises = kind is MessageType.APP_RESP or kind is MessageType.VOTE_RESP
-    need(not promises, "asynchronous storage", "a vote or an acknowledgement does not wait for the disk")
+    require(not promises, "asynchronous storage", "a vote or an acknowledgement does not wait for the disk")
 
 
 class Addition(NamedTuple):
@@ -385,13 +391,13 @@ ADDITIONS: Final = (
         "a node that rejoins would otherwise depose a healthy leader (thesis §9.6)",
         (pre_vote, answer_pre_vote),
     ),
-    Addition("learners", "a new member gets the log before it counts (thesis §4.2.1)", (is_quorum, stands)),
+    Addition("learners", "a new member gets the log before it counts (thesis §4.2.1)", (is_quorum, may_campaign)),
     Addition("joint membership", "members change while the cluster works (thesis §4.3)", (is_quorum,)),
     Addition("leases", "a leader answers reads without asking the others each time (thesis §6.4.1)", (promise,)),
     Addition(
         "check-quorum",
         "clients of a leader that is cut off would wait for it for ever (thesis §6.2)",
-        (follow_again, hears_a_quorum),
+        (step_down, check_quorum),
     ),
     Addition("transfer", "a planned stop takes no election timeout (thesis §3.10)", (hand_over,)),
     Addition("heartbeats", "they must not wait behind entries, so they carry none", (heartbeat, handle_heartbeat)),

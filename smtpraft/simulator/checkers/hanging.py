@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from smtpraft.cluster.replication.driver import Driver
 from smtpraft.consensus import Role
-from smtpraft.simulator.judges.specification_node import SpecifiedNode
+from smtpraft.simulator.checkers.specification_node import SpecifiedNode
 from smtpraft.simulator.violation import Violation
 
 

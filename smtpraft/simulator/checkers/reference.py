@@ -22,7 +22,7 @@ from smtpraft.spool.machine import SpoolMachine
 from smtpraft.types import NodeId
 
 if TYPE_CHECKING:
-    from smtpraft.simulator.judges.invariants import Invariants
+    from smtpraft.simulator.checkers.invariants import Invariants
 
 _LOCAL_TABLES: Final = frozenset({"bodies"})
 _LOCAL_COLUMNS: Final = frozenset({"copied_index", "syncs", "copied_sum", "sum"})

@@ -22,7 +22,7 @@ from smtpraft.consensus.election import TRANSFER
 from smtpraft.consensus.leader import _lease_stands as lease_stands
 from smtpraft.consensus.messages import SnapshotMeta
 from smtpraft.fastlog import Log
-from smtpraft.simulator.judges.facts import Before, LogWrite, Machine, Mirror, Process
+from smtpraft.simulator.checkers.facts import LogWrite, Machine, Mirror, Process, StateBeforeVote
 from smtpraft.simulator.records import Committed, Mark
 from smtpraft.simulator.violation import Violation
 from smtpraft.storage import HardState
@@ -341,7 +341,7 @@ class Invariants:
         if other != candidate:
             raise Violation("R7", f"{process.id} votes for {other} and for {candidate} in term {term}")
 
-    def answered(self, process: Process, message: Message, before: Before) -> None:
+    def answered(self, process: Process, message: Message, before: StateBeforeVote) -> None:
         """Check a handled vote request: R12, and L6: a node with a live leader ignores it (thesis §4.2.3)."""
         core = process.core
         term, vote = before.term, before.vote

@@ -61,7 +61,7 @@ class LogWrite:
     entries: list[Mark]
 
 
-class Before:
+class StateBeforeVote:
     """A node's state just before it handles a vote request. `silence_ticks` counts from its last leader contact."""
 
     __slots__ = ("last", "leader", "silence_ticks", "term", "vote")

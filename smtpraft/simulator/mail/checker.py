@@ -28,7 +28,7 @@ _QUEUED: Final = re.compile(r"250 .* queued as [0-9A-Z]{12}")
 _RECEIVED: Final = re.compile(rb"Received: [^\r\n]+\r\n(?:[ \t][^\r\n]+\r\n)*")
 
 
-class Speaker(NamedTuple):
+class MailOrigin(NamedTuple):
     """The origin of SMTP data: a node's process and its cluster session, at the time of writing."""
 
     node: str
@@ -64,7 +64,7 @@ class SentMessage:
 class Arrival:
     """One delivery of a message to one recipient. `was_read` is True once the node has read the 250."""
 
-    speaker: Speaker
+    speaker: MailOrigin
     at: int
     was_read: bool = False
 
@@ -77,7 +77,7 @@ class MailChecker:
         self.messages: list[SentMessage] = []
         self.arrivals: dict[str, list[Arrival]] = {}
         """The deliveries by recipient. Every message has recipients of its own."""
-        self._working: dict[str, Speaker] = {}
+        self._working: dict[str, MailOrigin] = {}
         self._refused: set[str] = set()
         """Recipients that a destination has refused permanently."""
         self._returned: dict[str, str] = {}
@@ -141,7 +141,7 @@ class MailChecker:
 
     # Reports from destinations.
 
-    def begun(self, speaker: Speaker, recipient: str) -> None:
+    def begun(self, speaker: MailOrigin, recipient: str) -> None:
         """Record a node's RCPT, and check that no other node is delivering to that recipient (M4)."""
         before = self._working.get(recipient)
         if before is not None and not self._has_ended(before, speaker):
@@ -159,7 +159,7 @@ class MailChecker:
     def _message_of(self, address: str) -> SentMessage:
         return self.messages[int(address[1:].partition("@")[0].partition("-")[0])]
 
-    def arrived(self, speaker: Speaker, sender: str, recipient: str, content: bytes) -> Arrival:
+    def arrived(self, speaker: MailOrigin, sender: str, recipient: str, content: bytes) -> Arrival:
         """Record and check that a destination accepted the message for `recipient`."""
         arrival = Arrival(speaker, self._now())
         message = self._message_of(recipient)
@@ -181,14 +181,14 @@ class MailChecker:
         self._owed.pop(recipient, None)
         return arrival
 
-    def _worked_in_time(self, speaker: Speaker, recipient: str) -> None:
+    def _worked_in_time(self, speaker: MailOrigin, recipient: str) -> None:
         """Check that a final dot was not sent after the node's session ended; its lease must expire before that."""
         late_us = self._now() - self._left.get(speaker.session, NEVER)
         if late_us > ON_THE_WAY_US:
             text = f"{speaker.node} completes the message to {recipient} {late_us // 1000} ms after its session ended"
             raise Violation("M4", text)
 
-    def returned(self, speaker: Speaker, notification: str, recipients: list[str]) -> Arrival:
+    def returned(self, speaker: MailOrigin, notification: str, recipients: list[str]) -> Arrival:
         """Record and check a bounce for `recipients`. `notification` is its Message-ID."""
         arrival = Arrival(speaker, self._now())
         self._notifications.setdefault(notification, []).append(arrival)
@@ -216,7 +216,7 @@ class MailChecker:
         """Record that the log has ended a session, so that other nodes may take over its messages."""
         self._left.setdefault(session, self._now())
 
-    def _has_ended(self, before: Speaker, speaker: Speaker) -> bool:
+    def _has_ended(self, before: MailOrigin, speaker: MailOrigin) -> bool:
         """True if `speaker` may take over from `before`: they are the same, or `before` died or lost its session."""
         if before.process == speaker.process and before.session == speaker.session:
             return True
