@@ -98,7 +98,9 @@ class Aliases:
             LevelTooLow, NotReplicated, OutcomeUnknown, Stopped: see `Records.write`.
         """
         name = _name(name)
-        domain = split(name)[1]
+        local_part, domain = split(name)
+        if local_part == "*":
+            raise AliasError(f"* is not a wildcard: write @{domain} for the domain's catch-all")
         if not self._serves(domain):
             raise AliasError(f"no mail is taken for {domain}: add it to smtp.local_domains first")
         found = list(dict.fromkeys(map(_address, targets)))

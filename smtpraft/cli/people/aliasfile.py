@@ -2,6 +2,7 @@
 
     root: ann, bert@example.com          /etc/aliases: local names, see aliases(5)
     info@example.org  ann, bert          Postfix's virtual(5)
+    webmaster  ann bert                  the same: the domain may be missing, and blanks separate targets too
 
 A line that begins with white space continues the previous line, and # begins a comment. Targets that are not addresses
 (programs, files, includes) are reported in `left_out`, never dropped silently.
@@ -18,6 +19,7 @@ from smtpraft.mail.mailbox import canonical_address, complete
 
 _ENTRY: Final = re.compile(r'(?P<name>"[^"]*"(?:@[^\s:]+)?|[^\s:"]+)(?P<colon>\s*:)?(?P<targets>.*)', re.DOTALL)
 _PART: Final = re.compile(r'(?:[^",]|"(?:[^"\\]|\\.)*"?)+')
+_WORD: Final = re.compile(r'(?:[^"\s]|"(?:[^"\\]|\\.)*"?)+')
 _KINDS: Final = {"|": "a program", "/": "a file", ":": "a list in a file, or a command"}
 
 
@@ -36,7 +38,7 @@ def read_aliases(text: str, domain: str) -> AliasFile:
     first_lines: dict[str, int] = {}
     for number, line in _entries(text):
         entry = _ENTRY.match(line)
-        if entry is None or not entry["targets"].strip() or not (entry["colon"] or "@" in entry["name"]):
+        if entry is None or not entry["targets"].strip() or _declares_domain(entry, domain):
             found.left_out.append(f"{number}: {line.split()[0]} leads to no address")
             continue
         name = entry["name"].strip('"') if entry["name"].endswith('"') else entry["name"]
@@ -46,8 +48,8 @@ def read_aliases(text: str, domain: str) -> AliasFile:
             found.left_out.append(f"{number}: {name} is already defined in line {earlier}")
             continue
         targets = []
-        for part in filter(None, map(str.strip, _PART.findall(entry["targets"]))):
-            if kind := _KINDS.get(part.strip('" ')[:1]):
+        for part in _targets(entry["targets"]):
+            if kind := _kind(part):
                 found.left_out.append(f"{number}: {name}: {part} is {kind}")
                 continue
             addresses, unreadable = read_list(part.removeprefix("\\"))
@@ -56,6 +58,32 @@ def read_aliases(text: str, domain: str) -> AliasFile:
         if targets:
             found.aliases[name] = targets
     return found
+
+
+def _declares_domain(entry: re.Match[str], domain: str) -> bool:
+    """True for a line such as `example.org anything`, with which virtual(5) declares a domain.
+
+    `john.doe john` looks the same, so it is reported rather than guessed.
+    """
+    name = entry["name"]
+    if entry["colon"] or "@" in name:
+        return False
+    return name.lower() == domain.lower() or ("." in name and "@" not in entry["targets"])
+
+
+def _targets(text: str) -> Iterator[str]:
+    """Split an entry's targets at commas and blanks. A command, or an address with a display name, stays whole."""
+    for part in filter(None, map(str.strip, _PART.findall(text))):
+        words = _WORD.findall(part)
+        if "<" in part or "(" in part or any(_kind(word) or word[0] in "#@" or word[-1] == "@" for word in words):
+            yield part
+        else:
+            yield from words
+
+
+def _kind(target: str) -> str:
+    """Describe a target that is a program, a file or an include; return "" for any other."""
+    return _KINDS.get(target.strip('" ')[:1], "")
 
 
 def _entries(text: str) -> Iterator[tuple[int, str]]:

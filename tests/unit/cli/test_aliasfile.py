@@ -43,3 +43,23 @@ def test_a_virtual_map_has_whole_addresses() -> None:
         "@example.org": ["ann@example.org"],
     }
     assert found.left_out == ["3: example.org leads to no address"]
+
+
+def test_a_virtual_map_may_omit_domains_and_commas() -> None:
+    lines = [
+        "abuse ann",
+        "j.doe  joe@example.com",
+        'crew@example.org  ann\tbert@example.com "front desk"@example.org, cleo',
+    ]
+    found = read_aliases("\n".join([*lines, "example.com DOMAIN", "log |/bin/logger -t mail"]), "example.org")
+    assert found.aliases == {
+        "abuse@example.org": ["ann@example.org"],
+        "j.doe@example.org": ["joe@example.com"],
+        "crew@example.org": ["ann@example.org", "bert@example.com", '"front desk"@example.org', "cleo@example.org"],
+    }
+    assert [text.partition(": ")[0] for text in found.left_out] == ["4", "5"]
+
+
+def test_the_words_of_a_trailing_comment_do_not_become_targets() -> None:
+    found = read_aliases("root: ann@example.com # since May", "example.org")
+    assert set(found.aliases.get("root@example.org", ())) <= {"ann@example.com"}

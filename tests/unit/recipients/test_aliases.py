@@ -38,6 +38,7 @@ async def test_an_alias_is_written_read_and_deleted(records: Records) -> None:
         ("@a b", ["anna@example.org"], "is not a domain"),
         ("sales@example.org", [f"{n}@example.org" for n in range(1001)], "1000 at most"),
         ("sales@example.org", [f"{n}{'x' * 200}@example.org" for n in range(1000)], "too long together"),
+        ("*@example.org", ["anna@example.org"], "write @example.org for"),
         ("sales@example.com", ["anna@example.org"], "smtp.local_domains"),
         ("x" * 320 + "@example.org", ["anna@example.org"], "longer than"),
     ],
