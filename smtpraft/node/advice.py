@@ -153,10 +153,17 @@ def _routes(config: Config) -> Iterator[str]:
     to_internet = MX in routes.destinations
     never = " (`mx:` is never one for a local domain)" if to_internet else ""
     for domain in smtp.local_domains:
-        if routes.find(f"postmaster@{domain}") is None:
+        found = routes.find(f"postmaster@{domain}")
+        if found is None:
             yield (
                 f"smtp.local_domains: {domain} has no route{never}: its mail is accepted, {kept}; add one to "
                 "delivery.routes"
+            )
+        elif found.transport is RouteKind.SMTP and smtp.recipients == "known":
+            yield (
+                f'smtp.recipients is "known", but the recipients of {domain} are not checked, because its route is '
+                f"{found}: mail for unknown addresses is accepted, and then returned to senders that may be forged; "
+                "use an lmtp:// route if that server has the mailboxes"
             )
     if to_internet:
         yield from _mx_identity(config, routes)

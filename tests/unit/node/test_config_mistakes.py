@@ -195,6 +195,10 @@ PEERS = 'peers = ["b=127.0.0.1:5002", "c=127.0.0.1:5003"]\n'
             '[smtp]\nlisten = "0.0.0.0:25"\nhostname = "a.example"\n[delivery]\nroutes = "a.example=lmtp://h, *=smtp://h"\n',
             "smtp.local_domains lacks it",
         ),
+        (
+            '[smtp]\nlocal_domains = "b.example"\nrecipients = "known"\n[delivery]\nroutes = "*=smtp://10.0.0.9"\n',
+            "the recipients of b.example are not checked",
+        ),
         ("[smtp]\nrelay_networks = []\n", "own name is accepted"),
         ('[cluster]\nsecret_file = "s"\npeers = "b=10.0.0.2:5001"\n', "is reachable only from this machine"),
         ('[cluster]\nsecret_file = "s"\nlisten = "10.0.0.1:5001"\ntls = "off"\n', "travel in clear text"),
