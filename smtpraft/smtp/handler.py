@@ -292,7 +292,6 @@ class MailHandler:
 
     def _with_trace(self, client: Client, envelope: Transaction, transaction_id: str) -> list[bytes]:
         """Return the content with our `Received:` line prepended. Empties `envelope.content_blocks`."""
-        recipient = envelope.rcpt_tos[0] if len(envelope.rcpt_tos) == 1 else ""
         date = self.date_now()
         protocol = protocol_of(
             is_extended=client.extended_smtp,
@@ -306,7 +305,7 @@ class MailHandler:
             hostname=self._settings.hostname,
             protocol=protocol,
             transaction_id=transaction_id,
-            recipient=envelope.originals.get(recipient, recipient),
+            recipient=_sole_recipient(envelope),
             date=date,
             tls=client.tls,
         )
@@ -324,9 +323,23 @@ class MailHandler:
         if not (envelope.dsn or envelope.envelope_id or envelope.returned or names_originals):
             return None
         recipients = []
+        reported: set[str] = set()
         for address in envelope.rcpt_tos:
             notify, original = envelope.dsn.get(address, NO_DSN)
             if not original and names_originals and address in envelope.originals:
                 original = original_recipient(envelope.originals[address])
+            if "SUCCESS" in notify:  # an alias reports one success, not one for each target (RFC 3461 §5.2.7.3)
+                given = envelope.originals.get(address, address)
+                if given in reported:
+                    notify = ",".join(word for word in notify.split(",") if word != "SUCCESS") or "NEVER"
+                reported.add(given)
             recipients.append((notify, original))
         return DsnRequest(envelope.returned, envelope.envelope_id, tuple(recipients))
+
+
+def _sole_recipient(envelope: Transaction) -> str:
+    """Return the address given in RCPT if all recipients derive from it, as an alias's targets do; otherwise ""."""
+    if not envelope.originals:
+        return envelope.rcpt_tos[0] if len(envelope.rcpt_tos) == 1 else ""
+    given = {envelope.originals.get(address, address) for address in envelope.rcpt_tos}
+    return given.pop() if len(given) == 1 else ""

@@ -5,7 +5,7 @@ Received: from client.example ([192.0.2.1])
         for <user@example.net>; Thu, 26 Nov 2026 12:00:00 +0000
 
 The id identifies the transaction on this node. It cannot be the queue id, which is assigned when these bytes commit;
-the log line of the acceptance has both. `for` appears only with a single recipient, so that it discloses no others.
+the log line of the acceptance has both. `for` appears only after a single RCPT, so that it discloses no others.
 That address must be ASCII, or the field would make an ASCII message need SMTPUTF8 or 8BITMIME. `Return-Path:` is added
 at final delivery.
 """
