@@ -20,7 +20,11 @@ from smtpraft.mail.mailbox import canonical_domain, or_beyond_ascii, split
 
 KEY_BYTES: Final = 32
 VALID_DAYS: Final = 21
-LOCAL_PART_BYTES_MAX: Final = 64  # RFC 5321 §4.5.3.1.1: the length that every server must accept
+ADDRESS_BYTES_MAX: Final = 254
+"""The longest address that fits a path (RFC 5321 §4.5.3.1.3).
+
+The local part may exceed the 64 bytes of §4.5.3.1.1, as that of other forwarders does: most bulk senders would not fit.
+"""
 DAY_MS: Final = 24 * 60 * 60 * 1000
 
 _MAC_CHARS: Final = 8  # 40 bits
@@ -59,7 +63,7 @@ def rewritten(sender: str, domain: str, key: bytes, now_ms: int) -> str:
     mac = _mac(key, kind, day, home, rest)
     day_code = _LETTERS[day >> 5] + _LETTERS[day & 31]
     found = f"SRS1={mac}{day_code}={home}={rest}" if kind else f"SRS0={mac}={day_code}={home}={rest}"
-    if len(found.encode()) > LOCAL_PART_BYTES_MAX or not _DOT_STRING.fullmatch(found):
+    if len(f"{found}@{domain}".encode()) > ADDRESS_BYTES_MAX or not _DOT_STRING.fullmatch(found):
         return sender
     return f"{found}@{domain}"
 

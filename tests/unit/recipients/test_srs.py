@@ -38,6 +38,16 @@ def test_a_notification_comes_back_to_the_sender(name: str, domain: str, days: i
     assert found.lower() == f"{name}@{canonical_domain(domain)}".lower()
 
 
+@pytest.mark.parametrize("length", [40, 64, 213])
+def test_a_long_sender_is_rewritten_while_the_address_fits_a_path(length: int) -> None:
+    sender = f"{'x' * length}@far.example"
+    written = rewritten(sender, "example.org", KEY, NOW)
+    assert written.endswith("@example.org")
+    assert len(f"<{written}>") <= 256
+    assert parse_path(f"<{written}>")[0].address == written
+    assert back(written) == sender
+
+
 def test_it_looks_like_what_others_write() -> None:
     written = rewritten("anna@far.example", "example.org", KEY, NOW)
     assert written.startswith("SRS0=")
@@ -90,7 +100,7 @@ def test_it_ends_after_three_weeks_on_all_nodes() -> None:
 @pytest.mark.parametrize(
     "sender",
     [
-        f"{'x' * 40}@far.example",  # more than 64 characters
+        f"{'x' * 214}@far.example",  # the address would have 255 bytes
         '"front desk"@far.example',
         "far!anna@far.example",
         "anna%far@far.example",
