@@ -238,6 +238,10 @@ class Routes:
         rows.sort(key=lambda row: row[0])
         return list(dict.fromkeys(destination for _, destination in rows))
 
+    def is_default(self, destination: Destination) -> bool:
+        """True if `destination`, a result of `find`, comes from the route for `*`."""
+        return self._any is not None and destination is self._any[1]
+
     @cached_property
     def _by_name(self) -> dict[str, Destination]:
         return {destination.name: destination for destination in self.destinations}

@@ -14,6 +14,7 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from smtpraft.mail.mailbox import canonical_address, canonical_domain, split
+from smtpraft.recipients.srs import ADDRESS_BYTES_MAX
 
 DEPTH_MAX: Final = 10
 REACHED_MAX: Final = 1000
@@ -30,6 +31,19 @@ def without_tag(key: str) -> str:
     return f"{name}{at}{domain}" if plus and name else key
 
 
+def with_tag_of(given: str, target: str) -> str:
+    """Return `target` with the `+tag` of the address `given`.
+
+    `target` is returned unchanged if it has a tag of its own, if either address is quoted, or if it would get too long.
+    """
+    local_part, domain = split(target)
+    if "+" in local_part or '"' in (given[0], target[0]):
+        return target
+    _, plus, tag = split(given)[0].partition("+")
+    tagged = f"{local_part}{plus}{tag}@{domain}"
+    return tagged if len(tagged.encode()) <= ADDRESS_BYTES_MAX else target
+
+
 def expanded(
     name: str,
     is_alias: Callable[[str], bool],
@@ -42,7 +56,7 @@ def expanded(
     local part may be case-sensitive.
 
     Raises:
-        Endless: more than 10 aliases deep, more than 1000 addresses, or none.
+        ExpansionError: more than 10 aliases deep, more than 1000 addresses, or none.
     """
     reached: dict[str, str] = {}
     seen = {name}

@@ -1,9 +1,9 @@
 """Resolves a recipient in a local domain at RCPT time. The first matching row applies:
 
-    SRS address of ours        the original sender, local or remote (bounces only)
-    alias                      its expansion
+    SRS address of ours        the original sender, local or remote
+    alias                      its expansion, unless the LMTP server refuses all of it
     user, mailbox              the address itself; an LMTP server is asked in both cases
-    the same without +tag      the same
+    the same without +tag      the same; an alias passes the tag on to the mailboxes that accept it
     @domain                    the catch-all's expansion
     postmaster, abuse          the address itself, or `smtp.postmaster`
     any other address          550 5.1.1 if the domain's recipients are known, else the address itself
@@ -14,6 +14,7 @@ How a domain's recipients are known (`smtp.recipients`) depends on its route:
     Maildir                    from its users, once it has one: there is no other list
     no route                   from its aliases and users, once it has one; until then its mail gets a 451
     SMTP                       never: the next server checks them
+    a relay for `*`            the same, but the node's own name has only aliases: the relay would send its mail back
 
 This module does not decide who may relay.
 """
@@ -22,16 +23,18 @@ from __future__ import annotations
 
 import logging
 import sys
+import time
 from collections.abc import Callable
 from typing import Final
 
 from smtpraft.config import Config
 from smtpraft.mail.mailbox import canonical_address, canonical_domain, split
+from smtpraft.mail.mailboxstate import MailboxState
 from smtpraft.recipients import srs
 from smtpraft.recipients.aliases import Aliases
-from smtpraft.recipients.expansion import ExpansionError, expanded, without_tag
+from smtpraft.recipients.expansion import ExpansionError, expanded, with_tag_of, without_tag
 from smtpraft.recipients.grants import Grants
-from smtpraft.recipients.mailstore import KnownMailboxes, MailStore
+from smtpraft.recipients.mailstore import Answered, KnownMailboxes, MailStore, ask_all
 from smtpraft.recipients.result import RecipientAnswer
 from smtpraft.recipients.secret import NO_KEY, ClusterKey
 from smtpraft.spool.recordclient import Records
@@ -44,10 +47,15 @@ UNKNOWN: Final = RecipientAnswer("550 5.1.1 Error: no such user here")
 UNSURE: Final = "450 4.2.1 Error: the mail store cannot be asked for this address, try again later"
 NO_POSTMASTER: Final = "451 4.3.5 Error: nobody reads this address yet, try again later"
 BAD_ALIAS: Final = RecipientAnswer("451 4.3.5 Error: the alias leads nowhere, try again later")
-NOTIFICATIONS_ONLY: Final = RecipientAnswer("550 5.7.1 Error: this address takes notifications only")
 NO_ROUTE: Final = "451 4.3.5 Error: mail for this domain cannot be delivered yet, try again later"
 NOT_REWRITTEN: Final = RecipientAnswer("451 4.3.0 Error: the mail cannot be forwarded now, try again later")
 TOO_LATE: Final = RecipientAnswer("550 5.1.1 Error: this address is not in use any more")
+STORE_REFUSALS: Final = {
+    MailboxState.MISSING: UNKNOWN.refusal,
+    MailboxState.FULL: "552 5.2.2 Error: the mailbox is full",
+    MailboxState.DISABLED: "550 5.2.1 Error: the mailbox is disabled",
+}
+TARGETS_ASKED_MAX: Final = 100  # one RCPT for an alias costs the mail store at most two transactions of this size
 EXPANSIONS_BYTES_MAX: Final = 16 * 1024 * 1024  # of the cache: some two hundred of the largest lists
 _CACHE_ENTRY_BYTES: Final = 200  # besides the text
 
@@ -55,11 +63,19 @@ _CACHE_ENTRY_BYTES: Final = 200  # besides the text
 class AddressBook:
     """Resolves recipients and send-as permissions from the node's local records; see `result.Recipients`."""
 
-    def __init__(self, config: Config, *, records: Records, store: MailStore, now_ms: Callable[[], int]) -> None:
-        """`now_ms` returns cluster time, because nodes must agree on the date in SRS addresses."""
+    def __init__(
+        self,
+        config: Config,
+        *,
+        records: Records,
+        store: MailStore,
+        now_ms: Callable[[], int],
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        """`now_ms` returns cluster time, because nodes must agree on the date in SRS addresses. `clock` ages caches."""
         self._records = records
         self._store = store
-        self._mailboxes = KnownMailboxes(store)
+        self._mailboxes = KnownMailboxes(store, clock=clock)
         self._now_ms = now_ms
         self._key = ClusterKey(records)
         self._users = records.of(Space.USERS)
@@ -76,7 +92,9 @@ class AddressBook:
         """Apply new settings."""
         settings = config.smtp
         self._listed = tuple(map(canonical_domain, settings.local_domains))
-        self._domains = frozenset((*self._listed, canonical_domain(settings.hostname)))
+        hostname = canonical_domain(settings.hostname)
+        self._domains = frozenset((*self._listed, hostname))
+        self._unlisted_hostname = None if hostname in self._listed else hostname
         self._logged: set[str] = set()
         self._postmaster = settings.postmaster
         self._home = settings.hostname
@@ -111,7 +129,7 @@ class AddressBook:
         name = self._named(key)
         if "@" not in address or (name is not None and name in self.aliases):
             return False
-        if self._srs_answer(split(address)[0], "") is not None:
+        if self._srs_answer(split(address)[0]) is not None or self._is_relayed_hostname(domain):
             return False
         if self._is_verified_by_lmtp(domain):
             return self._mailboxes.is_fresh(key)
@@ -123,24 +141,39 @@ class AddressBook:
         """Look up a recipient as `result.Recipients.find` does. A bare `postmaster` is valid too."""
         local_part, domain = split(address)
         if not domain:
-            self._to_postmaster(f"postmaster@{self._home}", sender, found)
-            return
-        if (returned := self._srs_answer(local_part, sender)) is not None:
-            found(returned)
+            self._to_postmaster("postmaster", sender, found)
             return
         key = canonical_address(address)
+        domain = key.rpartition("@")[2]
+        if (returned := self._srs_answer(local_part)) is not None:
+            if returned.refusal:
+                found(returned)
+            else:
+                self._forward(
+                    returned.addresses, not self.serves(split(returned.addresses[0])[1]), domain, sender, found
+                )
+            return
         name = self._named(key)
         if name is not None and name in self.aliases:
-            self._to_alias(name, sender, found)
-        elif self._is_verified_by_lmtp(key.rpartition("@")[2]):
+            self._to_alias(name, sender, found, is_role=_is_role_address(name), tagged=address if name != key else "")
+        elif self._is_verified_by_lmtp(domain):
             self._ask_store(key, address, sender, found, is_user=name is not None)
+        elif self._is_relayed_hostname(domain):
+            self._find_others(key, address, sender, found, limited=True)
         elif name is not None:
             found(RecipientAnswer(addresses=(self._mailbox(address, name),)))
         else:
-            self._find_others(key, address, sender, found, limited=self._is_limited(key.rpartition("@")[2]))
+            self._find_others(key, address, sender, found, limited=self._is_limited(domain))
 
-    def _srs_answer(self, local_part: str, sender: str) -> RecipientAnswer | None:
-        """Return the answer for a bounce of forwarded mail, or None if `local_part` is not one of our SRS addresses."""
+    def recheck(self, address: str) -> None:
+        """Ask the mail store about `address` again, in the background. Call it when a delivery there has failed."""
+        self._mailboxes.recheck(canonical_address(address), address)
+
+    def _srs_answer(self, local_part: str) -> RecipientAnswer | None:
+        """Return the original sender of forwarded mail, or None if `local_part` is not one of our SRS addresses.
+
+        Any sender may write to such an address: servers that verify senders do not always probe with the null sender.
+        """
         key = self._key.known
         if key is None:
             return None
@@ -148,9 +181,7 @@ class AddressBook:
             address = srs.original(local_part, key, self._now_ms())
         except srs.Expired:
             return TOO_LATE
-        if address is None:
-            return None
-        return NOTIFICATIONS_ONLY if sender else RecipientAnswer(addresses=(address,))
+        return None if address is None else RecipientAnswer(addresses=(address,))
 
     def _named(self, key: str) -> str | None:
         """Return the alias or user that an address names, with or without its `+tag`; None if there is none."""
@@ -174,22 +205,22 @@ class AddressBook:
         """Ask the mail store whether the mailbox exists: first as given, then without its `+tag`."""
         name = without_tag(key)
 
-        def on_answer(known: bool | None) -> None:
-            if known is False and name != key and address[0] != '"':
+        def on_answer(state: MailboxState) -> None:
+            if state is MailboxState.MISSING and name != key and address[0] != '"':
                 self._mailboxes.ask(name, name, on_untagged_answer)
             else:
-                finish(known, address)
+                finish(state, address)
 
-        def on_untagged_answer(known: bool | None) -> None:
-            finish(known, name)
+        def on_untagged_answer(state: MailboxState) -> None:
+            finish(state, name)
 
-        def finish(known: bool | None, there: str) -> None:
-            if known or (known is None and (is_user or _is_role_address(key))):
-                found(RecipientAnswer(addresses=(there,)))
-            elif known is None:
+        def finish(state: MailboxState, there: str) -> None:
+            if state is MailboxState.MISSING:
+                self._find_others(key, address, sender, found, limited=True)
+            elif state is MailboxState.UNKNOWN and not (is_user or _is_role_address(key)):
                 found(RecipientAnswer(UNSURE, (address,)))
             else:
-                self._find_others(key, address, sender, found, limited=True)
+                found(RecipientAnswer(STORE_REFUSALS.get(state, ""), (there,)))
 
         self._mailboxes.ask(key, address, on_answer)
 
@@ -203,24 +234,26 @@ class AddressBook:
             # There is no mailbox, and mail for one would only wait.
             limited = limited or bool(self._postmaster or self._store.route_kind(self._postmaster_domain()))
         if f"@{domain}" in self.aliases:
-            self._to_alias(f"@{domain}", sender, found)
+            self._to_alias(f"@{domain}", sender, found, is_role=is_postmaster)
         elif not limited and not is_postmaster and self._has_no_route(domain):
             found(RecipientAnswer(NO_ROUTE, (address,)))
         elif not limited:
             found(RecipientAnswer(addresses=(address,)))
         elif is_postmaster:
             self._to_postmaster(address, sender, found)
+        elif self._is_relayed_hostname(domain):
+            found(RecipientAnswer(UNKNOWN.refusal, (address,)))  # the relay may know where our own mail for root goes
         else:
             found(UNKNOWN)
 
     def _to_postmaster(self, address: str, sender: str, found: Callable[[RecipientAnswer], None]) -> None:
         """Resolve `postmaster` or `abuse` in a domain where it has no mailbox; these addresses must always exist."""
-        domain = canonical_domain(split(address)[1])
+        domain = canonical_domain(split(address)[1] or self._home)
         postmaster = self._postmaster
         if not postmaster:
             home = self._postmaster_domain()
             postmaster = f"postmaster@{home}"
-            if self._is_verified_by_lmtp(home):
+            if self._is_verified_by_lmtp(home) or self._is_relayed_hostname(canonical_domain(home)):
                 if canonical_address(address) == canonical_address(postmaster):
                     self._log_once("postmaster", "nobody reads mail for %s: make it an alias", postmaster)
                     found(RecipientAnswer(NO_POSTMASTER, (address,)))
@@ -229,20 +262,91 @@ class AddressBook:
                 return
         name = self._named(canonical_address(postmaster)) if self.serves(split(postmaster)[1]) else None
         if name is not None and name in self.aliases:
-            self._to_alias(name, sender, found)
+            self._to_alias(name, sender, found, is_role=True)
         else:
             self._forward((postmaster,), not self.serves(split(postmaster)[1]), domain, sender, found)
 
     def _postmaster_domain(self) -> str:
         """Return the domain whose postmaster serves all others: the hostname, else the first local one with a route."""
-        return next((domain for domain in (self._home, *self._listed) if self._store.route_kind(domain)), self._home)
+        homes = self._listed if self._is_relayed_hostname(canonical_domain(self._home)) else (self._home, *self._listed)
+        return next(filter(self._store.route_kind, homes), self._home)
 
-    def _to_alias(self, name: str, sender: str, found: Callable[[RecipientAnswer], None]) -> None:
+    def _to_alias(
+        self, name: str, sender: str, found: Callable[[RecipientAnswer], None], *, is_role: bool, tagged: str = ""
+    ) -> None:
+        """Resolve the alias `name`.
+
+        `is_role` is True if the mail is for `postmaster` or `abuse`. `tagged` is the address as the client wrote it, if
+        that adds a `+tag` to `name`.
+        """
         reached = self._reached_by(name)
         if reached is None:
             found(BAD_ALIAS)
+            return
+        targets, leaves = reached
+
+        def accept(addresses: tuple[str, ...]) -> None:
+            self._forward(addresses, leaves, name.rpartition("@")[2], sender, found)
+
+        def on_checked(refusal: str) -> None:
+            if refusal:
+                self._log_once(f"alias {name}", "the mail store refuses every target of an alias name=%r", name)
+                found(RecipientAnswer(NO_POSTMASTER if is_role else refusal, targets))
+            elif tagged:
+                self._pass_tag(tagged, targets, accept)
+            else:
+                accept(targets)
+
+        if len(targets) > TARGETS_ASKED_MAX:
+            accept(targets)
         else:
-            self._forward(*reached, name.rpartition("@")[2], sender, found)
+            self._check_targets(targets, on_checked)
+
+    def _check_targets(self, targets: tuple[str, ...], done: Callable[[str], None]) -> None:
+        """Call `done` with a refusal if the mail store refuses all `targets`, else with ""."""
+        for key in map(canonical_address, targets):
+            domain = key.rpartition("@")[2]
+            if not (domain in self._domains and self._is_verified_by_lmtp(domain)) or self._mailboxes.is_fresh(key):
+                done("")
+                return
+
+        def ask(target: str, answered: Answered) -> None:
+            self._mailboxes.ask(canonical_address(target), target, answered)
+
+        def on_answers(states: dict[str, MailboxState]) -> None:
+            refusals = [STORE_REFUSALS.get(states[target], "") for target in targets]
+            done(refusals[0] if all(refusals) else "")
+
+        ask_all(ask, targets, on_answers)
+
+    def _pass_tag(self, given: str, targets: tuple[str, ...], done: Callable[[tuple[str, ...]], None]) -> None:
+        """Call `done` with `targets`, adding the `+tag` of `given` wherever that cannot make the mail bounce.
+
+        These are the mailboxes that an LMTP server accepts with the tag, and the alias's own mailbox behind an SMTP
+        route, which would get the tag without the alias too.
+        """
+        tagged: dict[str, str] = {}
+        to_ask: list[str] = []
+        for target in targets:
+            address = with_tag_of(given, target)
+            key = canonical_address(address)
+            domain = key.rpartition("@")[2]
+            if address == target or domain not in self._domains or self._named(key) == key:
+                continue  # with the tag, it may be another user's address
+            kind = self._store.route_kind(domain)
+            if kind == "lmtp":
+                tagged[target] = address
+                to_ask.append(address)
+            elif kind in ("smtp", "relay") and key == canonical_address(given):
+                tagged[target] = address
+
+        def on_answers(states: dict[str, MailboxState]) -> None:
+            refused = {address for address, state in states.items() if state is not MailboxState.EXISTS}
+            accepted = {target: address for target, address in tagged.items() if address not in refused}
+            done(tuple(dict.fromkeys(accepted.get(target, target) for target in targets)))
+
+        # Not cached: senders choose the tags, and could push the real mailboxes out of the cache.
+        ask_all(self._store.ask, to_ask, on_answers)
 
     def _reached_by(self, name: str) -> tuple[tuple[str, ...], bool] | None:
         """Return an alias's final recipients and whether any is remote; None if the alias cannot be expanded.
@@ -301,6 +405,10 @@ class AddressBook:
         if f"@{domain}" in self.aliases:
             return True  # otherwise the catch-all would get the mail of existing mailboxes
         return self._is_strict
+
+    def _is_relayed_hostname(self, domain: str) -> bool:
+        """True if the canonical `domain` is local only as our host name, and its mail would go to the relay for `*`."""
+        return domain == self._unlisted_hostname and self._is_strict and self._store.route_kind(domain) == "relay"
 
     @property
     def _is_strict(self) -> bool:
@@ -367,7 +475,11 @@ class AddressBook:
         if catch_all not in self.aliases or not self._leads_to(catch_all, name):
             found(False)
         elif self._is_verified_by_lmtp(domain):
-            self._mailboxes.ask(key, address, lambda known: found(None if known is None else not known))
+            self._mailboxes.ask(
+                key,
+                address,
+                lambda state: found(None if state is MailboxState.UNKNOWN else state is MailboxState.MISSING),
+            )
         else:
             found(True)
 

@@ -4,27 +4,33 @@ from __future__ import annotations
 
 import time
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Final, Protocol
+
+from smtpraft.mail.mailboxstate import MailboxState
 
 YES_S: Final = 7 * 86_400.0
 YES_FRESH_S: Final = 3600.0  # an older answer is refreshed in the background
-NO_S: Final = 600.0
-YES_BYTES_MAX: Final = 24 * 1024 * 1024  # over 100,000 addresses of typical length
+NO_S: Final = 1.0  # spans the two lookups of a confirmed refusal; any longer, and a new mailbox's mail would bounce
+YES_BYTES_MAX: Final = 24 * 1024 * 1024  # some 100,000 addresses of typical length
 NO_BYTES_MAX: Final = 2 * 1024 * 1024  # remote clients control how many there are
-_ENTRY_BYTES: Final = 180  # besides the characters of the address
+_ENTRY_BYTES: Final = 230  # besides the characters of the address
 
-Answered = Callable[[bool | None], None]
+Answered = Callable[[MailboxState], None]
 
 
 class MailStore(Protocol):
     """The interface to the local mailboxes, implemented by `delivery.mailboxes.Mailboxes`."""
 
     def route_kind(self, domain: str) -> str:
-        """Return the kind of a domain's route: `lmtp`, `maildir`, `smtp`, `discard`, or "" if it has none."""
+        """Return the kind of a domain's route: `lmtp`, `maildir`, `smtp`, `discard`, or "" if it has none.
+
+        An SMTP route for `*` is a `relay`.
+        """
 
     def ask(self, address: str, answered: Answered) -> None:
-        """Ask the LMTP server whether `address` has a mailbox. The answer is None on a temporary failure.
+        """Ask the LMTP server whether `address` has a mailbox.
 
         `answered` is called once, on the loop, possibly before this returns.
         """
@@ -41,52 +47,84 @@ class KnownMailboxes:
 
     def is_fresh(self, key: str) -> bool:
         """True if the store confirmed this mailbox so recently that `ask` would not query it again."""
-        answered_at = self._yes.answered_at.get(key)
-        return answered_at is not None and self._clock() - answered_at < YES_FRESH_S
+        return self._yes.get(key, self._clock() - YES_FRESH_S) is not None
 
     def ask(self, key: str, address: str, answered: Answered) -> None:
-        """Like `MailStore.ask`, but cached under `key`, the canonical form of `address`."""
+        """Like `MailStore.ask`, but cached. `key` is the canonical form of `address`.
+
+        A refusal is cached for this spelling only, because a store may be case-sensitive.
+        """
         now = self._clock()
-        answered_at = self._yes.answered_at.get(key)
-        if answered_at is not None and now - answered_at < YES_S:
-            if now - answered_at >= YES_FRESH_S:
-                self._store.ask(address, lambda known: self._remember(key, known))
-            answered(True)
-            return
-        answered_at = self._no.answered_at.get(key)
-        if answered_at is not None and now - answered_at < NO_S:
-            answered(False)
+        cached = self._yes.get(key, now - YES_S) or self._no.get(address, now - NO_S)
+        if cached is not None:
+            if not self.is_fresh(key):
+                self.recheck(key, address)
+            answered(cached)
             return
 
-        def on_answer(known: bool | None) -> None:
-            self._remember(key, known)
-            answered(known)
+        def on_answer(state: MailboxState) -> None:
+            self._remember(key, address, state)
+            answered(state)
 
         self._store.ask(address, on_answer)
 
-    def _remember(self, key: str, known: bool | None) -> None:
-        if known is None:
+    def recheck(self, key: str, address: str) -> None:
+        """Ask the store again in the background, if the mailbox is cached as existing."""
+        if key in self._yes:
+            self._store.ask(address, partial(self._remember, key, address))
+
+    def _remember(self, key: str, address: str, state: MailboxState) -> None:
+        if state is MailboxState.UNKNOWN:
             return
         self._yes.discard(key)
-        self._no.discard(key)
-        (self._yes if known else self._no).add(key, self._clock())
+        self._no.discard(address)
+        if state is MailboxState.EXISTS:
+            self._yes.add(key, state, self._clock())
+        else:
+            self._no.add(address, state, self._clock())
+
+
+def ask_all(
+    ask: Callable[[str, Answered], None], addresses: Sequence[str], done: Callable[[dict[str, MailboxState]], None]
+) -> None:
+    """Call `ask` for all `addresses` at once, and then `done` with the state of each."""
+    pending = dict.fromkeys(addresses)
+    states: dict[str, MailboxState] = {}
+
+    def on_answer(address: str, state: MailboxState) -> None:
+        states[address] = state
+        if len(states) == len(pending):
+            done(states)
+
+    if not pending:
+        done(states)
+    for address in pending:
+        ask(address, partial(on_answer, address))
 
 
 class _Answers:
-    """The time of each cached answer, by canonical address. Beyond `bytes_max` the oldest are dropped."""
+    """Cached answers and their times, by address. Beyond `bytes_max` the oldest are dropped."""
 
     def __init__(self, bytes_max: int) -> None:
-        self.answered_at: OrderedDict[str, float] = OrderedDict()
+        self._entries: OrderedDict[str, tuple[MailboxState, float]] = OrderedDict()
         self._room_bytes = bytes_max
 
-    def add(self, key: str, now: float) -> None:
-        self.answered_at[key] = now
+    def __contains__(self, key: str) -> bool:
+        return key in self._entries
+
+    def get(self, key: str, after: float) -> MailboxState | None:
+        """Return the answer for `key`, if there is one from later than `after`."""
+        entry = self._entries.get(key)
+        return entry[0] if entry is not None and entry[1] > after else None
+
+    def add(self, key: str, state: MailboxState, now: float) -> None:
+        self._entries[key] = (state, now)
         self._room_bytes -= _size_bytes(key)
         while self._room_bytes < 0:
-            self.discard(next(iter(self.answered_at)))
+            self.discard(next(iter(self._entries)))
 
     def discard(self, key: str) -> None:
-        if self.answered_at.pop(key, None) is not None:
+        if self._entries.pop(key, None) is not None:
             self._room_bytes += _size_bytes(key)
 
 

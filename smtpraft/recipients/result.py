@@ -19,7 +19,7 @@ class RecipientAnswer(msgspec.Struct, array_like=True, frozen=True):
     addresses: tuple[str, ...] = ()
     """The final recipients: the address itself, or the expansion of its alias.
 
-    With a 4yz refusal, these are the recipients to accept anyway from our own clients, because devices do not retry. If
+    With a refusal, these are the recipients to accept anyway from our own clients, because devices do not retry. If
     delivery then fails, the bounce goes to a local sender.
     """
     sender: str = ""

@@ -12,11 +12,13 @@ from smtpraft.cluster.network.ports import free_port
 from smtpraft.config import DeliverySettings, RouteSettings
 from smtpraft.delivery.smtp import mailboxes
 from smtpraft.delivery.smtp.mailboxes import Mailboxes
+from smtpraft.mail.mailboxstate import MailboxState
 from tests.integration.sinks import DISCONNECT, HANG, OK, Sink
 
 pytestmark = pytest.mark.virtual_time
 
 ANNA, NOBODY = "anna@example.org", "nobody@example.org"
+EXISTS, MISSING, UNKNOWN = MailboxState.EXISTS, MailboxState.MISSING, MailboxState.UNKNOWN
 
 
 def knows_anna(stage: str, said: str) -> str:
@@ -38,7 +40,7 @@ async def asking(url: str, **settings: object) -> AsyncIterator[Mailboxes]:
         await found.close()
 
 
-async def known(found: Mailboxes, *addresses: str) -> list[bool | None]:
+async def known(found: Mailboxes, *addresses: str) -> list[MailboxState]:
     """Ask for all at once."""
     futures = [asyncio.get_running_loop().create_future() for _ in addresses]
     for address, future in zip(addresses, futures, strict=True):
@@ -49,10 +51,10 @@ async def known(found: Mailboxes, *addresses: str) -> list[bool | None]:
 @pytest.mark.parametrize("extensions", [("PIPELINING", "ENHANCEDSTATUSCODES"), ()])
 async def test_many_ask_at_once_and_the_server_is_asked_once(extensions: tuple[str, ...]) -> None:
     async with Sink(knows_anna, lmtp=True, extensions=extensions) as sink, asking(sink.url) as found:
-        assert await known(found, *([ANNA, NOBODY] * 50)) == [True, False] * 50
-        assert await known(found, NOBODY) == [False]
+        assert await known(found, *([ANNA, NOBODY] * 50)) == [EXISTS, MISSING] * 50
+        assert await known(found, NOBODY) == [MISSING]
         many = [f"{n}@example.org" for n in range(250)]
-        assert await known(found, *many, ANNA) == [False] * 250 + [True]
+        assert await known(found, *many, ANNA) == [MISSING] * 250 + [EXISTS]
         (session,) = sink.sessions
         assert session.commands.count(f"RCPT TO:<{ANNA}>") == 2
         verbs = [command.partition(" ")[0] for command in session.commands[:5]]
@@ -65,18 +67,20 @@ async def test_many_ask_at_once_and_the_server_is_asked_once(extensions: tuple[s
 @pytest.mark.parametrize(
     ("reply", "answer"),
     [
-        ("250 2.1.5 Ok", True),
-        ("452 4.2.2 Mailbox is full", True),
-        ("552 5.2.2 Quota exceeded", True),
-        ("550 5.1.1 User unknown", False),
-        ("550 No such user here", False),
-        ("554 5.7.1 Not from you", True),
-        ("550 5.7.1 Not from you", True),
-        ("451 4.3.0 Temporary internal error", None),
-        ("421 4.3.2 Going down", None),
+        ("250 2.1.5 Ok", EXISTS),
+        ("452 4.2.2 Mailbox is full", EXISTS),
+        ("552 5.2.2 Quota exceeded", MailboxState.FULL),
+        ("550 5.2.1 Account suspended", MailboxState.DISABLED),
+        ("552 5.2.3 Message too long", EXISTS),
+        ("550 5.1.1 User unknown", MISSING),
+        ("550 No such user here", MISSING),
+        ("554 5.7.1 Not from you", EXISTS),
+        ("550 5.7.1 Not from you", EXISTS),
+        ("451 4.3.0 Temporary internal error", UNKNOWN),
+        ("421 4.3.2 Going down", UNKNOWN),
     ],
 )
-async def test_only_a_clear_no_is_one(reply: str, answer: bool | None) -> None:
+async def test_only_a_clear_no_is_one(reply: str, answer: MailboxState) -> None:
     """A refusal for another reason is about another message, perhaps: that is taken as ever."""
     async with Sink(lambda stage, said: reply if stage == "rcpt" else OK, lmtp=True) as sink, asking(sink.url) as found:
         assert await known(found, ANNA) == [answer]
@@ -87,7 +91,7 @@ async def test_a_server_that_refuses_to_be_asked_refuses_nobody() -> None:
         Sink(lambda stage, said: "550 5.7.1 no null sender" if stage == "mail" else OK, lmtp=True) as sink,
         asking(sink.url) as found,
     ):
-        assert await known(found, ANNA, NOBODY) == [True, True]
+        assert await known(found, ANNA, NOBODY) == [EXISTS, EXISTS]
 
 
 async def test_a_server_that_is_silent_or_away_says_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -100,15 +104,15 @@ async def test_a_server_that_is_silent_or_away_says_nothing(monkeypatch: pytest.
 
     port = free_port()
     async with asking(f"lmtp://127.0.0.1:{port}") as found:
-        assert await known(found, ANNA) == [None]
+        assert await known(found, ANNA) == [UNKNOWN]
         async with Sink(rule, lmtp=True, port=port) as sink:
-            assert await known(found, ANNA) == [None]  # it is left alone for a moment
+            assert await known(found, ANNA) == [UNKNOWN]  # it is left alone for a moment
             assert sink.sessions == []
             await asyncio.sleep(0.25)
-            assert await known(found, ANNA, NOBODY) == [None, None]
+            assert await known(found, ANNA, NOBODY) == [UNKNOWN, UNKNOWN]
             silent = False
             await asyncio.sleep(0.25)
-            assert await known(found, ANNA, NOBODY) == [True, False]
+            assert await known(found, ANNA, NOBODY) == [EXISTS, MISSING]
             assert len(sink.sessions) == 2
 
 
@@ -121,14 +125,21 @@ async def test_a_kept_connection_that_ends_is_replaced() -> None:
 
     asked = False
     async with Sink(rule, lmtp=True) as sink, asking(sink.url, idle_timeout_s=0.1) as found:
-        assert await known(found, ANNA) == [True]
+        assert await known(found, ANNA) == [EXISTS]
         asked = True
-        assert await known(found, ANNA) == [True]  # it closed when it was asked again
+        assert await known(found, ANNA) == [EXISTS]  # it closed when it was asked again
         assert len(sink.sessions) == 2
         await ended(sink)
         assert sink.sessions[1].commands[-1] == "QUIT"
-        assert await known(found, NOBODY) == [False]
+        assert await known(found, NOBODY) == [MISSING]
         assert len(sink.sessions) == 3
+
+
+def test_only_the_smtp_route_for_all_domains_is_a_relay() -> None:
+    routes = [RouteSettings(domain=domain, to="smtp://192.0.2.1") for domain in ("example.org", ".example.com", "*")]
+    found = Mailboxes(DeliverySettings(routes=routes), hostname="mx.example.org")
+    domains = ("example.org", "mx.example.com", "mx.example.org")
+    assert [found.route_kind(domain) for domain in domains] == ["smtp", "smtp", "relay"]
 
 
 async def test_a_domain_has_its_keeper() -> None:
@@ -138,5 +149,5 @@ async def test_a_domain_has_its_keeper() -> None:
             "maildir",
             "",
         ]
-        assert await known(found, ANNA) == [None]
+        assert await known(found, ANNA) == [UNKNOWN]
     assert Mailboxes(DeliverySettings(), hostname="mx").route_kind("example.org") == "maildir"

@@ -15,7 +15,7 @@ from smtpraft.recipients.result import RecipientAnswer
 from smtpraft.spool.recordclient import Records
 from smtpraft.spool.types import RecipientState
 from tests.integration.house import House
-from tests.integration.test_delivery_mailboxes import ANNA, NOBODY, asking, known
+from tests.integration.test_delivery_mailboxes import ANNA, EXISTS, MISSING, NOBODY, UNKNOWN, asking, known
 from tests.internet import dovecot
 from tests.internet.dovecot import Dovecot
 from tests.unit.recipients.conftest import records
@@ -37,13 +37,13 @@ async def test_dovecot_knows_its_people(store: Dovecot) -> None:
     host, port = store.lmtp
     async with asking(f"lmtp://{host}:{port}") as found:
         people = (ANNA, NOBODY, "anna+lists@example.org", "ANNA@example.org")
-        assert await known(found, *people) == [True, False, True, True]
+        assert await known(found, *people) == [EXISTS, MISSING, EXISTS, EXISTS]
         store.stop()
         store.set_people({NOBODY: "secret"})
         store.start()
-        assert await known(found, ANNA, NOBODY) == [False, True]
+        assert await known(found, ANNA, NOBODY) == [MISSING, EXISTS]
         store.stop()
-        assert await known(found, ANNA, NOBODY) == [None, None]
+        assert await known(found, ANNA, NOBODY) == [UNKNOWN, UNKNOWN]
 
 
 async def test_whom_dovecot_knows_gets_mail_and_others_do_not(store: Dovecot, tmp_path: Path) -> None:

@@ -60,5 +60,8 @@ def mail(node: Served, store: Sink, world: Sink) -> None:
     assert refused["nobody@example.org"][1].startswith(b"5.1.1")
     until_blocking(lambda: len(world.received) == 1 and len(store.received) == 1)
     assert send(port, "", world.received[0].sender) == {}
-    assert send(port, STRANGER, world.received[0].sender) != {}
+    with smtplib.SMTP("127.0.0.1", port, timeout=30) as verifier:
+        verifier.ehlo("elsewhere.example")
+        verifier.mail("probe@elsewhere.example")
+        assert verifier.rcpt(world.received[0].sender)[0] == 250
     until_blocking(lambda: len(world.received) == 2)

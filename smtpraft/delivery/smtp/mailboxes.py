@@ -1,8 +1,6 @@
 """Verifies recipients by asking the LMTP server of their route, with an envelope but no message.
 
-    MAIL FROM:<>  RCPT TO:<…>…  RSET     on one connection per server, up to a hundred addresses at a time
-
-The result is True, False, or None for unknown: the server is down or slow, or its reply is not about the recipient.
+MAIL FROM:<>  RCPT TO:<…>…  RSET     on one connection per server, up to a hundred addresses at a time
 """
 
 from __future__ import annotations
@@ -21,6 +19,7 @@ from smtpraft.delivery.smtp.client import RECIPIENTS_PER_TRANSACTION, SmtpConnec
 from smtpraft.delivery.smtp.servers import Servers
 from smtpraft.delivery.smtp.session import Timeouts
 from smtpraft.delivery.tls.client import TlsClient
+from smtpraft.mail.mailboxstate import MailboxState
 
 log = logging.getLogger(__name__)
 
@@ -28,8 +27,9 @@ ANSWER_S: Final = 5.0  # kept short, because a client waits for the reply to its
 SILENT_S: Final = 2.0  # how long a server that did not answer is not asked again
 WAITING_MAX: Final = 10_000
 _NO_SUCH_USER: Final = (550, 551, 553)
+_REFUSED_MAILBOXES: Final = {"5.2.1": MailboxState.DISABLED, "5.2.2": MailboxState.FULL}  # RFC 3463 §3.3
 
-Answered = Callable[[bool | None], None]
+Answered = Callable[[MailboxState], None]
 
 
 class Mailboxes:
@@ -45,14 +45,21 @@ class Mailboxes:
         self._servers: dict[Destination, _Server] = {}
 
     def route_kind(self, domain: str) -> str:
-        """Return the transport of a domain's route: `lmtp`, `maildir`, `smtp`, `discard`, or "" if it has no route."""
+        """Return the kind of a domain's route: `lmtp`, `maildir`, `smtp`, `discard`, or "" if it has no route.
+
+        An SMTP route for `*` is a `relay`: its server is not known to be responsible for this domain.
+        """
         destination = self._routes.find(f"@{domain}")
-        return "" if destination is None else destination.transport.value
+        if destination is None:
+            return ""
+        if destination.transport is RouteKind.SMTP and self._routes.is_default(destination):
+            return "relay"
+        return destination.transport.value
 
     def ask(self, address: str, answered: Answered) -> None:
         """Ask whether `address`, whose domain is routed by LMTP, has a mailbox.
 
-        `answered` is called once with the result (None for unknown), on the loop, possibly before this returns.
+        `answered` is called once with the result, on the loop, possibly before this returns.
         """
         destination = self._routes.find(address)
         assert destination is not None, address
@@ -63,7 +70,7 @@ class Mailboxes:
         server.ask(address, answered)
 
     async def close(self) -> None:
-        """Close the connections, and answer all pending lookups with None."""
+        """Close the connections, and answer all pending lookups with `UNKNOWN`."""
         await asyncio.gather(*(server.close() for server in self._servers.values()))
 
 
@@ -89,7 +96,7 @@ class _Server:
         if others is not None:
             others.append(answered)
         elif self._loop.time() < self._silent_until or len(self._waiting) >= WAITING_MAX:
-            answered(None)
+            answered(MailboxState.UNKNOWN)
         else:
             self._waiting[address] = [answered]
             if self._task is None:
@@ -99,7 +106,7 @@ class _Server:
         if self._task is not None:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
-        self._answer(list(self._waiting), None)
+        self._answer(list(self._waiting), MailboxState.UNKNOWN)
         self._leave()
 
     async def _run(self) -> None:
@@ -148,13 +155,13 @@ class _Server:
         if self._connection is not None:
             self._connection.abort()
             self._connection = None
-        self._answer(list(self._waiting), None)
+        self._answer(list(self._waiting), MailboxState.UNKNOWN)
 
-    def _answer(self, addresses: Sequence[str], known: bool | None) -> None:
+    def _answer(self, addresses: Sequence[str], state: MailboxState) -> None:
         for address in addresses:
             for answered in self._waiting.pop(address, ()):
                 try:
-                    answered(known)
+                    answered(state)
                 except Exception:
                     log.exception("an answer was not taken address=%r", address)
 
@@ -168,20 +175,25 @@ class _Server:
             self._connection = None
 
 
-def meaning(answer: Answer) -> bool | None:
-    """Return whether the answer to a RCPT means that the mailbox exists, or None if that is unknown.
+def meaning(answer: Answer) -> MailboxState:
+    """Return what the answer to a RCPT says about the mailbox.
 
-    2yz, X.2.Z                                   True: a full or disabled mailbox exists too
-    550, 551, 553 with X.1.Z or no such code     False
-    an address that cannot be sent               False
-    other 5yz                                    True: the reply is about something else; delivery will show it
-    other 4yz, no answer                         None
+    5.2.1, 5.2.2                                 DISABLED, FULL
+    2yz, other X.2.Z                             EXISTS: mail for a mailbox that is full for now waits in the queue
+    550, 551, 553 with X.1.Z or no such code     MISSING
+    an address that cannot be sent               MISSING
+    other 5yz                                    EXISTS: the reply is about something else; delivery will show it
+    other 4yz, no answer                         UNKNOWN
     """
+    if answer.verdict is Verdict.FAILED and answer.command == RCPT and answer.status in _REFUSED_MAILBOXES:
+        return _REFUSED_MAILBOXES[answer.status]
     if answer.verdict is Verdict.DELIVERED or answer.status[2:3] == "2":
-        return True
+        return MailboxState.EXISTS
     if answer.verdict is not Verdict.FAILED or answer.concern is Concern.SESSION:
-        return None
+        return MailboxState.UNKNOWN
     if not answer.code:
-        return False
-    said = answer.status[2:] == "0.0" or answer.status[2:3] == "1"
-    return not (answer.command == RCPT and answer.code in _NO_SUCH_USER and said)
+        return MailboxState.MISSING
+    is_about_address = answer.status[2:] == "0.0" or answer.status[2:3] == "1"
+    if answer.command == RCPT and answer.code in _NO_SUCH_USER and is_about_address:
+        return MailboxState.MISSING
+    return MailboxState.EXISTS

@@ -9,6 +9,7 @@ import msgspec
 import pytest
 
 from smtpraft.config import Config, SmtpSettings
+from smtpraft.mail.mailboxstate import MailboxState
 from smtpraft.recipients.lookup import AddressBook
 from smtpraft.recipients.result import RecipientAnswer, forwarded
 from smtpraft.recipients.secret import ClusterKey
@@ -27,14 +28,18 @@ class Store:
     def __init__(self, kept: str = "lmtp", known: tuple[str, ...] | None = ()) -> None:
         self.kept = kept
         self.known = known
+        self.refused: dict[str, MailboxState] = {}
         self.asked: list[str] = []
 
     def route_kind(self, domain: str) -> str:
         return self.kept
 
-    def ask(self, address: str, answered: Callable[[bool | None], None]) -> None:
+    def ask(self, address: str, answered: Callable[[MailboxState], None]) -> None:
         self.asked.append(address)
-        answered(None if self.known is None else address in self.known)
+        if self.known is None:
+            answered(MailboxState.UNKNOWN)
+        else:
+            answered(self.refused.get(address, MailboxState.EXISTS if address in self.known else MailboxState.MISSING))
 
 
 class Town:
@@ -45,7 +50,8 @@ class Town:
         self.store = store
         smtp = SmtpSettings(hostname="mx.example.org", local_domains=["example.org", "example.com"], **settings)  # type: ignore[arg-type]
         self.config = Config(smtp=smtp)
-        self.book = AddressBook(self.config, records=records, store=store, now_ms=lambda: NOW)
+        self.now_s = 0.0
+        self.book = AddressBook(self.config, records=records, store=store, now_ms=lambda: NOW, clock=lambda: self.now_s)
 
     async def alias(self, name: str, *targets: str) -> None:
         await self.book.aliases.put(name, targets)
@@ -75,7 +81,7 @@ class Town:
         return found[0]
 
 
-@pytest.mark.parametrize("kept", ["lmtp", "maildir", "smtp", "discard", ""])
+@pytest.mark.parametrize("kept", ["lmtp", "maildir", "smtp", "relay", "discard", ""])
 def test_where_nothing_is_known_everybody_exists(records: Records, kept: str) -> None:
     """As in the first release: no store is asked."""
     town = Town(records, Store(kept, None))
@@ -173,7 +179,8 @@ async def test_a_catch_all_takes_what_is_nobody_elses(records: Records) -> None:
 
 
 async def test_postmaster_and_abuse_are_always_there(records: Records) -> None:
-    town = Town(records, Store("lmtp", ("abuse@example.org",)), recipients="known", postmaster="root@example.com")
+    store = Store("lmtp", ("abuse@example.org", "anna@example.org", "bert@example.org"))
+    town = Town(records, store, recipients="known", postmaster="root@example.com")
     assert town.reached("Postmaster@example.org") == ("root@example.com",)
     assert town.reached("abuse@example.org") == ("abuse@example.org",)
     assert town.reached("postmaster") == ("root@example.com",)
@@ -198,7 +205,7 @@ async def test_the_first_domain_with_a_route_has_the_postmaster(records: Records
         def route_kind(self, domain: str) -> str:
             return "" if domain == "mx.example.org" else "lmtp"
 
-    town = Town(records, Routed(), recipients="known")
+    town = Town(records, Routed(known=("anna@example.org",)), recipients="known")
     everywhere = "postmaster", "postmaster@mx.example.org", "abuse@example.org", "Postmaster@example.com"
     for address in ("postmaster@example.org", *everywhere):
         assert town.reached(address) == "451 4.3.5"
@@ -212,7 +219,7 @@ async def test_the_first_domain_with_a_route_has_the_postmaster(records: Records
 
 
 async def test_an_alias_that_leads_nowhere_is_the_operators_to_mend(records: Records) -> None:
-    town = Town(records, Store())
+    town = Town(records, Store(known=("b@example.org",)))
     await town.alias("a@example.org", "b@example.org")
     assert town.reached("a@example.org") == ("b@example.org",)
     await town.alias("b@example.org", "a@example.org", "c@example.org")
@@ -234,7 +241,9 @@ async def test_mail_that_leaves_has_a_sender_of_ours_and_its_notifications_come_
     assert first.sender.endswith("=far.example=stranger@example.com")
     assert town.found("shop@example.com") == first
     assert town.found(first.sender, "") == RecipientAnswer(addresses=(STRANGER,))
-    assert town.reached(first.sender) == "550 5.7.1"
+    probe = town.found(first.sender, "verifier@elsewhere.example")
+    assert (probe.refusal, probe.addresses) == ("", (STRANGER,))
+    assert probe.sender.endswith("=elsewhere.example=verifier@example.com")
     for sender in ("", "anna@example.org"):
         assert town.found("shop@example.com", sender).sender == ""
     assert town.found("team@example.com").sender == ""
@@ -351,7 +360,7 @@ async def test_nodes_that_need_the_key_at_once_have_the_same(records: Records) -
 
 
 @pytest.mark.parametrize("setting", ["auto", "known", "any"])
-@pytest.mark.parametrize("kept", ["lmtp", "maildir", "smtp", "discard", ""])
+@pytest.mark.parametrize("kept", ["lmtp", "maildir", "smtp", "relay", "discard", ""])
 async def test_a_plain_mailbox_is_found_as_itself(records: Records, kept: str, setting: str) -> None:
     """The front of a session takes such an address without `find`. `Town.found` compares the two."""
     town = Town(records, Store(kept, ("anna@example.org", "carl@example.org")), recipients=setting)
