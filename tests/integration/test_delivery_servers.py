@@ -126,6 +126,13 @@ async def test_a_destination_whose_servers_all_fail_says_why_of_each(monkeypatch
         assert failure.value.answer.verdict is Verdict.DEFERRED
 
 
+async def test_a_server_that_adds_lines_without_a_code_gets_its_mail() -> None:
+    sloppy = {"connect": "Welcome\r\n220 far", "hello": "250-far\r\n\r\n250 PIPELINING\r\n"}
+    async with Sink(lambda stage, said: sloppy.get(stage, OK)) as sink:
+        (answer,) = await send(sink, transaction())
+        assert answer.verdict is Verdict.DELIVERED
+
+
 async def test_a_server_without_extensions_is_greeted_with_helo() -> None:
     """RFC 5321 §3.2."""
     async with Sink(when("hello", "502 5.5.1 what?")) as sink:

@@ -71,7 +71,8 @@ async def refused(sink: Sink, demand: TlsDemand, login: Login | None = None) -> 
     assert answer.verdict is Verdict.DEFERRED
     for session in sink.sessions[before:]:
         await session.over.wait()
-        assert session.commands in ([], ["EHLO us.example.net"], ["EHLO us.example.net", "STARTTLS"])
+        said = [command for command in session.commands if command != "QUIT"]
+        assert said in ([], ["EHLO us.example.net"], ["EHLO us.example.net", "STARTTLS"])
         assert b"MAIL" not in session.got
     return f"{answer.status} {answer.text}"
 
@@ -131,10 +132,19 @@ def when(stage: str, reply: str) -> Rule:
 
 
 @pytest.mark.parametrize(
-    "reply", ["454 4.7.0 TLS not available", "501 what?", "220 Go\r\n250 an answer ahead of its time", DISCONNECT]
+    ("reply", "is_lasting"),
+    [
+        ("454 4.7.0 TLS not available", False),
+        ("421 4.3.2 restarting", False),
+        (DISCONNECT, False),
+        ("501 what?", True),
+        ("220 Go\r\n250 an answer ahead of its time", True),
+    ],
 )
-async def test_mail_goes_without_tls_where_it_is_offered_and_fails(authority: Authority, reply: str) -> None:
-    """And the server is not asked for it again."""
+async def test_mail_goes_without_tls_where_it_is_offered_and_fails(
+    authority: Authority, reply: str, is_lasting: bool
+) -> None:
+    """The next session asks for TLS again, unless the failure is a lasting one."""
     tls = TlsClient()
     async with Sink(when("starttls", reply), tls=context(authority.issue(NAME))) as sink:
         for _ in range(2):
@@ -144,7 +154,36 @@ async def test_mail_goes_without_tls_where_it_is_offered_and_fails(authority: Au
             assert answer.verdict is Verdict.DELIVERED
             connection.quit()
         asked = [session.commands.count("STARTTLS") for session in sink.sessions]
-        assert asked == [1, 0, 0]
+        assert asked == ([1, 0, 0] if is_lasting else [1, 0, 1, 0])
+        if reply.startswith(("454", "501")):
+            await sink.sessions[0].over.wait()
+            assert sink.sessions[0].commands[-1] == "QUIT"
+
+
+@pytest.mark.parametrize("failure", ["454 4.7.0 not now", "502 5.5.1 never"])
+@pytest.mark.parametrize(
+    ("refusal", "verdict"),
+    [
+        ("451 5.7.3 STARTTLS is required", Verdict.DEFERRED),
+        ("451 4.7.1 policy", Verdict.DEFERRED),
+        ("550 this domain takes encrypted mail only", Verdict.DEFERRED),
+        ("554 5.7.1 you are listed", Verdict.FAILED),
+    ],
+)
+async def test_after_a_refusal_in_plain_text_tls_is_tried_again(
+    authority: Authority, failure: str, refusal: str, verdict: Verdict
+) -> None:
+    tls = TlsClient()
+    rule = when("starttls", failure)
+    async with Sink(lambda at, said: rule(at, said), tls=context(authority.issue(NAME))) as sink:
+        connection = await opened(sink, tls=tls)
+        rule = when("rcpt", refusal)
+        (answer,) = await connection.send(mail())
+        assert answer.verdict is verdict
+        connection.quit()
+        connection = await opened(sink, tls=tls)
+        assert connection.is_secure
+        connection.quit()
 
 
 async def test_mail_goes_without_tls_where_the_handshake_fails() -> None:
@@ -156,7 +195,7 @@ async def test_mail_goes_without_tls_where_the_handshake_fails() -> None:
 
 
 async def test_a_server_that_insists_on_tls_is_asked_for_it_again(authority: Authority) -> None:
-    """One handshake that fails must not send its mail back for three days."""
+    """One handshake that fails must not send its mail back."""
     tls = TlsClient()
     rule = when("starttls", DISCONNECT)
     async with Sink(lambda at, said: rule(at, said), tls=context(authority.issue(NAME))) as sink:

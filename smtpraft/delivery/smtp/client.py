@@ -58,6 +58,7 @@ TLS_FIRST: Final = 530  # RFC 3207 §4
 SEALED_BYTES_MAX: Final = RECORD_BYTES_MAX - len(FINAL_DOT)
 FULL_POLL_S: Final = 0.01  # the dot bypasses the transport, so there is no callback when the socket has room
 
+_ASKS_FOR_TLS: Final = re.compile(r"\b(?:STARTTLS|TLS|SSL\b|(?:un)?encrypt)|^[45]\.7\.1[01]\b", re.IGNORECASE)
 _TOO_MANY: Final = {452: ("4.0.0", "4.5.3"), 552: ("5.0.0", "5.5.3")}
 PLAIN_ADDRESS: Final = re.compile(r"[A-Za-z0-9.!#$%&'*+/=?^_`{|}~@-]+")
 _NO_LINE_END: Final = re.compile(rb"\r(?!\n)|(?<!\r)\n|\0")
@@ -94,7 +95,7 @@ class SmtpConnection(OutgoingSession):
     @property
     def allows_fast_path(self) -> bool:
         """True if `pipeline` may send on this connection."""
-        return self.extensions.pipelining
+        return self.extensions.pipelining and not self._parser.stray
 
     @property
     def usable(self) -> bool:
@@ -165,10 +166,17 @@ class SmtpConnection(OutgoingSession):
         return plan.answers()
 
     def _unless_for_tls(self, answer: Answer) -> Answer:
-        """Make a 530 reply temporary if TLS was skipped after an earlier failure. The next session retries TLS."""
-        if self._failed_tls is None or answer.code != TLS_FIRST:
+        """Handle a refusal in a session that is in plain text because TLS failed.
+
+        Unless it is about an address or a mailbox, the next session tries TLS again. If it asks for TLS, it is made
+        temporary: servers do so with 530, but also with 451, 550 or 554.
+        """
+        is_about_address = answer.code != TLS_FIRST and answer.status[1:4] in (".1.", ".2.")
+        if self._failed_tls is None or answer.code < 400 or answer.verdict is Verdict.NOT_NOW or is_about_address:
             return answer
         self._failed_tls.forget_failure(self.peer)
+        if answer.code != TLS_FIRST and not _ASKS_FOR_TLS.search(answer.text):
+            return answer
         self.quit()
         return answer._replace(verdict=Verdict.DEFERRED, status=UNSUPPORTED_STATUS, concern=Concern.SESSION)
 

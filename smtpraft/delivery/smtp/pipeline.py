@@ -80,6 +80,7 @@ class Pipeline:
         The list is empty if the connection was idle for `idle_timeout_s`, or the server closed it while idle.
         """
         connection = self._connection
+        connection.refuse_stray_lines()
         connection.on_event, connection.on_late = self._on_event, self._on_late
         try:
             self._begin()

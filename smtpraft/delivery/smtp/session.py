@@ -4,7 +4,7 @@
     smtps://   connect  handshake  220  EHLO  [AUTH]                           (RFC 8314)
 
 The TLS requirements are met before any login or mail is sent. If opportunistic TLS fails, we reconnect to the same
-server at once without it, and do not try TLS there for three days (`TlsClient`).
+server at once without it. The next session tries TLS again, unless the failure was a lasting one (`TlsClient`).
 
 Mail transactions are in `client`.
 """
@@ -140,8 +140,13 @@ class OutgoingSession(asyncio.Protocol):
                 text = f"{server}: TLS is required{_by(demand)}, but {failure.text}"[:TEXT_CHARS_MAX]
                 raise DestinationFailed(deferred(failure.status, text, STARTTLS)) from None
             session = await cls.open(server, lmtp=lmtp, hostname=hostname, timeouts=timeouts, tls=tls)
-            tls.failed(session.peer)
+            session._failed_tls = tls
+            if failure.is_lasting:
+                tls.failed(session.peer)
             log.info("mail goes without TLS server=%s reason=%r", server, failure.text)
+        except DestinationFailed:
+            session.quit()  # RFC 5321 §4.1.1.10: also after a refusal
+            raise
         except BaseException:
             session.abort()
             raise
@@ -178,6 +183,7 @@ class OutgoingSession(asyncio.Protocol):
         if self.extensions.starttls:
             await self._start_tls(hostname, tls, demand)
         elif demand.use is Use.REQUIRED:
+            self.quit()
             raise TlsFailed("it does not offer STARTTLS", NOT_OFFERED)
         else:
             tls.results[NOT_OFFERED] += 1
@@ -185,9 +191,11 @@ class OutgoingSession(asyncio.Protocol):
     async def _start_tls(self, hostname: bytes, tls: TlsClient, demand: TlsDemand) -> None:
         reply = await self._ask(b"STARTTLS\r\n")
         if reply is None:
-            raise TlsFailed(f"{self._why} while waiting for the answer to STARTTLS")
+            raise TlsFailed(f"{self._why} while waiting for the answer to STARTTLS", is_lasting=False)
         if reply.code != 220:
-            raise TlsFailed(f"it answered STARTTLS with {reply.code} {reply.text[:TEXT_CHARS_MAX]}")
+            self.quit()
+            text = f"it answered STARTTLS with {reply.code} {reply.text[:TEXT_CHARS_MAX]}"
+            raise TlsFailed(text, is_lasting=reply.code >= 500)
         await self._secure(tls, demand)
         try:
             await self._say_hello(hostname)  # RFC 3207 §4.2: the earlier EHLO reply is void
@@ -195,7 +203,7 @@ class OutgoingSession(asyncio.Protocol):
             if error.answer.code:
                 raise
             # Some servers reject a handshake this way.
-            raise TlsFailed(f"{self._why} after the TLS handshake") from None
+            raise TlsFailed(f"{self._why} after the TLS handshake", is_lasting=False) from None
 
     async def _secure(self, tls: TlsClient, demand: TlsDemand) -> None:
         """Do the TLS handshake, and discard all state from before it."""
@@ -235,6 +243,14 @@ class OutgoingSession(asyncio.Protocol):
     def _refused(self, reply: Reply, command: str) -> DestinationFailed:
         text = f"{self.peer} refused to talk to us: {reply.code} {reply.text}"[:TEXT_CHARS_MAX]
         return DestinationFailed(Answer(Verdict.DEFERRED, reply.code, "4.3.2", text, command, Concern.SESSION))
+
+    def refuse_stray_lines(self) -> None:
+        """From now on, end the session at a line of text between replies.
+
+        Call it before sending commands behind a final dot. Such a line may be the server's answer to the dot, and the
+        next command's 250 would then count as a delivery.
+        """
+        self._parser.is_strict = True
 
     def quit(self) -> None:
         """Send QUIT and close, without waiting for the reply."""
@@ -313,6 +329,8 @@ class OutgoingSession(asyncio.Protocol):
         replies = [self.replies.popleft() for _ in range(min(count, len(self.replies)))]
         if replies and replies[-1].code == 421:  # RFC 5321 §3.8: the server closes
             self._close("connection closed by the server (421)")
+        if len(replies) < count and self._parser.stray:
+            return []  # the skipped line may have been a reply, so the others cannot be matched to their commands
         return replies
 
     def _complete(self) -> bool:
@@ -368,7 +386,10 @@ class OutgoingSession(asyncio.Protocol):
 
     @property
     def _why(self) -> str:
-        return self._broken or "lost connection"
+        why = self._broken or "lost connection"
+        if stray := self._parser.stray:
+            return f"{why} (protocol error, reply line without a code: {stray!a})"
+        return why
 
     def _break(self, why: str) -> None:
         self._broken = self._broken or why
@@ -496,12 +517,24 @@ class MalformedReply(ValueError):
 
 
 class ReplyParser:
-    """An incremental parser of replies: 3DIGIT "-" text CRLF … 3DIGIT " " text CRLF (RFC 5321 §4.2)."""
+    """An incremental parser of replies: 3DIGIT "-" text CRLF … 3DIGIT " " text CRLF (RFC 5321 §4.2).
+
+    A line without a code does not end the session, as in Postfix. Inside a reply it is part of the text, and between
+    replies it is skipped. Either way it counts against the limits of a reply.
+    """
 
     def __init__(self) -> None:
         self._rest = b""
         self._lines: list[bytes] = []
+        self._line_count = 0
         self._size = 0
+        self._code = b""
+        """The code of the current reply's first line."""
+        self._has_bare_line = False
+        self.stray = b""
+        """The start of the last line of text that was skipped between replies, if any."""
+        self.is_strict = False
+        """True if a line of text between replies is an error."""
         self._cached: dict[bytes, Reply] = {}
         """A cache of single-line replies: a server sends the same ones for each MAIL, RCPT and DATA."""
 
@@ -526,7 +559,7 @@ class ReplyParser:
             # A bare LF is accepted as a line end. That is safe, because replies are only read, never passed on.
             line = data[start : end - 1] if end > start and data[end - 1] == 0x0D else data[start:end]
             start = end + 1
-            reply = self._cached.get(line) if not self._lines else None
+            reply = self._cached.get(line) if not self._line_count else None
             if reply is None:
                 reply = self._line(line)
             if reply is not None:
@@ -538,14 +571,22 @@ class ReplyParser:
 
     def _line(self, line: bytes) -> Reply | None:
         match = _REPLY_LINE.fullmatch(line)
-        if match is None:
-            raise MalformedReply(f"reply line without a code: {line[:80]!a}")
-        text = (match[3] or b"")[:REPLY_LINE_BYTES_MAX]  # truncated: failing on a long 250 would cause a duplicate
+        # Truncated: failing on a long 250 would cause a duplicate.
+        text = (line if match is None else match[3] or b"")[:REPLY_LINE_BYTES_MAX]
         self._size += len(text) + 4
+        self._line_count += 1
         if self._size > REPLY_BYTES_MAX:
             raise MalformedReply(f"reply longer than {REPLY_BYTES_MAX} bytes")
-        if len(self._lines) == REPLY_LINES_MAX:
+        if self._line_count > REPLY_LINES_MAX:
             raise MalformedReply(f"reply longer than {REPLY_LINES_MAX} lines")
+        if match is None:
+            self._line_without_code(text)
+            return None
+        if not self._lines:
+            self._code = match[1]
+        elif self._has_bare_line and match[1] != self._code:
+            # The line without a code was the end of that reply, and this is the reply to another command.
+            raise MalformedReply(f"reply {self._code.decode()} has no last line")
         self._lines.append(text)
         if match[2] == b"-":
             return None
@@ -553,8 +594,19 @@ class ReplyParser:
         if len(self._lines) == 1 and len(self._cached) < REPLIES_CACHED_MAX and len(line) <= REPLY_LINE_BYTES_MAX:
             self._cached[line] = reply
         self._lines.clear()
-        self._size = 0
+        self._size = self._line_count = 0
+        self._has_bare_line = False
         return reply
+
+    def _line_without_code(self, line: bytes) -> None:
+        is_blank = not line.strip()
+        if len(line) == REPLY_LINE_BYTES_MAX or (self.is_strict and not self._lines and not is_blank):
+            raise MalformedReply(f"reply line without a code: {line[:80]!a}")
+        if self._lines:
+            self._has_bare_line = True
+            self._lines.append(line)
+        elif not is_blank:
+            self.stray = line[:80]
 
 
 @dataclass(frozen=True, slots=True)
@@ -578,6 +630,8 @@ class Extensions:
         offered: dict[str, str] = {}
         for line in reply.text.split("\n")[1:]:
             keyword, _, value = line.strip().partition(" ")
+            if keyword[:5].upper() == "AUTH=":  # from a draft of RFC 2554; some servers have only this form
+                keyword, value = "AUTH=", f"{keyword[5:]} {value}"
             offered.setdefault(keyword.upper(), value.strip())
         limit = offered.get("SIZE", "")
         return cls(
@@ -587,6 +641,6 @@ class Extensions:
             size="SIZE" in offered,
             size_bytes_max=int(limit) if re.fullmatch("[0-9]{1,18}", limit) else 0,
             starttls="STARTTLS" in offered,
-            auth=tuple(offered.get("AUTH", "").upper().split()),
+            auth=tuple((offered.get("AUTH") or offered.get("AUTH=", "")).upper().split()),
             dsn="DSN" in offered,
         )

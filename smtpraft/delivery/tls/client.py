@@ -25,7 +25,7 @@ from smtpraft.tls.layer import OLD_CIPHERS, shared_buffer
 
 log = logging.getLogger(__name__)
 
-FAILED_KEPT_S: Final = 3 * 86_400.0  # a server with broken TLS is seldom fixed within hours
+FAILED_KEPT_S: Final = 3600.0  # a server with broken TLS costs one more connection in this time
 FAILED_MAX: Final = 10_000
 HANDSHAKE_THREADS: Final = 2
 TRUST_KEPT_S: Final = 86_400.0  # the system's CA certificates are reloaded this often, to pick up updates
@@ -58,18 +58,18 @@ class TlsClient:
         return demand
 
     def failed(self, peer: str) -> None:
-        """Record that TLS with `peer` failed while plain text works. TLS is not tried there for three days."""
+        """Record that TLS with `peer` is broken while plain text works. TLS is not tried there for an hour."""
         self.failed_at.pop(peer, None)
         while len(self.failed_at) >= FAILED_MAX:
             del self.failed_at[next(iter(self.failed_at))]
         self.failed_at[peer] = self._clock()
 
     def forget_failure(self, peer: str) -> None:
-        """Try TLS with `peer` again in the next session, because it insists on TLS."""
+        """Try TLS with `peer` again in the next session, because it may insist on TLS."""
         self.failed_at.pop(peer, None)
 
     def has_failed(self, peer: str) -> bool:
-        """True if TLS with `peer` failed within the last three days."""
+        """True if TLS with `peer` failed within the last hour."""
         failed_at = self.failed_at.get(peer)
         return failed_at is not None and self._clock() - failed_at < FAILED_KEPT_S
 

@@ -28,12 +28,16 @@ _UNTRUSTED: Final = (2, 18, 19, 20, 21)
 
 
 class TlsFailed(SmtpRaftError):
-    """TLS with a server failed, or did not meet the requirements. `result` is one of `RESULTS`."""
+    """TLS with a server failed, or did not meet the requirements. `result` is one of `RESULTS`.
 
-    def __init__(self, text: str, result: str = OTHER) -> None:
+    `is_lasting` is False if the next connection may well succeed: after a 4yz reply, a disconnect or a timeout.
+    """
+
+    def __init__(self, text: str, result: str = OTHER, *, is_lasting: bool = True) -> None:
         super().__init__(text)
         self.text = text
         self.result = result
+        self.is_lasting = is_lasting
 
     @property
     def status(self) -> str:
@@ -53,10 +57,12 @@ def failure_of(error: ssl.SSLError | OSError | TimeoutError) -> TlsFailed:
             return TlsFailed(f"its certificate comes from no authority that this machine trusts ({said})", NOT_TRUSTED)
         return TlsFailed(f"its certificate is not valid: {said}")
     if isinstance(error, TimeoutError):
-        return TlsFailed("it fell silent during the TLS handshake")
+        return TlsFailed("it fell silent during the TLS handshake", is_lasting=False)
     if isinstance(error, ssl.SSLError):
-        return TlsFailed(f"the TLS handshake failed: {reason_of(error)}")
-    return TlsFailed("it left during the TLS handshake")
+        return TlsFailed(
+            f"the TLS handshake failed: {reason_of(error)}", is_lasting=not isinstance(error, ssl.SSLEOFError)
+        )
+    return TlsFailed("it left during the TLS handshake", is_lasting=False)
 
 
 def other_name(certified: Sequence[str], wanted: Sequence[str]) -> TlsFailed:

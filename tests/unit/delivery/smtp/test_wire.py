@@ -13,6 +13,7 @@ from smtpraft.delivery.smtp.client import DotStuffer
 from smtpraft.delivery.smtp.session import (
     REPLY_BYTES_MAX,
     REPLY_LINE_BYTES_MAX,
+    REPLY_LINES_MAX,
     Extensions,
     MalformedReply,
     ReplyParser,
@@ -90,13 +91,11 @@ def test_replies_are_read_wherever_they_are_cut(at: list[int]) -> None:
 @pytest.mark.parametrize(
     "data",
     [
-        b"hello\r\n",
-        b"\r\n",
-        b"25 x\r\n",
-        b"2500 x\r\n",
-        b"250x\r\n",
-        b"150 x\r\n",
-        b"650 x\r\n",
+        b"\r\n" * (REPLY_LINES_MAX + 1),
+        b"250-x\r\n" + b"hello\r\n" * REPLY_LINES_MAX,
+        (b"x" * 1000 + b"\r\n") * (REPLY_BYTES_MAX // 1000 + 1),
+        b"451-no room\r\nsorry\r\n250 this answers the next command\r\n",
+        b"x" * (REPLY_LINE_BYTES_MAX + 1) + b"\r\n",
         b"x" * (REPLY_LINE_BYTES_MAX + 1),
         b"250-x\r\n" * (REPLY_BYTES_MAX // 5 + 1),
     ],
@@ -104,6 +103,19 @@ def test_replies_are_read_wherever_they_are_cut(at: list[int]) -> None:
 def test_what_is_no_reply_is_refused(data: bytes) -> None:
     with pytest.raises(MalformedReply):
         ReplyParser().feed(data)
+
+
+@pytest.mark.parametrize("line", ["hello", "", "25 x", "2500 x", "250x", "150 x", "650 x"])
+def test_a_line_without_a_code_is_text_inside_a_reply_and_skipped_outside(line: str) -> None:
+    parser = ReplyParser()
+    for _ in range(REPLY_LINES_MAX + 1):  # the limits apply to each reply, not to the session
+        replies = parser.feed(f"{line}\r\n250 ok\r\n550-no\r\n{line}\r\n550 never\r\n".encode())
+        assert replies == [Reply(250, "ok"), Reply(550, f"no\n{line}\nnever")]
+
+
+@pytest.mark.parametrize("offer", ["AUTH=LOGIN PLAIN", "auth=login plain", "AUTH=LOGIN\nAUTH LOGIN PLAIN"])
+def test_the_old_form_of_auth_counts_unless_there_is_the_standard_one(offer: str) -> None:
+    assert Extensions.parse(Reply(250, f"mx\n{offer}")).auth == ("LOGIN", "PLAIN")
 
 
 @given(st.lists(st.integers(0, 9000), max_size=5))
