@@ -1,4 +1,4 @@
-"""Rate and connection limits per domain (`delivery.limits`). They are cluster-wide, so each node gets a share."""
+"""Rate and connection limits per domain or relay (`delivery.limits`). They are cluster-wide: each node gets a share."""
 
 from __future__ import annotations
 
@@ -39,15 +39,20 @@ class Limits:
         self._settings = {_name(entry.domain): entry for entry in settings}
         self._nodes = nodes
 
-    def pace(self, domain: str) -> Pace | None:
-        """Return a new `Pace` for `domain`, given in A-labels, or None if it has no limit."""
+    def pace(self, domain: str, *, by_name_only: bool = False) -> Pace | None:
+        """Return a new `Pace` for `domain`, given in A-labels, or None if it has no limit.
+
+        With `by_name_only`, the entry `*` does not apply.
+        """
         if not self._settings:
             return None
         names = [domain]
         while "." in domain:
             domain = domain.partition(".")[2]
             names.append(f".{domain}")
-        found = next((self._settings[name] for name in (*names, "*") if name in self._settings), None)
+        if not by_name_only:
+            names.append("*")
+        found = next((self._settings[name] for name in names if name in self._settings), None)
         return Pace(found, self._nodes) if found is not None else None
 
 

@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 from smtpraft.config import DeliverySettings
+from smtpraft.delivery.addresses import canonical_domain
 from smtpraft.delivery.destination import ALL_BYTES_MAX, PROBE_S_MIN, ByteBudget, DestinationQueue
 from smtpraft.delivery.interfaces import RecordStore
 from smtpraft.delivery.internet.sites import CONNECTIONS_INITIAL, CONNECTIONS_MAX, Sites
@@ -32,6 +33,7 @@ PROBES_PER_S: Final = 50
 """The approximate rate of probes for all destinations that are down, so that they cannot starve the others."""
 FORGET_EVERY_S: Final = 60.0
 _DEFAULTS: Final = DeliverySettings()
+_UNROUTED_ADDRESS: Final = "postmaster@invalid"  # RFC 2606 §2: no such domain exists, so only the route `*` takes it
 
 
 class DestinationQueues:
@@ -106,6 +108,10 @@ class DestinationQueues:
         if destination.mx:
             queue.pace = self._limits.pace(destination.host)
             queue.messages_per_connection = messages_per_connection(self._settings)
+        elif destination.transport is RouteKind.SMTP:
+            # `*` is meant for other people's servers. Among relays that is the smart host, not a domain's mail store.
+            is_smart_host = destination == self.routes.find(_UNROUTED_ADDRESS)
+            queue.pace = self._limits.pace(canonical_domain(destination.host), by_name_only=not is_smart_host)
         queue.suspended = str(destination) in self.suspended
         return queue
 

@@ -42,6 +42,24 @@ async def test_mail_goes_no_faster_than_its_limit(house: House) -> None:
         assert domains[-3:] == ["example.org"] * 3, "the other domain does not wait"
 
 
+@pytest.mark.parametrize(("name", "stored"), [("*", 4), ("127.0.0.1", 1)])
+async def test_limits_apply_to_a_relay_by_its_name_and_to_the_smart_host_by_default(
+    house: House, name: str, stored: int
+) -> None:
+    limits = [LimitSettings(name, messages_per_minute=60)]
+    async with (
+        Sink() as store,
+        Sink() as relay,
+        house.deliver(("example.org", store.url), ("*", relay.url), limits=limits),
+    ):
+        for _ in range(4):
+            house.queue.accept(["u@example.org"])
+            house.queue.accept(["u@example.net"])
+        await asyncio.sleep(0.5)
+        assert (len(store.received), len(relay.received)) == (stored, 1)
+        await house.queue.wait_empty()
+
+
 async def test_a_domain_without_mail_is_forgotten(house: House, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(queues, "FORGET_EVERY_S", 0.05)
     async with Sink() as sink, house.deliver(("*", "mx:"), idle_timeout_s=0.1) as delivery:
