@@ -51,12 +51,15 @@ class Verdict(enum.Enum):
 
 
 class Concern(enum.Enum):
-    """The scope of a failure, which decides whether to retry at once."""
+    """The scope of a failure. One reply suggests a scope (`concern_of`); `smtp.blame` compares several."""
 
     SESSION = "session"
     """Only this connection failed. A new one, to any server, may take the message at once."""
     SERVER = "server"
-    """This server has a problem. Another server of the destination may take the message at once."""
+    """This server has a problem, whatever the message."""
+    SITE = "site"
+    """All servers of the destination have the problem, so the destination is down."""
+    SENDER = "sender"
     MESSAGE = "message"
     RECIPIENT = "recipient"
 
@@ -87,6 +90,8 @@ class Answer(NamedTuple):
     concern: Concern = Concern.MESSAGE
     reports: bool = False
     """True if the next server will notify the sender itself."""
+    peer: RemoteHost | None = None
+    """The server that gave the answer, as an attempt may talk to several. None means the attempt's last server."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,19 +145,22 @@ def answer_of(reply: Reply, command: str) -> Answer:
 
 
 def concern_of(code: int, status: str, command: str) -> Concern:
-    """Return the scope of a failure reply. `status` is its enhanced status code, or "".
+    """Return the narrowest scope that explains a failure reply. `status` is its enhanced status code, or "".
 
     421                             the session, which the server closes (RFC 5321 §3.8)
-    500 to 504                      the session: client and server are out of step
-    4yz to MAIL, except X.1.Z       the session: so far the server knows only the sender
-    4yz with X.3.Z or X.4.Z         the server: its storage, load or network (RFC 3463 §3.4, §3.5)
+    500, 502, 503, except X.1.Z     the session: client and server are out of step
+    4yz to MAIL, except X.1.Z       the session: it may have had as many messages as the server allows
+    any other to MAIL               the sender
     any other to RCPT               that recipient
     any other                       the message
+
+    One reply never counts against a server: `451 4.3.0` may be about its disk, or about the lookup of one address.
     """
-    if code == 421 or 500 <= code <= 504 or (code < 500 and command == MAIL and status[2:3] != "1"):
+    is_about_address = status[1:4] == ".1."
+    if code == 421 or (not is_about_address and (code in (500, 502, 503) or (code < 500 and command == MAIL))):
         return Concern.SESSION
-    if code < 500 and status[2:3] in ("3", "4"):
-        return Concern.SERVER
+    if command == MAIL:
+        return Concern.SENDER
     return Concern.RECIPIENT if command == RCPT else Concern.MESSAGE
 
 

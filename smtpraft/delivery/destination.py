@@ -14,9 +14,11 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Final
 
-from smtpraft.delivery.attempt import Answer
+from smtpraft.delivery.attempt import Answer, Concern
 from smtpraft.delivery.pace import Pace
 from smtpraft.delivery.routes import Destination
+from smtpraft.delivery.smtp.blame import Evidence
+from smtpraft.delivery.smtp.login import AUTH
 from smtpraft.delivery.smtp.servers import Servers, ServerSet
 from smtpraft.spool.types import MessageInfo, Outcome, Recipient
 
@@ -90,6 +92,9 @@ class DestinationQueue:
         """The number of running workers."""
         self.connections = 0
         """The number of open sessions that got past EHLO."""
+        self.detours = 0
+        """The number of workers that have left a working server, to offer one message to another."""
+        self.evidence = Evidence(lambda: min(self._probe_s, probe_s_min()))
         self.idle: list[Callable[[], None]] = []
         """One callback per idle worker with an open connection; calling it wakes the worker."""
         self.outage: Outage | None = None
@@ -120,15 +125,18 @@ class DestinationQueue:
     def slots_allowed(self, now: float) -> int:
         """Return how many workers may run now.
 
-        Until a session is open only one worker runs, so that a dead host costs one connection attempt.
+        Until a session is open only one worker runs, so that a dead host costs one connection attempt. Workers on a
+        detour do not count, because the other server may be dead and must not hold up the rest of the mail.
         """
         if self.blocked:
             return 0
         if self.outage is not None:
             return 1 if now >= self.outage.retry_at else 0
-        if not self.connections:
+        if not self.connections and not self.detours:
             return 1
         limit = self._crowded_at if now < self._crowded_until else self._connections_max
+        if not self.connections:
+            limit = min(limit, 1 + self.detours)
         return limit if self.pace is None else min(limit, self.pace.connections)
 
     def connected(self) -> None:
@@ -149,9 +157,9 @@ class DestinationQueue:
         return FailureEffect.DOWN
 
     def session_broke(self, answer: Answer, now: float) -> FailureEffect:
-        """Record a broken session. One may be the message's fault; three in a row are an outage."""
+        """Record a broken session. Three in a row are an outage, and so is one that concerns the site."""
         self.strikes += 1
-        if self.strikes < STRIKES_MAX:
+        if self.strikes < STRIKES_MAX and answer.concern is not Concern.SITE:
             return FailureEffect.STILL_UP
         self._go_down(answer, now)
         return FailureEffect.DOWN
@@ -159,12 +167,15 @@ class DestinationQueue:
     def succeeded(self) -> bool:
         """Record a transaction that ended normally, whatever its result. Return whether that ends an outage."""
         self.strikes = 0
+        if self.evidence.has_failures:
+            self.evidence.clear()
         ended = self.outage is not None
         self.outage = None
         return ended
 
     def probe_now(self) -> None:
         """Allow the next probe at once, for an operator's flush."""
+        self.evidence.end_pauses()
         if self.outage is not None:
             self.outage = Outage(self.outage.since, self.outage.answer, 0, 0.0)
 
@@ -174,8 +185,10 @@ class DestinationQueue:
 
     def _go_down(self, answer: Answer, now: float) -> None:
         since, probes = (self.outage.since, self.outage.probes) if self.outage is not None else (now, 0)
-        pause = min(self._probe_s, self._probe_s_min() * 2.0 ** min(probes, 10)) * self._jitter()
-        self.outage = Outage(since, answer, probes + 1, now + pause)
+        pause = min(self._probe_s, self._probe_s_min() * 2.0 ** min(probes, 10))
+        if answer.command == AUTH and answer.concern is Concern.SITE:
+            pause = self._probe_s  # providers lock an account after a few wrong passwords
+        self.outage = Outage(since, answer, probes + 1, now + pause * self._jitter())
         self.strikes = STRIKES_MAX - 1  # the next failure counts at once
 
 

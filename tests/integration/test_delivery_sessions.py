@@ -93,6 +93,9 @@ async def test_nobody_is_taken_for_delivered_because_others_were(house: House) -
         ("data", "452 4.3.1 disk full"),
         ("data", DISCONNECT),
         ("dot", "451 4.3.0 cannot write"),
+        ("rcpt", "451 later"),
+        ("data", "451 4.7.1 the filter is away"),
+        ("dot", "451 4.7.1 the filter is away"),
     ],
 )
 async def test_what_one_server_cannot_take_now_another_gets_at_once(
@@ -109,12 +112,12 @@ async def test_what_one_server_cannot_take_now_another_gets_at_once(
 
         monkeypatch.setattr(servers, "look_up", two)
         async with house.deliver(("*", "smtp://relay.example:25"), retry_s=[60.0], connections_per_route=1):
-            infos = [house.queue.accept([A, "b@example.org"]) for _ in range(5)]
+            infos = [house.queue.accept([f"u{n}@example.org", A], sender=f"s@d{n}.example") for n in range(5)]
             await house.queue.wait_empty()
             assert {r.attempts for info in infos for r in house.queue.ended[info.id].recipients} == {1}
             assert not bad.received
             assert len(good.received) == 5
-            assert len(bad.sessions) == 1  # the next messages begin with the other
+            assert len(bad.sessions) == 3  # after three in a row, messages begin with the other
 
 
 async def test_a_server_that_may_have_taken_a_message_is_believed_to_have_it(

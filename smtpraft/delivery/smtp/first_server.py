@@ -14,7 +14,7 @@ import logging
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from typing import Final, NamedTuple
 
-from smtpraft.delivery.attempt import TEXT_CHARS_MAX, Answer, DestinationFailed, Verdict
+from smtpraft.delivery.attempt import TEXT_CHARS_MAX, Answer, Concern, DestinationFailed, Verdict
 from smtpraft.delivery.smtp.client import SmtpConnection
 from smtpraft.delivery.smtp.session import Server
 from smtpraft.delivery.tls.demand import IF_OFFERED, TlsDemand
@@ -23,6 +23,7 @@ log = logging.getLogger(__name__)
 
 SILENCE_S: Final = 10.0  # many servers delay the greeting by 5 or 6 s, to catch clients that talk first
 AVOIDED_S: Final = 300.0
+LOGINS_REFUSED_MAX: Final = 2  # a provider may have many addresses, and counts wrong passwords at all of them
 
 
 class Candidate(NamedTuple):
@@ -90,6 +91,8 @@ async def first_session(
                     raise error
                 log.info("server does not serve destination=%s reason=%r", destination, error.answer.text)
                 refusals.append(error.answer)
+                if sum(refusal.concern is Concern.SITE for refusal in refusals) >= LOGINS_REFUSED_MAX:
+                    there_is_more = False
             if not done:
                 for candidate in trying.values():
                     failures.add(candidate.server)
@@ -104,5 +107,5 @@ async def first_session(
 
 def _summary(refusals: Sequence[Answer]) -> Answer:
     text = "; ".join(refusal.text for refusal in refusals)
-    last = refusals[-1]
+    last = next((refusal for refusal in refusals if refusal.concern is Concern.SITE), refusals[-1])
     return Answer(Verdict.DEFERRED, 0, last.status, text[:TEXT_CHARS_MAX], last.command, last.concern)

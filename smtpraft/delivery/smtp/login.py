@@ -75,4 +75,5 @@ async def log_in(
             raise DestinationFailed(gone(f"{peer}: no answer to our login", AUTH))
         if reply.code != (235 if number == len(lines) else 334):
             text = f"{peer} refused the login of {login.user!r}: {reply.code} {reply.text}"[:TEXT_CHARS_MAX]
-            raise DestinationFailed(Answer(Verdict.DEFERRED, reply.code, REFUSED_STATUS, text, AUTH, Concern.SESSION))
+            concern = Concern.SITE if reply.code >= 500 else Concern.SESSION
+            raise DestinationFailed(Answer(Verdict.DEFERRED, reply.code, REFUSED_STATUS, text, AUTH, concern))

@@ -10,23 +10,22 @@ import asyncio
 import logging
 from collections.abc import Collection, Sequence
 from functools import partial
+from typing import Final
 
 from smtpraft.delivery.attempt import (
-    MAIL,
     NO_HOST,
     Abandoned,
-    Answer,
     Concern,
     DestinationFailed,
     OutgoingMail,
     RemoteHost,
     Undeliverable,
-    Verdict,
 )
-from smtpraft.delivery.content.text import examined
+from smtpraft.delivery.content.text import MailText, examined
 from smtpraft.delivery.destination import DestinationQueue, FailureEffect
 from smtpraft.delivery.internet.sites import SiteFull
 from smtpraft.delivery.schedule import Job
+from smtpraft.delivery.smtp.blame import Course, Failure
 from smtpraft.delivery.smtp.client import RECIPIENTS_PER_TRANSACTION, SmtpConnection, Stage
 from smtpraft.delivery.smtp.pipeline import Attempt, Pipeline
 from smtpraft.delivery.smtp.session import Server, Timeouts
@@ -35,6 +34,8 @@ from smtpraft.sandbox import StepFailed
 from smtpraft.spool.types import DsnRequest, MessageInfo, MessageNotFound, Recipient
 
 log = logging.getLogger(__name__)
+
+TOO_MANY_SESSIONS: Final = 432  # Microsoft 365 accepts the connection, and says this to its messages
 
 
 class SmtpWorker:
@@ -163,23 +164,51 @@ class SmtpWorker:
         answered: Answered,
         begun: Attempt | None,
     ) -> None:
-        """Move recipients from `pending` to `answered`, a hundred at a time.
-
-        A reply that concerns the session or the server is not final while another session can be tried: a new one if
-        this one was reused, then one with each other server of the destination.
-        """
-        may_send, in_contact = self._source.may_send(job), self._source.in_contact
+        """Move recipients from `pending` to `answered`, at as many servers as `blame` allows."""
+        queue = self._queue
+        if queue.evidence.has_failures and begun is None and info.forwarded is None:
+            refusal = queue.evidence.refusal_of(info.sender, self._loop.time())
+            if refusal is not None:
+                answered += [(recipient, refusal) for recipient in pending]
+                pending.clear()
+                await asyncio.sleep(0)  # thousands of this sender's messages may be due
+                return
         text = await examined(content, info.smtputf8, self._source.sandbox)
-        asked: set[Server] = set()
-        while pending:
-            batch = _first_batch(info, pending)
+        course = Course(pending, answered)
+        try:
+            silent = queue.evidence.pop_unanswered(info.id) if begun is None else None
+            if silent is not None and self._has_other_than(silent.server):
+                course.skip(silent.server, silent.answer)
+                server: Server | None = silent.server
+            else:
+                server = await self._offer(job, info, text, course, begun)
+            while server is not None and self._may_detour(course, server):
+                server = await self._detour(job, info, text, course, server)
+        finally:
+            course.end()
+        self._judge(info, course)
+        if course.first is not None and course.first.answer.code == TOO_MANY_SESSIONS and queue.connections > 1:
+            self._leave()
+            self._source.session_failed(queue, course.first.answer)
+
+    async def _offer(
+        self, job: Job, info: MessageInfo, text: MailText, course: Course, begun: Attempt | None = None
+    ) -> Server | None:
+        """Offer the pending recipients, a hundred at a time. Return the server, or None if it had been asked before."""
+        may_send, in_contact = self._source.may_send(job), self._source.in_contact
+        server = None
+        while course.pending:
+            batch = _first_batch(info, course.pending)
             addresses = [recipient.address for recipient in batch]
             if begun is not None:
                 assert self._connection is not None
-                connection, was_used = self._connection, True
+                connection, is_reused = self._connection, True
             else:
-                connection = await self._ready_connection(asked)
-                was_used = connection.messages > 0
+                connection = await self._ready_connection(course.asked)
+                is_reused = connection.messages > 0
+            server = connection.server
+            if server in course.asked:
+                return None
             dsn = info.dsn and DsnRequest(
                 info.dsn.returned,
                 info.dsn.envelope_id,
@@ -190,36 +219,68 @@ class SmtpWorker:
                 answers = await connection.send(transaction)
             else:
                 answers, begun = await connection.send(transaction, begun.stage, begun.unsent), None
-            if len(answers) == 1 and answers[0].verdict is Verdict.DELIVERED:  # nearly all mail
-                answered.append((batch[0], answers[0]))
-                del pending[0]
-                self._source.session_worked(self._queue)
-                continue
-            if not was_used or any(answer.concern is Concern.SERVER for answer in answers):
-                asked.add(connection.server)
-            elsewhere = {Concern.SESSION, Concern.SERVER} if self._queue.servers.has_other(asked) else set()
-            if was_used:
-                elsewhere.add(Concern.SESSION)
-            rest = pending[len(batch) :]
-            pending.clear()
-            for recipient, answer in zip(batch, answers, strict=True):
-                if answer.verdict is Verdict.NOT_NOW or answer.concern in elsewhere:
-                    pending.append(recipient)
-                else:
-                    answered.append((recipient, answer))
-            reason = next((answer.text for answer in answers if answer.concern in elsewhere), None)
-            if reason is not None:
-                if connection.server in asked:
-                    self._queue.servers.failed(connection.server)
-                    log.info("server does not serve destination=%s reason=%r", self._queue.destination, reason)
+            answers = [answer._replace(peer=self._peer) for answer in answers]
+            if course.record(server, answers, is_reused=is_reused, is_usable=connection.usable):
                 self._leave()
-            elif _is_outage(answers, usable=connection.usable):
-                self._source.session_broke(self._queue, answers[-1])
-                answered += [(recipient, answers[-1]) for recipient in rest]  # they would fare no better
-                return
-            else:
-                self._source.session_worked(self._queue)
-            pending += rest
+        return server
+
+    def _has_other_than(self, server: Server) -> bool:
+        return self._queue.servers.has_other({server}) and self._queue.evidence.allows_detour(self._loop.time())
+
+    def _may_detour(self, course: Course, server: Server) -> bool:
+        return (
+            course.wants_other_server
+            and self._queue.servers.has_other({*course.asked, server})
+            and (course.has_broken or self._queue.evidence.allows_detour(self._loop.time()))
+        )
+
+    async def _detour(self, job: Job, info: MessageInfo, text: MailText, course: Course, last: Server) -> Server | None:
+        """Offer what `last` has postponed to another server. Return that server, or None if there is none.
+
+        The connection is closed afterwards, so that other mail begins at the preferred server again. If no other server
+        is available, the earlier answers stand, and that says nothing about the destination.
+        """
+        queue = self._queue
+        log.info("server does not serve destination=%s reason=%r", queue.destination, course.postponed[0][1].text)
+        peer = course.postponed[0][1].peer or self._peer
+        course.leave(last)
+        self._leave()
+        queue.detours += 1
+        self._source.kick(queue)
+        server = None
+        try:
+            server = await self._offer(job, info, text, course)
+        except SiteFull:
+            return None
+        except (DestinationFailed, Undeliverable):
+            pass
+        finally:
+            queue.detours -= 1
+            self._leave()
+        if server is None:
+            self._peer = peer
+            queue.evidence.found_no_other(self._loop.time())
+        return server
+
+    def _judge(self, info: MessageInfo, course: Course) -> None:
+        """Add a finished attempt to the destination's evidence, and act on the result."""
+        queue = self._queue
+        if course.first is None:
+            self._source.session_worked(queue)
+            return
+        server, recipient, answer = course.first
+        failure = Failure(info.id, info.sender_for(recipient), recipient.address, answer, server)
+        if course.unanswered is not None and not course.asked and recipient.attempts:
+            queue.evidence.add_unanswered(failure._replace(answer=course.unanswered))
+        if course.taken_at and server not in course.taken_at and queue.outage is None:
+            if queue.evidence.passed_on(failure) is Concern.SERVER:
+                queue.servers.failed(server)
+        elif course.served:
+            self._source.session_worked(queue)
+        elif queue.evidence.broke(failure, self._loop.time()) is Concern.SITE:
+            if course.unanswered is not None and not course.asked:
+                queue.servers.failed(server)  # no other server was asked, so the probe begins with one
+            self._source.session_broke(queue, answer._replace(concern=Concern.SITE))
 
     async def _ready_connection(self, asked: Collection[Server]) -> SmtpConnection:
         """Return a connection that can take another message; a new one avoids the servers in `asked`."""
@@ -266,16 +327,6 @@ def _first_batch(info: MessageInfo, pending: Sequence[Recipient]) -> Sequence[Re
         return batch
     sender = info.sender_for(batch[0])
     return [recipient for recipient in batch if info.sender_for(recipient) == sender]
-
-
-def _is_outage(answers: Sequence[Answer], *, usable: bool) -> bool:
-    """True if these answers concern the server, and would be the same for any message."""
-    if not usable:
-        return all(answer.code in (0, 421) and answer.verdict is Verdict.DEFERRED for answer in answers)
-    return all(
-        answer.command == MAIL and answer.verdict is Verdict.DEFERRED and answer.status[2:3] in ("3", "4")
-        for answer in answers
-    )
 
 
 def _wake(future: asyncio.Future[bool], value: bool) -> None:

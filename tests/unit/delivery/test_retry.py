@@ -6,10 +6,11 @@ import random
 
 import pytest
 
-from smtpraft.delivery.attempt import deferred
+from smtpraft.delivery.attempt import Concern, deferred
 from smtpraft.delivery.destination import KEEP_WAITING_S, DestinationQueue, FailureEffect
 from smtpraft.delivery.retry import RetrySchedule
 from smtpraft.delivery.routes import parse_destination
+from smtpraft.delivery.smtp.login import AUTH
 
 REFUSED = deferred("4.4.1", "connect to x: refused")
 
@@ -68,6 +69,13 @@ def test_a_dead_destination_is_probed_less_and_less_often() -> None:
     assert dead.succeeded()
     assert dead.outage is None
     assert not dead.succeeded()
+
+
+def test_a_wrong_password_gets_the_longest_pause_at_once() -> None:
+    relay = queue()
+    relay.session_failed(REFUSED._replace(command=AUTH, concern=Concern.SITE), 0)
+    assert relay.is_down(59)
+    assert not relay.is_down(60)
 
 
 def test_what_waits_is_kept_for_a_servers_restart() -> None:

@@ -1,0 +1,248 @@
+"""Decides whose fault a failed transaction is, and what follows: another session, another server, or a pause. No I/O.
+
+A reply's digits do not say whom it concerns: `421` may mean a shutdown, or that one sender is too fast. So one failure
+affects only its own message (`Course`), and other mail is affected only by a pattern (`Evidence`):
+
+    three messages fail in a row, and           the fault is     and then
+    they have a recipient in common             the recipient's  nothing
+    they have one sender, refused at MAIL       the sender's     that sender's mail is deferred, but for probes
+    they have one sender's domain, after MAIL   the sender's     nothing
+    otherwise, another server took them         the server's     it is tried last for some minutes
+    otherwise, all their sessions broke         the site's       the destination is down, but for probes
+
+Any transaction that ends normally at the first server ends the row.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Final, NamedTuple
+
+from smtpraft.delivery.attempt import END_OF_DATA, MAIL, RCPT, Answer, Concern, Verdict
+from smtpraft.delivery.smtp.session import Server
+from smtpraft.spool.types import Recipient
+
+MESSAGES_IN_A_ROW: Final = 3
+SERVERS_MAX: Final = 2  # per attempt, unless sessions break; as Postfix: smtp_mx_session_limit
+UNANSWERED_MAX: Final = 100  # messages per destination
+
+
+class Setback(NamedTuple):
+    """A server's answer for a recipient that another server might take."""
+
+    server: Server
+    recipient: Recipient
+    answer: Answer
+
+
+class Course:
+    """One attempt's way through a destination's servers (RFC 5321 §5.1).
+
+    All recipients are offered to one server. Those that it defers are then offered to the next: that is a detour.
+    Each recipient is in exactly one of `pending`, `answered` and `postponed`.
+    """
+
+    def __init__(self, pending: list[Recipient], answered: list[tuple[Recipient, Answer]]) -> None:
+        """Both lists are the caller's, and are changed in place."""
+        self.pending = pending
+        self.answered = answered
+        self.postponed: list[tuple[Recipient, Answer]] = []
+        """The recipients that the current server has not taken, and another one might."""
+        self.asked: set[Server] = set()
+        """The servers that the attempt has left behind. Not empty on a detour."""
+        self.first: Setback | None = None
+        """The first failure that a new session did not cure."""
+        self.served = False
+        """True if a transaction has ended normally."""
+        self.taken_at: set[Server] = set()
+        """The servers that have taken the message for a recipient."""
+        self.unanswered: Answer | None = None
+        """Set if a final dot got no reply. That server may have the message, so no other gets it now (RFC 1047)."""
+        self._earlier: dict[int, Answer] = {}
+
+    def record(self, server: Server, answers: Sequence[Answer], *, is_reused: bool, is_usable: bool) -> bool:
+        """Record a transaction with the first of `pending`. Return True if its connection must be replaced.
+
+        `is_reused`: the connection had carried a message before. `is_usable`: it can carry another.
+        """
+        batch, rest = self.pending[: len(answers)], self.pending[len(answers) :]
+        self.pending.clear()
+        unanswered = self.unanswered = next((a for a in answers if a.command == END_OF_DATA and not a.code), None)
+        retries = is_reused and unanswered is None and any(answer.concern is Concern.SESSION for answer in answers)
+        for recipient, answer in zip(batch, answers, strict=True):
+            if answer.verdict is Verdict.NOT_NOW or (retries and answer.concern is Concern.SESSION):
+                self.pending.append(recipient)
+            else:
+                self._settle(server, recipient, answer)
+        self.pending += rest
+        if retries:
+            return True
+        if (breakdown := unanswered or _breakdown(answers, is_usable=is_usable)) is not None:
+            for recipient in self.pending:  # they would fare no better at this server
+                self._settle(server, recipient, breakdown)
+            self.pending.clear()
+        elif not self.asked or any(answer.verdict is not Verdict.FAILED for answer in answers):
+            self.served = True
+        return False
+
+    def _settle(self, server: Server, recipient: Recipient, answer: Answer) -> None:
+        earlier = self._earlier.get(recipient.ordinal)
+        if answer.verdict is Verdict.DELIVERED:
+            self.taken_at.add(server)
+            self.answered.append((recipient, answer))
+        elif answer.verdict is Verdict.FAILED and earlier is not None and earlier.verdict is Verdict.DEFERRED:
+            # Postfix returns the mail here. But the preferred server has asked us to come back, and a backup that
+            # refuses everything is a common leftover.
+            self.answered.append((recipient, earlier))
+        elif answer.verdict is Verdict.DEFERRED or answer.concern is Concern.SESSION:
+            self.first = self.first or Setback(server, recipient, answer)
+            self.postponed.append((recipient, answer))
+        else:
+            self.answered.append((recipient, answer))
+
+    @property
+    def has_broken(self) -> bool:
+        """True if the current server has failed in a way that a session can cause."""
+        return any(answer.concern is Concern.SESSION for _, answer in self.postponed)
+
+    @property
+    def wants_other_server(self) -> bool:
+        """True if `postponed` should be offered to another server now."""
+        if self.unanswered is not None or not self.postponed:
+            return False
+        return self.has_broken or len(self.asked) + 1 < SERVERS_MAX
+
+    def skip(self, server: Server, answer: Answer) -> None:
+        """Postpone all recipients without asking `server`, which gave `answer` in the previous attempt."""
+        for recipient in self.pending:
+            self._settle(server, recipient, answer)
+        self.pending.clear()
+
+    def leave(self, server: Server) -> None:
+        """Begin a detour: make `postponed` pending again, for a server other than `server`."""
+        self.asked.add(server)
+        for recipient, answer in self.postponed:
+            self._earlier[recipient.ordinal] = answer
+            self.pending.append(recipient)
+        self.postponed.clear()
+
+    def end(self) -> None:
+        """Give each recipient that a server has postponed its last answer. Only those never offered stay pending."""
+        self.answered += self.postponed
+        self.postponed.clear()
+        if self.asked:
+            self.answered += [(recipient, self._earlier[recipient.ordinal]) for recipient in self.pending]
+            self.pending.clear()
+
+
+def _breakdown(answers: Sequence[Answer], *, is_usable: bool) -> Answer | None:
+    """Return the answer that ended a transaction, if it is one that a server gives when it cannot work at all."""
+    if not is_usable or answers[-1].code == 421:
+        broke = all(answer.code in (0, 421) and answer.verdict is Verdict.DEFERRED for answer in answers)
+    else:  # RFC 3463 §3.4, §3.5: the mail system or its network
+        broke = all(answer.command == MAIL and answer.status[:4] in ("4.3.", "4.4.") for answer in answers)
+    return answers[-1] if broke else None
+
+
+class Failure(NamedTuple):
+    """The failure of one message at one server."""
+
+    message_id: str
+    sender: str
+    recipient: str
+    answer: Answer
+    server: Server
+
+
+def concern_of_all(failures: Sequence[Failure]) -> Concern:
+    """Return the narrowest scope that explains all `failures`, which are of different messages and came in a row."""
+    if len(failures) < MESSAGES_IN_A_ROW:
+        return Concern.MESSAGE
+    if any(_precedes_the_mail(failure) for failure in failures):
+        return Concern.SERVER
+    if all(failure.answer.command == MAIL for failure in failures):
+        return Concern.SENDER if len({failure.sender for failure in failures}) == 1 else Concern.SERVER
+    if len({failure.recipient for failure in failures}) == 1:
+        return Concern.RECIPIENT
+    if all(failure.answer.command == RCPT and not failure.answer.code for failure in failures):
+        return Concern.SERVER
+    # By domain, because a mailing list has another sender address for each recipient.
+    domains = {failure.sender.rpartition("@")[2].lower() for failure in failures}
+    return Concern.SENDER if len(domains) == 1 else Concern.SERVER
+
+
+def _precedes_the_mail(failure: Failure) -> bool:
+    """True if MAIL got no reply, or one about the mail system (RFC 3463 §3.4) that does not name the sender."""
+    answer = failure.answer
+    if answer.command != MAIL:
+        return False
+    names_sender = failure.sender != "" and failure.sender in answer.text
+    return not answer.code or (answer.status[1:4] == ".3." and not names_sender)
+
+
+class Evidence:
+    """The latest failures at one destination since a transaction ended normally. The caller passes the time."""
+
+    def __init__(self, pause_s: Callable[[], float]) -> None:
+        """`pause_s` returns the time between probes for a refused sender, or for other servers that were all down."""
+        self._pause_s = pause_s
+        self._broken: list[Failure] = []
+        self._passed_on: list[Failure] = []
+        self._unanswered: dict[str, Failure] = {}
+        self._sender_paused_until = 0.0
+        self._detours_paused_until = 0.0
+        self.has_failures = False
+
+    def clear(self) -> None:
+        """Record that a transaction ended normally."""
+        self._broken, self._passed_on = [], []
+        self._sender_paused_until = 0.0
+        self.has_failures = False
+
+    def end_pauses(self) -> None:
+        """Allow all probes at once."""
+        self._sender_paused_until = self._detours_paused_until = 0.0
+
+    def broke(self, failure: Failure, now: float) -> Concern:
+        """Record a message whose sessions all broke. Return whose fault that is; SITE means an outage."""
+        self._broken = self._with(self._broken, failure)
+        concern = concern_of_all(self._broken)
+        is_paused = concern is Concern.SENDER and all(each.answer.command == MAIL for each in self._broken)
+        self._sender_paused_until = now + self._pause_s() if is_paused else 0.0
+        return Concern.SITE if concern is Concern.SERVER else concern
+
+    def passed_on(self, failure: Failure) -> Concern:
+        """Record a message that one server deferred and another took. Return whose fault that is."""
+        same_server = [each for each in self._passed_on if each.server == failure.server]
+        self.clear()
+        self._passed_on = self._with(same_server, failure)
+        return concern_of_all(self._passed_on)
+
+    def _with(self, failures: list[Failure], failure: Failure) -> list[Failure]:
+        self.has_failures = True
+        others = [each for each in failures if each.message_id != failure.message_id]
+        return [*others, failure][-MESSAGES_IN_A_ROW:]
+
+    def refusal_of(self, sender: str, now: float) -> Answer | None:
+        """Return the answer to defer the mail of `sender` with, if it should not be offered now."""
+        if now < self._sender_paused_until and self._broken[-1].sender == sender:
+            return self._broken[-1].answer
+        return None
+
+    def add_unanswered(self, failure: Failure) -> None:
+        """Record that a retry's final dot got no reply. The next attempt for that message begins at another server."""
+        if len(self._unanswered) >= UNANSWERED_MAX:
+            del self._unanswered[next(iter(self._unanswered))]
+        self._unanswered[failure.message_id] = failure
+
+    def pop_unanswered(self, message_id: str) -> Failure | None:
+        """Return and forget what `add_unanswered` has recorded for a message."""
+        return self._unanswered.pop(message_id, None)
+
+    def found_no_other(self, now: float) -> None:
+        """Record that a detour reached no server."""
+        self._detours_paused_until = now + self._pause_s()
+
+    def allows_detour(self, now: float) -> bool:
+        """True unless a detour has just reached no server."""
+        return now >= self._detours_paused_until
