@@ -44,9 +44,21 @@ class OwnAddresses:
 
 
 def _is_of_this_machine(address: ipaddress.IPv4Address | ipaddress.IPv6Address) -> bool:
-    """True if a local interface has `address`. This is tested by binding to it, which sends no packet."""
+    """True if a local interface has `address`. The test connects a UDP socket, which sends no packet.
+
+    Binding alone proves nothing: with `ip_nonlocal_bind`, which keepalived hosts set, it works for every address.
+    Listing the interfaces needs a netlink socket, which the systemd unit does not allow.
+    """
+    if isinstance(address, ipaddress.IPv6Address):
+        address = address.ipv4_mapped or address
     family = socket.AF_INET if address.version == 4 else socket.AF_INET6
     with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
-        probe.bind((str(address), 0))
-        return True
+        if family == socket.AF_INET:
+            # The kernel finds no route from a source that is not local. Left to itself, it would choose the
+            # interface's primary address as the source for a secondary one, so the IPv6 test does not work here.
+            probe.bind((str(address), 0))
+            probe.connect((str(address), SMTP_PORT))
+            return True
+        probe.connect((str(address), SMTP_PORT))  # RFC 6724 §5, rule 1: a local destination is its own source
+        return address.is_unspecified or ipaddress.ip_address(probe.getsockname()[0]) == address
     return False
