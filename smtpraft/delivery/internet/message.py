@@ -20,8 +20,12 @@ RECORDS_MAX: Final = 256  # in the answer section, CNAMEs and signatures include
 LABELS_MAX: Final = 4096  # labels and compression pointers that are followed in one message
 TEXT_PIECES_MAX: Final = 64  # per TXT record; a 4096-bit DKIM key has 4
 
+CHAIN_MAX: Final = 16  # CNAMEs in a row, as in common resolvers
+
 NO_ERROR: Final = 0
+FORMAT_ERROR: Final = 1
 NO_NAME: Final = 3
+NOT_IMPLEMENTED: Final = 4
 
 _NAME_AT: Final = {TYPES["MX"]: 2, TYPES["PTR"]: 0, TYPES["CNAME"]: 0}
 """The offset in a record's data of a name that may be compressed."""
@@ -30,8 +34,12 @@ _RECORD: Final = struct.Struct(">HHIH")
 _FLAGS: Final = 0x0120  # RD: recursion desired; AD: we understand the AD bit
 _OPT: Final = b"\0" + struct.pack(">HHIH", 41, PAYLOAD_BYTES, 0x8000, 0)  # DO: include DNSSEC records
 _IN: Final = 1
-_CHAIN_MAX: Final = 16  # CNAMEs in a row, as in common resolvers
+_NS: Final = 2
+_AUTHORITATIVE: Final = 0x0400  # AA
+_RECURSION_AVAILABLE: Final = 0x0080  # RA
 _NAME_CHARS_MAX: Final = 253
+_ODD: Final = "\0"
+"""Replaces each byte of a label that no host name can have: one with a dot, a control character or non-ASCII."""
 
 
 class InvalidResponse(ValueError):
@@ -53,16 +61,19 @@ class DnsAnswer(NamedTuple):
     records: tuple[bytes, ...]
     """The data of the records of the requested type, with names uncompressed."""
     ttl_s: int
-    """The lowest TTL of the records and their CNAMEs. For a negative answer, as in RFC 2308 §5, or -1 without a SOA."""
+    """The lowest TTL of the records and their CNAMEs. For a negative answer, as in RFC 2308 §5: 0 without a SOA."""
+    is_final: bool = True
+    """False if the response says nothing about `name`: it is a referral, or it stops at a CNAME (RFC 2308 §2.2)."""
 
 
-def question(id: int, name: str, type: str) -> bytes:
+def question(id: int, name: str, type: str, *, edns: bool = True) -> bytes:
     """Return a query for the `type` records of `name`.
 
     Raises:
         ValueError: `name` is not a valid domain name.
     """
-    return b"".join((_HEADER.pack(id, _FLAGS, 1, 0, 0, 1), wire_name(name), struct.pack(">HH", TYPES[type], _IN), _OPT))
+    header = _HEADER.pack(id, _FLAGS, 1, 0, 0, int(edns))
+    return b"".join((header, wire_name(name), struct.pack(">HH", TYPES[type], _IN), _OPT if edns else b""))
 
 
 def wire_name(name: str) -> bytes:
@@ -80,18 +91,23 @@ def wire_name(name: str) -> bytes:
 def read(message: bytes, id: int, name: str, type: str) -> DnsAnswer:
     """Parse `message` as the response to the query with this `id`, `name` and `type`.
 
+    A record that holds an unusable name is left out, as Postfix does.
+
     Raises:
-        InvalidResponse: it is truncated, malformed, or answers another question.
+        InvalidResponse: it is truncated, malformed, answers another question, or has only unusable names.
         TooLarge: it exceeds `RECORDS_MAX` or `LABELS_MAX`.
     """
     try:
         return _read(message, id, name.removesuffix(".").lower(), TYPES[type])
-    except (struct.error, IndexError, UnicodeDecodeError) as error:
+    except (struct.error, IndexError) as error:
         raise InvalidResponse(str(error)) from None
 
 
 def _read(message: bytes, id: int, name: str, type: int) -> DnsAnswer:
     found_id, flags, questions, answers, authorities, _ = _HEADER.unpack_from(message)
+    code, authentic = flags & 15, bool(flags & 0x20)
+    if found_id == id and flags & 0xF800 == 0x8000 and code not in (NO_ERROR, NO_NAME):
+        return DnsAnswer(code, False, name, (), 0)  # an error response need not repeat the question
     if found_id != id or flags & 0xFA00 != 0x8000 or questions != 1:  # an answer, a plain query, not truncated
         raise InvalidResponse("not a complete answer")
     names = _Names(message)
@@ -101,11 +117,12 @@ def _read(message: bytes, id: int, name: str, type: int) -> DnsAnswer:
     if answers > RECORDS_MAX:
         raise TooLarge(f"the answer has {answers} records; the limit is {RECORDS_MAX}")
     at += 4
-    data: dict[str, list[tuple[int, bytes]]] = {}
+    data: dict[str, list[tuple[int, bytes | None]]] = {}
     aliases: dict[str, tuple[int, str]] = {}
     for _ in range(answers):
         owner, at = names.read(at)
         kind, class_, ttl_s, length = _RECORD.unpack_from(message, at)
+        ttl_s = _ttl_s(ttl_s)
         at += _RECORD.size
         if at + length > len(message):
             raise InvalidResponse("it ends too early")
@@ -116,36 +133,60 @@ def _read(message: bytes, id: int, name: str, type: int) -> DnsAnswer:
         at += length
     ttls = [1 << 31]
     while name in aliases and name not in data:
-        if len(ttls) > _CHAIN_MAX:
-            raise InvalidResponse(f"more than {_CHAIN_MAX} CNAMEs in a row")
+        if len(ttls) > CHAIN_MAX:
+            raise InvalidResponse(f"more than {CHAIN_MAX} CNAMEs in a row")
         ttl_s, name = aliases[name]
+        if _ODD in name:
+            raise InvalidResponse("a CNAME that is not a valid host name")
         ttls.append(ttl_s)
-    code, authentic = flags & 15, bool(flags & 0x20)
     if name in data:
+        records = tuple(content for _, content in data[name] if content is not None)
+        if not records:  # not a negative answer: without MX records, mail would go to the domain's own address
+            raise InvalidResponse("no record has a valid host name")
         ttls += [ttl_s for ttl_s, _ in data[name]]
-        return DnsAnswer(code, authentic, name, tuple(content for _, content in data[name]), min(ttls))
-    return DnsAnswer(code, authentic, name, (), _denied_s(message, names, at, authorities))
+        return DnsAnswer(code, authentic, name, records, min(ttls))
+    zone, denied_s, has_name_servers = _authority(message, names, at, authorities)
+    if code == NO_NAME:
+        is_final = True
+    elif name != asked:  # only the SOA of the target's zone shows that the server has followed the CNAME
+        is_final = zone is not None and (not zone or f".{name}".endswith(f".{zone}"))
+    else:  # forwarders such as dnsmasq send negative answers with an empty authority section
+        is_resolved = bool(flags & _RECURSION_AVAILABLE) and not has_name_servers
+        is_final = zone is not None or bool(flags & _AUTHORITATIVE) or is_resolved
+    if is_final:
+        ttls.append(denied_s)
+    return DnsAnswer(code, authentic, name, (), min(ttls), is_final)
 
 
-def _denied_s(message: bytes, names: _Names, at: int, authorities: int) -> int:
+def _authority(message: bytes, names: _Names, at: int, authorities: int) -> tuple[str | None, int, bool]:
+    """Return the SOA's zone and negative TTL, or None and 0 without a SOA; and whether an NS record was seen."""
+    has_name_servers = False
     for _ in range(min(authorities, RECORDS_MAX)):
-        _, at = names.read(at)
+        owner, at = names.read(at)
         kind, _, ttl_s, length = _RECORD.unpack_from(message, at)
         at += _RECORD.size
         if kind == TYPES["SOA"]:
             (least_s,) = struct.unpack_from(">I", message, at + length - 4)
-            return min(ttl_s, int(least_s))
+            return owner, min(_ttl_s(ttl_s), _ttl_s(least_s)), has_name_servers
+        has_name_servers |= kind == _NS
         at += length
-    return -1
+    return None, 0, has_name_servers
 
 
-def _data(message: bytes, names: _Names, at: int, length: int, type: int) -> bytes:
-    """Return a record's data, with any name in it uncompressed."""
+def _ttl_s(field: int) -> int:
+    """Return the value of a TTL field. With the highest bit set it is 0 (RFC 2181 §8)."""
+    return 0 if field >> 31 else field
+
+
+def _data(message: bytes, names: _Names, at: int, length: int, type: int) -> bytes | None:
+    """Return a record's data, with any name in it uncompressed; None if that name is unusable."""
     if type not in _NAME_AT:
         return message[at : at + length]
     name, end = names.read(at + _NAME_AT[type])
     if end != at + length:
         raise InvalidResponse("a name that does not fill its record")
+    if _ODD in name:
+        return None
     names.spend(name.count("."))  # a pointer is cheap to read, but every label behind it is written out
     return message[at : at + _NAME_AT[type]] + wire_name(name)
 
@@ -181,10 +222,11 @@ class _Names:
                     labels.append(known)
                     break
                 continue
-            label = message[at + 1 : at + 1 + length].decode("ascii").lower()
-            if length > 63 or "." in label or len(label) != length or not label.isprintable():
-                raise InvalidResponse("a label that is not valid in a host name")
-            labels.append(label)
+            label = message[at + 1 : at + 1 + length].decode("latin-1")
+            if length > 63 or len(label) != length:
+                raise InvalidResponse("a label of the wrong length")
+            is_usable = label.isascii() and label.isprintable() and "." not in label
+            labels.append(label.lower() if is_usable else _ODD * length)
             at += 1 + length
         name = ".".join(labels)
         if len(name) > _NAME_CHARS_MAX:

@@ -1,7 +1,8 @@
 """A node's name servers: finds them, decides whether to trust their DNSSEC validation, and queries them.
 
 A query goes to each server in turn by UDP, in rounds with growing timeouts. If the response is truncated or malformed,
-the same server is queried by TCP.
+the same server is queried by TCP. A server that rejects EDNS is queried again without it. A referral is a failure of
+that server, and the target of a CNAME that comes without its records is queried separately.
 
 The AD bit is not signed, so it counts only if it cannot have been set in transit (RFC 7672 §2.1.1, RFC 4035 §4.9.3). A
 forged TLSA record would override the domain's MTA-STS policy.
@@ -66,7 +67,7 @@ class NameServers:
                         if server in failures:
                             continue
                         try:
-                            return await _ask_one(server, name, type, patience_s, turn)
+                            return await _resolve(server, name, type, patience_s, turn)
                         except TimeoutError:
                             pass  # datagrams get lost, and busy name servers drop queries
                         except OSError as error:
@@ -103,12 +104,40 @@ def _distrust(hosts: Sequence[str], dnssec: str) -> str:
     return ""
 
 
-async def _ask_one(
+async def _resolve(
     server: tuple[str, int], name: str, type: str, patience_s: float, turn: asyncio.Lock
 ) -> message.DnsAnswer:
-    """Return the answer of one server. The text of an OSError continues a sentence that begins with its address."""
+    """Return the positive or negative answer of one server.
+
+    Raises:
+        OSError: it gave none. The text continues a sentence that begins with the server's address.
+    """
+    name = name.removesuffix(".").lower()
+    chain: list[message.DnsAnswer] = []
+    while len(chain) <= message.CHAIN_MAX:
+        answer = await _ask_one(server, name, type, patience_s, turn, edns=True)
+        if answer.code in (message.FORMAT_ERROR, message.NOT_IMPLEMENTED):  # RFC 6891 §6.2.2, §7
+            answer = await _ask_one(server, name, type, patience_s, turn, edns=False)
+        if answer.code not in (message.NO_ERROR, message.NO_NAME):
+            raise OSError(f"answers {dns.rcode.to_text(dns.rcode.Rcode(answer.code))}")
+        if answer.is_final and not chain:
+            return answer
+        chain.append(answer)
+        if answer.is_final:
+            authentic = all(link.authentic for link in chain)
+            return answer._replace(authentic=authentic, ttl_s=min(link.ttl_s for link in chain))
+        if answer.name == name:
+            raise OSError("does not resolve names for this machine (no recursion)")
+        name = answer.name
+    raise OSError(f"sends more than {message.CHAIN_MAX} CNAMEs in a row")
+
+
+async def _ask_one(
+    server: tuple[str, int], name: str, type: str, patience_s: float, turn: asyncio.Lock, *, edns: bool
+) -> message.DnsAnswer:
+    """Return a server's response to one query, whatever its code. Errors are as in `_resolve`."""
     id = secrets.randbelow(1 << 16)
-    question = message.question(id, name, type)
+    question = message.question(id, name, type, edns=edns)
     try:
         try:
             async with asyncio.timeout(patience_s):
@@ -125,8 +154,6 @@ async def _ask_one(
         raise OSError(f"sends an invalid answer: {error}") from None
     except (OSError, EOFError) as error:
         raise OSError(f"cannot be asked: {error}") from None
-    if answer.code not in (message.NO_ERROR, message.NO_NAME):
-        raise OSError(f"answers {dns.rcode.to_text(dns.rcode.Rcode(answer.code))}")
     return answer
 
 

@@ -1,9 +1,9 @@
 """A caching DNS resolver that distinguishes negative answers from failures.
 
-    FOUND      records                            cached for their TTL, from five minutes to an hour
-    NO_DATA    the name has none of that type     the same
-    NO_NAME    the name does not exist            the same, but with a minimum of one minute
-    FAILED     SERVFAIL, REFUSED, a timeout or a bad signature      cached for half a minute
+    FOUND      records                            cached for their TTL, an hour at most (RFC 2181 §8)
+    NO_DATA    the name has none of that type     the same, by the TTL of the SOA; not cached without one (RFC 2308 §5)
+    NO_NAME    the name does not exist            the same
+    FAILED     SERVFAIL, REFUSED, a referral, a timeout or a bad signature      cached for half a minute
 
 FAILED must never be treated as a negative answer: that would bounce good mail, or bypass a TLS policy.
 
@@ -32,10 +32,7 @@ from smtpraft.delivery.tls.demand import Tlsa
 
 log = logging.getLogger(__name__)
 
-KEPT_S_MIN: Final = 300.0
-"""Applies to records with a shorter TTL too: mail that finds no server at a stale address is retried."""
 KEPT_S_MAX: Final = 3600.0
-NO_NAME_KEPT_S_MIN: Final = 60.0  # mail to such a name bounces, so a new domain must be noticed soon
 FAILURE_KEPT_S: Final = 30.0
 CACHE_BYTES_MAX: Final = 16 * 1024 * 1024  # about 20,000 typical answers
 CACHED_ANSWER_BYTES_MAX: Final = 16 * 1024  # larger answers are not cached: a few would evict all others
@@ -160,7 +157,7 @@ class Resolver:
             question.close()
             del self._asking[key]
         size_bytes = _size_bytes(key[0], found)
-        if size_bytes <= CACHED_ANSWER_BYTES_MAX:
+        if kept_s and size_bytes <= CACHED_ANSWER_BYTES_MAX:
             self._cache.put(key, (asyncio.get_running_loop().time() + kept_s, found), size_bytes)
         return found
 
@@ -180,9 +177,8 @@ class Resolver:
             self._is_validation_unproven = False
             if not answer.authentic:
                 self._probe = asyncio.create_task(self._probe_validation(servers), name="dnssec probe")
-        no_name = answer.code == message.NO_NAME
-        kept_s = float(min(max(answer.ttl_s, NO_NAME_KEPT_S_MIN if no_name else KEPT_S_MIN), KEPT_S_MAX))
-        kind = Kind.NO_NAME if no_name else Kind.FOUND if records else Kind.NO_DATA
+        kept_s = min(answer.ttl_s, KEPT_S_MAX)
+        kind = Kind.NO_NAME if answer.code == message.NO_NAME else Kind.FOUND if records else Kind.NO_DATA
         return Found(kind, records, answer.authentic and not servers.distrust, answer.name), kept_s
 
     def _current_servers(self) -> NameServers:

@@ -57,7 +57,7 @@ def test_a_denial_says_how_long_it_counts() -> None:
     response.set_rcode(dns.rcode.NXDOMAIN)
     soa = dns.rrset.from_text("org.", 900, "IN", "SOA", "a. b. 1 2 3 4 60")
     response.authority = [soa]
-    assert message.read(response.to_wire(), 7, "example.org", "MX") == (3, False, "example.org", (), 60)
+    assert message.read(response.to_wire(), 7, "example.org", "MX") == (3, False, "example.org", (), 60, True)
 
 
 def test_what_is_no_whole_answer_to_the_question_is_odd() -> None:

@@ -20,15 +20,21 @@ pytestmark = pytest.mark.virtual_time
 
 ASKED_NAME = b"\xc0\x0c"
 PLAIN, AUTHENTIC, TRUNCATED, SERVFAIL = 0x8180, 0x81A0, 0x8380, 0x8182
+NO_RECURSION, AUTHORITATIVE, NXDOMAIN = 0x8100, 0x8500, 0x8183
 
 
-def record(type: str, data: bytes, owner: bytes = ASKED_NAME) -> bytes:
-    return owner + struct.pack(">HHIH", message.TYPES[type], 1, 600, len(data)) + data
+def record(type: str, data: bytes, owner: bytes = ASKED_NAME, ttl_s: int = 600) -> bytes:
+    return owner + struct.pack(">HHIH", {**message.TYPES, "NS": 2}[type], 1, ttl_s, len(data)) + data
 
 
-def answer(question: bytes, records: Sequence[bytes], flags: int = PLAIN) -> bytes:
+def answer(question: bytes, records: Sequence[bytes], flags: int = PLAIN, authority: Sequence[bytes] = ()) -> bytes:
     end = question.index(b"\0", 12) + 5
-    return question[:2] + struct.pack(">5H", flags, 1, len(records), 0, 0) + question[12:end] + b"".join(records)
+    header = question[:2] + struct.pack(">5H", flags, 1, len(records), len(authority), 0)
+    return header + question[12:end] + b"".join((*records, *authority))
+
+
+def soa(zone: str, ttl_s: int = 600) -> bytes:
+    return record("SOA", bytes(18) + ttl_s.to_bytes(4, "big"), message.wire_name(zone))
 
 
 def exchangers(count: int) -> list[bytes]:
@@ -184,3 +190,115 @@ async def test_the_cache_is_bounded_in_bytes(monkeypatch: pytest.MonkeyPatch) ->
         assert [await is_cached("huge.example") for _ in range(2)] == [False, False]
         assert await is_cached("8.example")
         assert not await is_cached("0.example")
+
+
+ROOT_SERVER = record("NS", message.wire_name("ns.example"), b"\0")
+
+
+@pytest.mark.parametrize(
+    ("flags", "authority", "kind"),
+    [
+        (NO_RECURSION, [ROOT_SERVER], Kind.FAILED),
+        (NO_RECURSION, [], Kind.FAILED),
+        (PLAIN, [ROOT_SERVER], Kind.FAILED),
+        (PLAIN, [ROOT_SERVER, soa("org")], Kind.NO_DATA),
+        (PLAIN, [], Kind.NO_DATA),
+        (AUTHORITATIVE, [], Kind.NO_DATA),
+        (NXDOMAIN, [ROOT_SERVER], Kind.NO_NAME),
+    ],
+)
+async def test_a_referral_is_a_failure_of_one_server(flags: int, authority: list[bytes], kind: Kind) -> None:
+    """RFC 2308 §2.1, §2.2."""
+    async with (
+        serving(lambda question: answer(question, [], flags, authority)) as first,
+        serving(lambda question: answer(question, exchangers(1))) as second,
+    ):
+        assert (await Resolver([first]).exchangers("example.org")).kind is kind
+        with_second = await Resolver([first, second]).exchangers("example.org")
+        assert with_second.kind is (Kind.FOUND if kind is Kind.FAILED else kind)
+
+
+@pytest.mark.parametrize("authority", [[], [soa("example.org")]], ids=["no SOA", "the SOA of the alias"])
+@pytest.mark.parametrize(
+    ("count", "flags", "kind"), [(1, AUTHENTIC, Kind.FOUND), (0, AUTHENTIC, Kind.NO_DATA), (0, SERVFAIL, Kind.FAILED)]
+)
+async def test_the_target_of_a_bare_cname_is_queried(
+    authority: list[bytes], count: int, flags: int, kind: Kind
+) -> None:
+    def respond(question: bytes) -> bytes:
+        if b"target" in question:
+            return answer(question, exchangers(count), flags)
+        return answer(question, [record("CNAME", message.wire_name("target.example"))], PLAIN, authority)
+
+    async with serving(respond) as server:
+        found = await Resolver([server]).exchangers("example.org")
+    assert (found.kind, len(found.records)) == (kind, count)
+    assert not found.secure, "the CNAME is not signed"
+
+
+async def test_a_ring_of_bare_cnames_is_a_failure() -> None:
+    def respond(question: bytes) -> bytes:
+        return answer(question, [record("CNAME", message.wire_name("pong.org" if b"ping" in question else "ping.org"))])
+
+    async with serving(respond) as server:
+        assert "CNAMEs in a row" in (await Resolver([server]).exchangers("ping.org")).reason
+
+
+@pytest.mark.parametrize("code", [message.FORMAT_ERROR, message.NOT_IMPLEMENTED])
+@pytest.mark.parametrize("repeats_question", [True, False])
+async def test_a_server_that_rejects_edns_is_queried_without_it(code: int, repeats_question: bool) -> None:
+    """RFC 6891 §7."""
+
+    def respond(question: bytes) -> bytes:
+        if not question[11]:
+            return answer(question, exchangers(1))
+        if repeats_question:
+            return answer(question, [], PLAIN | code)
+        return question[:2] + struct.pack(">5H", PLAIN | code, 0, 0, 0, 0)
+
+    async with serving(respond) as server:
+        assert (await Resolver([server]).exchangers("example.org")).records == ((0, "mx.example.org"),)
+
+
+MX_DATA = b"\0\0\x02mx" + ASKED_NAME
+
+
+@pytest.mark.parametrize(
+    ("records", "flags", "authority", "kept_s"),
+    [
+        ([record("MX", MX_DATA, ttl_s=20)], PLAIN, [], 20),
+        ([record("MX", MX_DATA, ttl_s=86_400)], PLAIN, [], 3600),
+        ([record("MX", MX_DATA, ttl_s=0)], PLAIN, [], 0),
+        ([record("MX", MX_DATA, ttl_s=1 << 31)], PLAIN, [], 0),
+        ([], PLAIN, [soa("org", 20)], 20),
+        ([], NXDOMAIN, [soa("org", 20)], 20),
+        ([], NXDOMAIN, [], 0),
+        ([record("CNAME", message.wire_name("other.org"), ttl_s=20)], PLAIN, [soa("org")], 20),
+    ],
+    ids=lambda value: "" if isinstance(value, list) else None,
+)
+async def test_an_answer_is_cached_no_longer_than_its_ttl(
+    records: list[bytes], flags: int, authority: list[bytes], kept_s: int
+) -> None:
+    """RFC 2181 §8, RFC 2308 §5."""
+    async with serving(lambda question: answer(question, records, flags, authority)) as server:
+        dns = Resolver([server])
+        first = await dns.exchangers("example.org")
+        assert first.kind is not Kind.FAILED
+        if kept_s:
+            await asyncio.sleep(kept_s - 5)
+            assert await dns.exchangers("example.org") is first
+            await asyncio.sleep(6)
+        assert await dns.exchangers("example.org") is not first
+
+
+@pytest.mark.parametrize("label", [b"m\xe4x", b"m\nx", b"m.x", b"m\0x"])
+async def test_a_record_with_an_unusable_name_is_left_out(label: bytes) -> None:
+    odd_name = b"\3" + label + ASKED_NAME
+    odd = [record("MX", b"\0\0" + odd_name), record("MX", MX_DATA, odd_name)]
+    async with (
+        serving(lambda question: answer(question, [*odd, *exchangers(1)])) as with_another,
+        serving(lambda question: answer(question, odd)) as alone,
+    ):
+        assert (await Resolver([with_another]).exchangers("example.org")).records == ((0, "mx.example.org"),)
+        assert (await Resolver([alone]).exchangers("example.org")).kind is Kind.FAILED
