@@ -1,7 +1,8 @@
 """Connects to a domain's mail servers, in MX order. A host's addresses are looked up only when it is tried.
 
-An attempt tries at most 5 addresses, and offers a message to at most 2 servers. A host's IPv6 and IPv4 addresses
-alternate, so that a broken family costs one timeout. These failures add to those of `exchangers`:
+An attempt tries 5 addresses, and offers a message to at most 2 servers. A host's IPv6 and IPv4 addresses alternate, so
+that a broken family costs one timeout. Each family gets 2 tries even if the other has used up the 5. These failures add
+to those of `exchangers`:
 
     no host has an address                  failed 5.4.4
     one of the lookups failed               deferred 4.4.3
@@ -12,6 +13,7 @@ alternate, so that a broken family costs one timeout. These failures add to thos
 from __future__ import annotations
 
 import asyncio
+import ipaddress
 import itertools
 import logging
 import random
@@ -40,6 +42,7 @@ log = logging.getLogger(__name__)
 
 SMTP_PORT: Final = 25
 ADDRESSES_MAX: Final = 5  # as Postfix: smtp_mx_address_limit
+FAMILY_ADDRESSES_MIN: Final = 2  # for the purpose of smtp_balance_inet_protocols
 HOST_ADDRESSES_MAX: Final = 32  # addresses considered per host and family
 SESSIONS_MAX: Final = 2  # smtp_mx_session_limit
 
@@ -178,9 +181,9 @@ class DomainServers:
         again: list[Candidate] = []
         refusals: list[DestinationFailed] = []
         reserved: list[str] = []
-        tried = 0
+        tries = _Tries()
         hosts = list(found.hosts)
-        while hosts and tried < ADDRESSES_MAX:
+        while hosts and any(tries.is_left(ipv6=ipv6) for ipv6 in self._internet.families):
             host = hosts.pop(0)
             self._hosts_left = len(hosts)
             try:
@@ -193,6 +196,8 @@ class DomainServers:
                 open_to_us = [a for a in addresses if self._internet.private_destinations or not is_reserved(a)]
                 if not open_to_us:
                     reserved += addresses
+                    continue
+                if not any(tries.is_left(ipv6=":" in address) for address in open_to_us):
                     continue
                 demand = IF_OFFERED if found.is_literal else await self._demand(found, host.host, answers)
             except DestinationFailed as error:
@@ -208,13 +213,12 @@ class DomainServers:
                     again.append(candidate)
                 elif server in self._failures:
                     late.append(candidate)
-                elif tried < ADDRESSES_MAX:
-                    tried += 1
+                elif tries.take(server):
                     yield candidate
-        for candidate in late[: ADDRESSES_MAX - tried] or (again if not tried else ()):
-            tried += 1
-            yield candidate
-        if not tried:
+        for candidate in late or (again if not tries.count else ()):
+            if tries.take(candidate.server):
+                yield candidate
+        if not tries.count:
             raise self._no_server_error(refusals, reserved)
 
     async def _demand(self, found: HostOrder, host: str, addresses: Sequence[Found[str]]) -> TlsDemand:
@@ -251,6 +255,8 @@ class DomainServers:
         Raises:
             DestinationFailed: a lookup failed, and the others found no address.
         """
+        if (literal := _as_address(host)) is not None:
+            return [str(literal)] if (literal.version == 6) in self._internet.families else [], []
         dns = self._internet.dns
         answers: list[Found[str]] = await asyncio.gather(
             *(dns.addresses(host, ipv6=ipv6) for ipv6 in self._internet.families)
@@ -263,3 +269,35 @@ class DomainServers:
             text = f"cannot find the address of {host}: {failure.reason}"
             raise DestinationFailed(deferred(LOOKUP_STATUS, text, COMMAND))
         return addresses, [answer for answer in answers if answer.kind is Kind.FOUND]
+
+
+class _Tries:
+    """Counts the addresses that one attempt has tried."""
+
+    def __init__(self) -> None:
+        self.count = 0
+        self._by_family = {False: 0, True: 0}
+
+    def is_left(self, *, ipv6: bool) -> bool:
+        """True if another address of this family may be tried."""
+        return self.count < ADDRESSES_MAX or self._by_family[ipv6] < FAMILY_ADDRESSES_MIN
+
+    def take(self, server: Server) -> bool:
+        """Count a try of `server` and return True, or return False if none is left for its family."""
+        ipv6 = server.family == socket.AF_INET6
+        if not self.is_left(ipv6=ipv6):
+            return False
+        self.count += 1
+        self._by_family[ipv6] += 1
+        return True
+
+
+def _as_address(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
+    """Return the IP address that an MX record has in place of a name, if any.
+
+    RFC 5321 §5.1 forbids such a record, but it is a common mistake, and Postfix delivers there.
+    """
+    try:
+        return None if "%" in host else ipaddress.ip_address(host)
+    except ValueError:
+        return None
