@@ -12,16 +12,18 @@ from typing import Final
 
 HOSTNAME_DEFAULT: Final = "localhost"  # the default of `smtp.hostname`, meaning that it is not set
 MAILNAME_FILE: Final = "/etc/mailname"  # Debian Policy §11.6: the mail name for all programs on the machine
+HOSTS_FILE: Final = "/etc/hosts"
 
 _LABEL: Final = r"[A-Za-z0-9_](?:[A-Za-z0-9_-]*[A-Za-z0-9_])?"
 _DOMAIN: Final = re.compile(rf"{_LABEL}(?:\.{_LABEL})*")
 
 
-def host_domain(hostname: str = HOSTNAME_DEFAULT) -> str:
+def host_domain(hostname: str = HOSTNAME_DEFAULT, *, dns: bool = True) -> str:
     """Return this machine's mail domain.
 
     That is `hostname` (the setting `smtp.hostname`) if it is set, else the name in /etc/mailname, else the machine's
     name, fully qualified if possible. The last step may block on DNS, so call this before an event loop serves.
+    Without `dns` it never blocks: only /etc/hosts is used to qualify the name.
     """
     if hostname != HOSTNAME_DEFAULT and _DOMAIN.fullmatch(hostname):
         return hostname
@@ -33,15 +35,29 @@ def host_domain(hostname: str = HOSTNAME_DEFAULT) -> str:
         return words[0]
     name = socket.gethostname()
     if "." not in name:
-        name = _whole_name(name) or name
+        whole = _name_from_resolver(name) if dns else _name_from_hosts_file(name)
+        if "." in whole and not whole.startswith("localhost."):
+            name = whole
     return name if _DOMAIN.fullmatch(name) else HOSTNAME_DEFAULT
 
 
-def _whole_name(name: str) -> str:
-    """Return the name that `hostname --fqdn` prints, or "" if that is not fully qualified either."""
+def _name_from_resolver(name: str) -> str:
+    """Return the name that `hostname --fqdn` prints, or "" if there is none."""
     try:
         found = socket.getaddrinfo(name, None, type=socket.SOCK_STREAM, flags=socket.AI_CANONNAME)
     except (OSError, UnicodeError):
         return ""
-    whole = found[0][3] if found else ""
-    return whole if "." in whole and not whole.startswith("localhost.") else ""
+    return found[0][3] if found else ""
+
+
+def _name_from_hosts_file(name: str) -> str:
+    """Return the first name on the first line of /etc/hosts that lists `name`, or "" if there is none."""
+    try:
+        with open(HOSTS_FILE, encoding="ascii", errors="replace") as lines:
+            for line in lines:
+                names = line.partition("#")[0].split()[1:]
+                if name.lower() in map(str.lower, names):
+                    return names[0]
+    except OSError:
+        pass
+    return ""

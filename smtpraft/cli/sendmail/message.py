@@ -12,7 +12,7 @@ import codecs
 import os
 import re
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import BinaryIO, Final, NamedTuple
 
@@ -21,7 +21,7 @@ from smtpraft.cli.sendmail.aliases import expanded
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.mail import header
 from smtpraft.mail.lineends import crlf
-from smtpraft.mail.mailbox import complete
+from smtpraft.mail.mailbox import complete, split
 
 _BLOCK_BYTES: Final = 1024 * 1024
 _LONE_DOT: Final = re.compile(rb"(?:\A|\n)\.\r?\n")
@@ -51,14 +51,22 @@ class Author:
     """The sender's identity, from the command line and the system."""
 
     address: str
-    """The address of the user who runs the program."""
+    """The address of the user who runs the program. It may lack a domain."""
     domain: str
-    """The domain that is added to addresses without one."""
+    """This machine's name, as far as it is known without DNS."""
     sender: str | None = None
     """The value of `-f`: "" or <> for the null sender, None if the option is absent."""
     name: str = ""
     aliases: Mapping[str, list[str]] | None = None
     """Maps local names to the addresses that receive their mail."""
+    find_domain: Callable[[], str] | None = None
+    """Returns the domain for addresses without one, in place of `domain`. It may wait for DNS."""
+
+    def complete(self, address: str) -> str:
+        """Return `address` with a domain. `find_domain` is called only if it has none."""
+        if split(address)[1]:
+            return address
+        return complete(address, self.find_domain() if self.find_domain else self.domain)
 
 
 class _Field(NamedTuple):
@@ -116,10 +124,10 @@ def compose(
     if b"\0" in body:
         fields, body = _without_nul(fields, body)
     if not gateway:
-        fields = [_completed(field, author.domain) for field in fields]
+        fields = [_completed(field, author) for field in fields]
     fields = _with_missing(fields, resent, author, sender)
     content = b"".join(field.raw for field in fields if field.name not in _DROPPED) + b"\r\n" + body
-    everybody = dict.fromkeys(complete(address, author.domain) for address in expanded(found, author.aliases or {}))
+    everybody = dict.fromkeys(map(author.complete, expanded(found, author.aliases or {})))
     return Mail(sender, tuple(everybody), content), unreadable
 
 
@@ -187,16 +195,16 @@ def named(recipients: Sequence[str]) -> list[str]:
 
 def _sender(author: Author) -> str:
     if author.sender is None:
-        return author.address
+        return author.complete(author.address)
     if not author.sender.strip("<> "):
         return ""
     addresses, pieces = read_list(author.sender)
     if pieces or len(addresses) != 1:
         raise CommandError(Exit.DATA, f"{author.sender!r} is not a valid mail address")
-    return complete(addresses[0].address, author.domain)
+    return author.complete(addresses[0].address)
 
 
-def _completed(field: _Field, domain: str) -> _Field:
+def _completed(field: _Field, author: Author) -> _Field:
     """Return `field` with a domain for each address that lacks one, and with all domains in ASCII."""
     if field.name.removeprefix(b"resent-") not in _ADDRESS_FIELDS:
         return field
@@ -206,7 +214,7 @@ def _completed(field: _Field, domain: str) -> _Field:
     copied = 0
     for each in read_list(value)[0]:
         written = value[each.start : each.end]
-        whole = complete(each.address, domain)
+        whole = author.complete(each.address)
         if "@" not in written or (not written.isascii() and whole.isascii()):
             pieces += value[copied : each.start], whole
             copied = each.end
@@ -217,17 +225,19 @@ def _completed(field: _Field, domain: str) -> _Field:
 def _with_missing(fields: list[_Field], resent: range, author: Author, sender: str) -> list[_Field]:
     """Return the header with any missing From, Date and Message-ID added, and likewise for the latest Resent- block."""
     fields = fields.copy()
-    address = sender or author.address
+    # Spam filters score a Message-ID whose right side has no dot.
+    id_domain = author.domain if "." in author.domain else split(sender)[1] or author.domain
     for place, prefix, names in (
         (resent.start, "Resent-", {field.name for field in fields[resent.start : resent.stop]} if resent else None),
         (0, "", {field.name for field in fields}),
     ):
         if names is None:
             continue
+        address = sender or ("" if f"{prefix}From".lower().encode() in names else author.complete(author.address))
         added = {
             "From": f"{_phrase(author.name)} <{address}>" if author.name else address,
             "Date": time.strftime("%a, %d %b %Y %H:%M:%S %z"),
-            "Message-ID": f"<{time.time_ns():x}.{os.urandom(8).hex()}@{author.domain}>",
+            "Message-ID": f"<{time.time_ns():x}.{os.urandom(8).hex()}@{id_domain}>",
         }
         fields[place:place] = [
             _Field(name, f"{prefix}{key}: {value}\r\n".encode())

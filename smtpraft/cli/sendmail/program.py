@@ -16,6 +16,7 @@ import pwd
 import sys
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import cache
 from typing import BinaryIO
 
 from smtpraft._version import __version__
@@ -28,7 +29,6 @@ from smtpraft.cli.sendmail.servers import find_servers
 from smtpraft.cli.sendmail.submission import NotTaken, SubmissionReports, submit, verify
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.mail.hostdomain import host_domain
-from smtpraft.mail.mailbox import complete
 
 
 def sendmail(words: Sequence[str]) -> int:
@@ -85,7 +85,7 @@ def _run(request: Request) -> int:
 def _send(request: Request) -> int:
     servers, hostname = find_servers(request.servers, os.environ)
     text = read_text(_stdin(), dot_ends=not request.ignore_dots)
-    author = _author(request, host_domain(hostname))
+    author = _author(request, hostname)
     mail, unreadable = compose(
         text, author, request.recipients, from_header=request.from_header, gateway=request.gateway
     )
@@ -109,25 +109,25 @@ def _send(request: Request) -> int:
 
 def _send_kept(request: Request) -> None:
     servers, hostname = find_servers(request.servers, os.environ)
-    send_kept(servers, host_domain(hostname))
+    if waiting():
+        send_kept(servers, host_domain(hostname))
 
 
 def _verify(request: Request) -> int:
     """Print for each address whether a node would accept mail for it. Nothing is sent."""
     servers, hostname = find_servers(request.servers, os.environ)
-    domain = host_domain(hostname)
-    aliases = {} if request.as_named else read_aliases()
-    addresses = [complete(address, domain) for address in expanded(named(request.recipients), aliases)]
+    author = _author(request, hostname)
+    addresses = [author.complete(address) for address in expanded(named(request.recipients), author.aliases or {})]
     if not addresses:
         raise CommandError(Exit.USAGE, "-bv: name the addresses to check")
     status = Exit.OK
-    for address, answer in verify(addresses, servers, domain).items():
+    for address, answer in verify(addresses, servers, author.domain).items():
         print(f"{address}... {'deliverable: ' if answer.code < 300 else ''}{answer}")
         status = status if answer.code < 300 else Exit.NO_SUCH
     return status
 
 
-def _author(request: Request, domain: str) -> Author:
+def _author(request: Request, hostname: str) -> Author:
     """Return the sender: the user who runs the program, unless -f and -F override the address and name."""
     try:
         entry = pwd.getpwuid(os.getuid())
@@ -138,7 +138,8 @@ def _author(request: Request, domain: str) -> Author:
     if name is None:
         name = os.environ.get("NAME") or ("" if request.sender else whole)
     aliases = {} if request.as_named else read_aliases()
-    return Author(f"{user}@{domain}", domain, request.sender, _decoded(name), aliases)
+    find_domain = cache(lambda: host_domain(hostname))
+    return Author(user, host_domain(hostname, dns=False), request.sender, _decoded(name), aliases, find_domain)
 
 
 def _decoded(name: str) -> str:

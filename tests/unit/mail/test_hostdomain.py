@@ -41,3 +41,13 @@ def test_a_short_name_is_completed_if_the_resolver_knows_the_whole_one(mailname,
     assert host_domain() == "web.example.com"
     monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: [(0, 0, 0, "localhost.localdomain", ())])
     assert host_domain() == "web"
+
+
+def test_without_dns_only_the_hosts_file_completes_a_short_name(mailname, monkeypatch, tmp_path):
+    hosts = tmp_path / "hosts"
+    monkeypatch.setattr(hostdomain, "HOSTS_FILE", str(hosts))
+    monkeypatch.setattr(socket, "gethostname", lambda: "web")
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: pytest.fail("the resolver was asked"))
+    assert host_domain(dns=False) == "web"
+    hosts.write_text("127.0.0.1 localhost # web\n\n127.0.1.1\tweb.example.com Web\n")
+    assert host_domain(dns=False) == "web.example.com"

@@ -231,3 +231,29 @@ def test_who_cannot_be_read_in_the_header_is_told():
     author = Author("joe@host.example", "host.example")
     mail, unreadable = compose(b"To: a@x.example, Joe Doe\n\n", author, (), from_header=True)
     assert (mail.recipients, unreadable) == (("a@x.example",), ["Joe Doe"])
+
+
+@pytest.mark.parametrize(
+    ("text", "sender", "recipient", "completed"),
+    [
+        (b"To: you@x.example\n\n", "me@example.org", "you@x.example", ""),
+        (b"From: me@example.org\n\n", "<>", "you@x.example", ""),
+        (b"\n", "<>", "you@x.example", "From: joe@web.example"),
+        (b"\n", None, "you@x.example", "joe@web.example"),
+        (b"\n", "me", "you@x.example", "me@web.example"),
+        (b"\n", "me@example.org", "root", "root@web.example"),
+        (b"Cc: ann\n\n", "me@example.org", "you@x.example", "Cc: ann@web.example"),
+    ],
+)
+def test_the_domain_is_looked_up_only_for_an_address_without_one(text, sender, recipient, completed):
+    """The lookup may wait for DNS."""
+    lookups = []
+
+    def find_domain():
+        lookups.append(1)
+        return "web.example"
+
+    mail, _ = compose(text, Author("joe", "web", sender, find_domain=find_domain), [recipient], from_header=False)
+    assert bool(lookups) == bool(completed)
+    assert completed in f"{mail.sender} {mail.recipients} {mail.content.decode()}"
+    assert header(mail)["Message-ID"].endswith(f"@{mail.sender.partition('@')[2] or 'web'}>")
