@@ -7,8 +7,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from smtpraft.cli.dns.needed import AllDns, MailHost, by_family, no_answer
+from smtpraft.cli.dns.needed import MailHost, by_family, no_answer
 from smtpraft.cli.dns.record import DnsRecord, RecordState
+from smtpraft.cli.dns.spf import AllDns
 from smtpraft.client.api import ApiClient, EndpointError
 from smtpraft.delivery.internet.resolver import Kind
 from smtpraft.delivery.tls.demand import Tlsa

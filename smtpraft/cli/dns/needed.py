@@ -7,12 +7,12 @@ import ipaddress
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Final, Protocol, TypeVar
+from typing import Final, TypeVar
 
 from smtpraft.cli.dns.record import DnsRecord, RecordState
-from smtpraft.cli.dns.spf import SpfPermError, SpfTempError, spf_of, unauthorized, with_addresses
+from smtpraft.cli.dns.spf import AllDns, SpfPermError, SpfTempError, repaired, spf_of, unauthorized, with_addresses
 from smtpraft.delivery.internet.reserved import is_reserved
-from smtpraft.delivery.internet.resolver import Dns, Found, Kind
+from smtpraft.delivery.internet.resolver import Found, Kind
 
 FIRST_DMARC: Final = "v=DMARC1; p=none; rua=mailto:postmaster@{}"
 PREFERENCE: Final = 10
@@ -22,12 +22,6 @@ _AT_PROVIDER: Final = (
 )
 
 _Record = TypeVar("_Record")
-
-
-class AllDns(Dns, Protocol):
-    """The DNS queries of delivery, plus reverse lookups."""
-
-    async def pointers(self, address: str) -> Found[str]: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -201,7 +195,16 @@ class RecordChecker:
             )
         except SpfPermError as error:
             advice = f"DNS says {found[0]}, which receivers cannot use: {error}"
-            return DnsRecord(domain, "TXT", (first,), RecordState.DIFFERENT, purpose, advice)
+            proposal, left_out = repaired(found[0])
+            if left_out:
+                advice += f". This one leaves out {_listed(left_out)}: correct and add any that names a sender"
+            try:
+                lacking = await unauthorized(self.dns, domain, proposal, addresses)
+            except (SpfTempError, SpfPermError):
+                lacking = list(addresses)
+                advice += ". This one lets the nodes send; check the terms after their addresses for your other senders"
+            proposal = with_addresses(proposal, lacking)
+            return DnsRecord(domain, "TXT", (proposal,), RecordState.DIFFERENT, purpose, advice)
         if not lacking:
             return DnsRecord(domain, "TXT", (found[0],), RecordState.RIGHT, purpose)
         advice = f"DNS says {found[0]}, which does not let {_listed(lacking)} send: replace it by this"
@@ -219,13 +222,10 @@ class RecordChecker:
                 f"there are {len(answer.records)} records instead of one: keep only this one",
             )
         elif answer.records:
-            published, ours = _tags(answer.records[0]), _tags(text)
-            if all(published.get(tag, default) == ours[tag] for tag, default in (("p", ""), ("k", "rsa"))):
+            fault = _dkim_fault(_tags(answer.records[0]), _tags(text))
+            if not fault:
                 return DnsRecord(name, "TXT", (answer.records[0],), RecordState.RIGHT, purpose)
-            state, advice = (
-                RecordState.DIFFERENT,
-                "DNS has another key, so every signature fails: replace it",
-            )
+            state, advice = RecordState.DIFFERENT, f"{fault}, so every signature fails: replace it"
         return DnsRecord(name, "TXT", (text,), state, purpose, advice)
 
     async def _dmarc(self, domain: str) -> DnsRecord:
@@ -246,6 +246,16 @@ class RecordChecker:
             place = place.partition(".")[2]
         advice = "`p=none` only asks for reports; once they show that your own mail passes, `p=quarantine` protects you"
         return DnsRecord(name, "TXT", first, RecordState.MISSING, purpose, advice)
+
+
+def _dkim_fault(published: Mapping[str, str], ours: Mapping[str, str]) -> str:
+    """Return why receivers cannot verify our signatures with the `published` tags, or "" (RFC 6376 §3.6.1)."""
+    if published.get("p") != ours["p"] or published.get("k", "rsa") != ours["k"]:
+        return "DNS has another key"
+    for tag, accepted in (("v", {"DKIM1"}), ("h", {"sha256"}), ("s", {"*", "email"})):
+        if tag in published and accepted.isdisjoint(published[tag].split(":")):
+            return f"the record in DNS says {tag}={published[tag]}"
+    return ""
 
 
 def _completed(record: DnsRecord, unknown: Sequence[str]) -> DnsRecord:

@@ -1,22 +1,31 @@
-"""A partial SPF evaluator (RFC 7208), enough to check that the nodes may send mail for a domain.
+"""Checks that an SPF record (RFC 7208) lets the nodes send mail for a domain, and proposes one that does.
 
-Macros, `exists` and `ptr` depend on the message or are deprecated. Here they never match.
+`spftrace` evaluates records. Its lookups go to our resolver: by default it would query a public name server.
 """
 
 from __future__ import annotations
 
-import ipaddress
 import re
 from collections.abc import Sequence
-from typing import Final, TypeVar
+from typing import Final, Protocol
+
+import dns.name
+import dns.reversename
+import spftrace
 
 from smtpraft.delivery.internet.resolver import Dns, Found, Kind
 
-LOOKUPS_MAX: Final = 10  # RFC 7208 §4.6.4
 _VERSION: Final = "v=spf1"
-_TERM: Final = re.compile(r"([+?~-]?)([A-Za-z][\w.-]*)([:=/]?)(.*)", re.ASCII)
+_TYPOS: Final = (
+    (re.compile(r"(?<= )([+?~-]?ip)v([46]:)", re.IGNORECASE), r"\1\2"),  # ipv4:192.0.2.1
+    (re.compile(r"(?<= )([+?~-]?(?:include|ip[46]|a|mx):|redirect=) +(?=\w)", re.IGNORECASE), r"\1"),  # include: name
+)
 
-_Record = TypeVar("_Record")
+
+class AllDns(Dns, Protocol):
+    """The DNS queries of delivery, plus reverse lookups."""
+
+    async def pointers(self, address: str) -> Found[str]: ...
 
 
 class SpfTempError(Exception):
@@ -32,99 +41,82 @@ def spf_of(texts: Sequence[str]) -> list[str]:
     return [text for text in texts if text.lower() == _VERSION or text.lower().startswith(f"{_VERSION} ")]
 
 
-async def unauthorized(dns: Dns, domain: str, record: str, addresses: Sequence[str]) -> list[str]:
+async def unauthorized(dns: AllDns, domain: str, record: str, addresses: Sequence[str]) -> list[str]:
     """Return the `addresses` that the SPF `record` of `domain` does not authorize.
 
     Raises:
         SpfTempError: DNS did not answer.
         SpfPermError: receivers cannot use the record.
     """
-    return [address for address in addresses if not await _Check(dns, address).passes(domain, record)]
+    if error := _syntax_error(record):
+        raise SpfPermError(error)
+    lacking = []
+    for address in addresses:
+        lookups = _Lookups(dns)
+        result = await spftrace.acheck(address, f"postmaster@{domain}", policy=record, resolver=lookups)
+        if result.verdict in ("temperror", "permerror"):
+            exits = [str(event.data["reason"]) for event in result.trace.events if event.kind == "exit"]
+            reason = exits[-1] if exits else result.verdict
+            raise SpfPermError(reason) if result.verdict == "permerror" else SpfTempError(lookups.failure or reason)
+        if result.verdict != "pass":
+            lacking.append(address)
+    return lacking
 
 
 def with_addresses(record: str, addresses: Sequence[str]) -> str:
-    """Return `record` with `addresses` added at the front, because terms after `all` are ignored."""
+    """Return `record` with `addresses` at the front, because terms after `all` are ignored."""
     named = [f"ip{'6' if ':' in address else '4'}:{address}" for address in addresses]
-    return " ".join([_VERSION, *named, *record.split()[1:]])
+    return " ".join([_VERSION, *named, *(term for term in record.split()[1:] if term not in named)])
 
 
-class _Check:
-    """The evaluation of SPF for one IP address. It counts DNS lookups across includes and redirects."""
+def repaired(record: str) -> tuple[str, list[str]]:
+    """Return `record` with valid syntax, and the terms that had to be left out. Common typos are corrected."""
+    record = " ".join(record.split())
+    for typo, correction in _TYPOS:
+        record = typo.sub(correction, record)
+    kept, left_out = [_VERSION], []
+    modifiers: set[str] = set()
+    for term in record.split()[1:]:
+        name = term.lower().partition("=")[0]
+        if name in modifiers or _syntax_error(f"{_VERSION} {term}"):
+            left_out.append(term)
+            continue
+        kept.append(term)
+        if name in ("redirect", "exp"):  # RFC 7208 §6: each at most once
+            modifiers.add(name)
+    return " ".join(kept), left_out
 
-    def __init__(self, dns: Dns, address: str) -> None:
+
+def _syntax_error(record: str) -> str:
+    """Return the first syntax error of `record`, or "". One error anywhere voids the record (RFC 7208 §4.6)."""
+    try:
+        spftrace.parse(record)
+    except spftrace.SpfError as error:
+        return str(error)
+    return ""
+
+
+class _Lookups(spftrace.BaseResolver):
+    """Answers the queries of `spftrace` from our resolver."""
+
+    def __init__(self, dns: AllDns) -> None:
         self._dns = dns
-        self._address = ipaddress.ip_address(address)
-        self._lookups = 0
+        self.failure = ""
+        """The reason why the latest failed lookup failed."""
 
-    async def passes(self, domain: str, record: str) -> bool:
-        """True if `record`, the SPF record of `domain`, evaluates to `pass` for the address."""
-        redirect = ""
-        for term in record.split()[1:]:
-            parts = _TERM.fullmatch(term)
-            if parts is None:
-                raise SpfPermError(f"it contains the invalid term {term!r}")
-            sign, name, separator, argument = parts.groups()
-            if separator == "=":
-                redirect = argument if name.lower() == "redirect" else redirect
-                continue
-            if separator == "/":
-                argument = f"/{argument}"
-            if await self._matches(name.lower(), argument, domain):
-                return sign in ("", "+")
-        return bool(redirect) and await self._passes_at(redirect)
+    async def _lookup(self, name: str, rtype: str) -> tuple[str, list[str]]:
+        found = await self._found(name.removesuffix("."), rtype)
+        if found.kind is Kind.FAILED:
+            self.failure = found.reason
+            raise spftrace.DnsError(found.reason)
+        return "NXDOMAIN" if found.kind is Kind.NO_NAME else "NOERROR", list(found.records)
 
-    async def _matches(self, name: str, argument: str, domain: str) -> bool:
-        if name in ("ip4", "ip6"):
-            return self._is_in(argument)
-        place, _, length = argument.partition("/")
-        place = place or domain
-        match name:
-            case "all":
-                return True
-            case "exists" | "ptr":
-                return False
-            case _ if "%" in argument:
-                return False
-            case "include":
-                return await self._passes_at(place)
-            case "a":
-                self._count()
-                return await self._matches_host(place, length)
-            case "mx":
-                self._count()
-                exchangers = _records_of(await self._dns.exchangers(place))
-                return any(
-                    [await self._matches_host(exchanger.host, length) for exchanger in exchangers if exchanger.host]
-                )
-        raise SpfPermError(f"it contains the unknown mechanism {name!r}")
-
-    async def _passes_at(self, domain: str) -> bool:
-        self._count()
-        records = spf_of(_records_of(await self._dns.texts(domain)))
-        if len(records) != 1:
-            raise SpfPermError(f"it refers to {domain}, which has {len(records) or 'no'} SPF records")
-        return await self.passes(domain, records[0])
-
-    async def _matches_host(self, host: str, lengths: str) -> bool:
-        """True if the address matches one of `host` within the prefix `lengths` (IPv4 and IPv6, as in `24//64`)."""
-        ipv4, _, ipv6 = lengths.partition("/")
-        length = (ipv6.removeprefix("/") or "128") if self._address.version == 6 else (ipv4 or "32")
-        found = _records_of(await self._dns.addresses(host, ipv6=self._address.version == 6))
-        return any(self._is_in(f"{address}/{length}") for address in found)
-
-    def _is_in(self, network: str) -> bool:
-        try:
-            return self._address in ipaddress.ip_network(network, strict=False)
-        except ValueError:
-            raise SpfPermError(f"it contains the invalid network {network!r}") from None
-
-    def _count(self) -> None:
-        self._lookups += 1
-        if self._lookups > LOOKUPS_MAX:
-            raise SpfPermError(f"it needs more than {LOOKUPS_MAX} DNS lookups")
-
-
-def _records_of(answer: Found[_Record]) -> Sequence[_Record]:
-    if answer.kind is Kind.FAILED:
-        raise SpfTempError(answer.reason)
-    return answer.records
+    async def _found(self, name: str, rtype: str) -> Found[str]:
+        if rtype == "TXT":
+            return await self._dns.texts(name)
+        if rtype == "MX":
+            found = await self._dns.exchangers(name)
+            return Found(found.kind, tuple(each.host for each in found.records if each.host), reason=found.reason)
+        if rtype == "PTR":
+            return await self._dns.pointers(dns.reversename.to_address(dns.name.from_text(name)))
+        return await self._dns.addresses(name, ipv6=rtype == "AAAA")

@@ -111,8 +111,22 @@ def test_records_that_are_there_are_right() -> None:
             "TXT example.org",
             ["v=spf1 ip4:198.51.100.1 include:_spf.example.net -all"],
             RecordState.DIFFERENT,
-            "v=spf1",
-            "which has no SPF records",
+            "v=spf1 ip4:198.51.100.1 ip4:198.51.100.2 include:_spf.example.net -all",
+            "include:_spf.example.net has no SPF record",
+        ),
+        (
+            "TXT example.org",
+            ["v=spf1 mx ipv4:192.0.2.9 include: spf.example.net -all"],
+            RecordState.DIFFERENT,
+            "v=spf1 mx ip4:192.0.2.9 include:spf.example.net -all",
+            "receivers cannot use",
+        ),
+        (
+            "TXT example.org",
+            ["v=spf1 ip4:192.0.2.9 ip4:192.0.2 ä -all"],
+            RecordState.DIFFERENT,
+            "v=spf1 ip4:198.51.100.1 ip4:198.51.100.2 ip4:192.0.2.9 -all",
+            "leaves out ip4:192.0.2, ä",
         ),
         (
             "TXT example.org",
@@ -131,6 +145,9 @@ def test_records_that_are_there_are_right() -> None:
         ("TXT s1._domainkey.example.org", [], RecordState.MISSING, KEY, ""),
         ("TXT s1._domainkey.example.org", ["v=DKIM1; p=other"], RecordState.DIFFERENT, KEY, "another key"),
         ("TXT s1._domainkey.example.org", ["v=DKIM1; k=ed25519; p=MIIB"], RecordState.DIFFERENT, KEY, "another key"),
+        ("TXT s1._domainkey.example.org", [f"{KEY}; h=sha1"], RecordState.DIFFERENT, KEY, "says h=sha1"),
+        ("TXT s1._domainkey.example.org", [f"{KEY}; s=other"], RecordState.DIFFERENT, KEY, "says s=other"),
+        ("TXT s1._domainkey.example.org", [f"{KEY}; h=sha1 : sha256; s=*"], RecordState.RIGHT, KEY, ""),
         ("TXT _dmarc.example.org", [], RecordState.MISSING, "v=DMARC1; p=none; rua=", "`p=none` only asks for reports"),
         *(
             (name, ["?"], RecordState.UNKNOWN, "", "DNS did not answer: SERVFAIL")
@@ -196,6 +213,7 @@ def test_a_subdomain_goes_by_the_dmarc_record_of_its_parent() -> None:
         ("v=spf1 include:example.org -all", True),
         ("v=spf1 exists:%{i}.example.net ptr ?all", False),
         ("v=spf1 redirect=example.org", True),
+        ("v=spf1 ptr:example.org -all", True),
         ("v=spf1 ip6:2001:db8::/32", False),
         ("v=spf1 exp=why.example.org +all", True),
     ],
@@ -206,7 +224,22 @@ def test_spf_names_an_address_or_does_not(record: str, passes: bool) -> None:
     assert lacking == ([] if passes else ["198.51.100.1"])
 
 
-@pytest.mark.parametrize("record", ["v=spf1 ip:1.2.3.4", "v=spf1 ip4:1.2.3", "v=spf1 include:loop.example"])
+def test_a_failed_lookup_for_spf_is_not_a_verdict() -> None:
+    record = needed({"TXT example.org": ["v=spf1 include:down.example -all"], "TXT down.example": ["?"]})
+    assert record["TXT example.org"].state is RecordState.UNKNOWN
+    assert "SERVFAIL" in record["TXT example.org"].advice
+
+
+@pytest.mark.parametrize(
+    "record",
+    [
+        "v=spf1 ip:1.2.3.4",
+        "v=spf1 ip4:1.2.3",
+        "v=spf1 include:loop.example",
+        "v=spf1 ip4:198.51.100.1 -al",
+        "v=spf1 a:one.example a:two.example a:three.example ip4:198.51.100.1 -all",
+    ],
+)
 def test_spf_that_receivers_cannot_use_is_wrong(record: str) -> None:
     zone = Zone({"TXT loop.example": ["v=spf1 include:loop.example -all"]})
     with pytest.raises(SpfPermError):
