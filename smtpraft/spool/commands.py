@@ -12,6 +12,7 @@ an offset into the command, and applying a command does not parse it.
     CHUNK           upload id, number from 0                       a part of a message
     FORGET_UPLOAD   upload id                                      -
     OUTCOMES        outcomes; each with its bounce's length        the bounces, one after the other
+                    and, in version 4, the bounce's recipients
     HOLD, RELEASE,  ids; or none, and then up to `limit` of those  -
     DELETE, FLUSH   above `after` and not above `to`
     KEY_PUT         key, revision it must be at (nil: any)         the value
@@ -25,11 +26,12 @@ refused, identically on every node. A command from a newer release (an unknown o
 until it is upgraded.
 
 KEY_PUT and KEY_DELETE have version 2, RECORD has 3, HOLD_POISON has 4, and all others 1. ACCEPT also exists in version
-3, for a message whose sender asked for notifications or that an alias forwards. A new command gets the version of the
-next release, and is proposed only once the cluster has reached that release's level (`cluster/base/level.py`): version
-3 from level 2, version 4 from level 3.
+3, for a message whose sender asked for notifications or that an alias forwards. OUTCOMES also exists in version 4,
+for a bounce that goes to other addresses than the sender's. A new command gets the version of the next release, and is
+proposed only once the cluster has reached that release's level (`cluster/base/level.py`): version 3 from level 2,
+version 4 from level 3.
 
-The compiled fast path also writes and reads version 1 of ACCEPT, and reads OUTCOMES: see `_formats.pxd`.
+The compiled fast path also writes and reads version 1 of ACCEPT, and reads version 1 of OUTCOMES: see `_formats.pxd`.
 """
 
 from __future__ import annotations
@@ -160,6 +162,14 @@ class OutcomesHeader(msgspec.Struct, array_like=True, frozen=True, gc=False):
     outcomes: Annotated[list[OutcomeHeader], msgspec.Meta(max_length=ORDINAL_MAX)]
 
 
+class AddressedOutcomeHeader(OutcomeHeader, array_like=True, frozen=True, gc=False):
+    bounce_recipients: tuple[str, ...] = ()
+
+
+class AddressedOutcomesHeader(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    outcomes: Annotated[list[AddressedOutcomeHeader], msgspec.Meta(max_length=ORDINAL_MAX)]
+
+
 class OperatorHeader(msgspec.Struct, array_like=True, frozen=True, gc=False):
     numbers: list[_I63] | None
     after: _I63 = 0
@@ -190,6 +200,7 @@ Header = (
     | ChunkHeader
     | ForgetHeader
     | OutcomesHeader
+    | AddressedOutcomesHeader
     | OperatorHeader
     | KeyHeader
     | RecordHeader
@@ -213,7 +224,11 @@ _decoders: Final[dict[int, msgspec.msgpack.Decoder[Header]]] = {
 }
 _VERSIONS: Final = dict.fromkeys(_decoders, 1) | {KEY_PUT: 2, KEY_DELETE: 2, RECORD: 3, HOLD_POISON: 4}
 _MORE_VERSION: Final = 3
-_decode_more: Final = msgspec.msgpack.Decoder(AcceptMoreHeader).decode
+_ADDRESSED_VERSION: Final = 4
+_later_decoders: Final[dict[tuple[int, int], msgspec.msgpack.Decoder[Header]]] = {
+    (ACCEPT, _MORE_VERSION): msgspec.msgpack.Decoder(AcceptMoreHeader),
+    (OUTCOMES, _ADDRESSED_VERSION): msgspec.msgpack.Decoder(AddressedOutcomesHeader),
+}
 
 
 def decode(data: bytes) -> tuple[int, Header, int] | Refusal:
@@ -227,8 +242,8 @@ def decode(data: bytes) -> tuple[int, Header, int] | Refusal:
     op, version, header_bytes = _PREFIX.unpack_from(data)
     known = _VERSIONS.get(op, 0)
     decode_header = _decoders[op].decode if known else None
-    if op == ACCEPT and version == _MORE_VERSION:
-        known, decode_header = version, _decode_more
+    if version > known and (op, version) in _later_decoders:
+        known, decode_header = version, _later_decoders[op, version].decode
     if version > known or decode_header is None:
         raise NewerCommand(f"command {op} of version {version}, we know {f'up to {known}' if known else 'none such'}")
     body_offset = PREFIX_BYTES + header_bytes
@@ -240,10 +255,9 @@ def decode(data: bytes) -> tuple[int, Header, int] | Refusal:
         return Refusal.MALFORMED
 
 
-def _encode(op: int, header: Header, body: Sequence[bytes | memoryview] = ()) -> bytes:
+def _encode(op: int, header: Header, body: Sequence[bytes | memoryview] = (), version: int = 0) -> bytes:
     head = _encode_header(header)
-    version = _MORE_VERSION if isinstance(header, AcceptMoreHeader) else _VERSIONS[op]
-    return b"".join((_PREFIX.pack(op, version, len(head)), head, *body))
+    return b"".join((_PREFIX.pack(op, version or _VERSIONS[op], len(head)), head, *body))
 
 
 def accept_header(envelope: Envelope, *, upload: int = 0, chunk_count: int = 0, chunk_bytes: int = 0) -> AcceptHeader:
@@ -277,7 +291,7 @@ def encode_acceptance(header: AcceptHeader, body: Sequence[bytes | memoryview]) 
     Raises:
         ValueError: an address or name cannot be encoded as UTF-8.
     """
-    return _encode(ACCEPT, header, body)
+    return _encode(ACCEPT, header, body, _MORE_VERSION if isinstance(header, AcceptMoreHeader) else 0)
 
 
 def fits_one_entry(envelope: Envelope, content: Sequence[bytes]) -> bool:
@@ -347,7 +361,10 @@ def outcome_header(outcome: Outcome) -> OutcomeHeader:
         flags |= FLAG_8BITMIME
     if outcome.warns:
         flags |= FLAG_WARNED
-    return OutcomeHeader(number_of(outcome.message), outcome.epoch, results, len(outcome.bounce), flags)
+    fields = (number_of(outcome.message), outcome.epoch, results, len(outcome.bounce), flags)
+    if outcome.bounce and outcome.bounce_recipients:
+        return AddressedOutcomeHeader(*fields, outcome.bounce_recipients)
+    return OutcomeHeader(*fields)
 
 
 def outcome_headers(outcomes: Sequence[Outcome]) -> list[OutcomeHeader]:
@@ -371,7 +388,8 @@ def outcome_bytes(header: OutcomeHeader) -> int:
 
 def encode_outcomes(headers: Sequence[OutcomeHeader], bounces: Sequence[bytes]) -> bytes:
     """Return an OUTCOMES command. `bounces` has the non-empty bounces, in the order of the outcomes."""
-    return _encode(OUTCOMES, OutcomesHeader(list(headers)), bounces)
+    is_addressed = bool(bounces) and any(isinstance(header, AddressedOutcomeHeader) for header in headers)
+    return _encode(OUTCOMES, OutcomesHeader(list(headers)), bounces, _ADDRESSED_VERSION if is_addressed else 0)
 
 
 def encode_operator(op: int, numbers: Sequence[int] | None, after: int = 0, to: int = 0, limit: int = 0) -> bytes:

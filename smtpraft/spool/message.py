@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final
 
 import msgspec
@@ -126,7 +127,7 @@ class QueuedMessage(msgspec.Struct, gc=False):
 
     @classmethod
     def bounce(
-        cls, number: int, *, owner: NodeId, to: str, flags: int, now_ms: int, offset: int, size_bytes: int
+        cls, number: int, *, owner: NodeId, to: Sequence[str], flags: int, now_ms: int, offset: int, size_bytes: int
     ) -> QueuedMessage:
         """Return a delivery status notification whose body is at `offset` of an OUTCOMES command from `owner`."""
         return cls(
@@ -145,8 +146,8 @@ class QueuedMessage(msgspec.Struct, gc=False):
             client_host="",
             helo="",
             auth="",
-            recipients=[Recipient(0, to)],
-            open_count=1,
+            recipients=[Recipient(ordinal, address) for ordinal, address in enumerate(to)],
+            open_count=len(to),
         )
 
     @property

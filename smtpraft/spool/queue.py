@@ -33,6 +33,8 @@ from smtpraft.spool.commands import (
     RELEASE,
     STATE_NUMBERS,
     AcceptHeader,
+    AddressedOutcomeHeader,
+    AddressedOutcomesHeader,
     ChunkHeader,
     ForgetHeader,
     KeyHeader,
@@ -66,6 +68,8 @@ NOTICES: Final = 2
 """From this cluster level on, senders can also be notified of a delivery, and once of a delay."""
 POISON: Final = 3
 """From this cluster level on, a node may hold a message that it cannot process (a poison message)."""
+ADDRESSED_NOTICES: Final = 3
+"""From this cluster level on, an outcome may name the recipients of its notification."""
 POISON_STATUS: Final = "4.3.0"
 HISTORY_RECIPIENTS: Final = 20  # recipients kept per message in the history, failures first
 
@@ -122,7 +126,7 @@ class Queue:
         match header:
             case AcceptHeader():
                 return self._accept(item, header, body_offset)
-            case OutcomesHeader():
+            case OutcomesHeader() | AddressedOutcomesHeader():
                 return self._record(item, header, body_offset)
             case ChunkHeader():
                 return self._chunk(item, header, body_offset)
@@ -181,7 +185,9 @@ class Queue:
         )
         return body_bytes, _APPLIED
 
-    def _record(self, item: Command, header: OutcomesHeader, body_offset: int) -> tuple[object, bytes]:
+    def _record(
+        self, item: Command, header: OutcomesHeader | AddressedOutcomesHeader, body_offset: int
+    ) -> tuple[object, bytes]:
         if sum(outcome.bounce_bytes for outcome in header.outcomes) != len(item.data) - body_offset:
             return _refused(Refusal.MALFORMED)
         self._fetch(outcome.number for outcome in header.outcomes)
@@ -267,10 +273,11 @@ class Queue:
     def _bounce(self, item: Command, about: QueuedMessage, outcome: OutcomeHeader, ordinal: int, offset: int) -> None:
         number = item.index << ORDINAL_BITS | ordinal
         flags = FLAG_BOUNCE | (outcome.bounce_flags & (FLAG_SMTPUTF8 | FLAG_8BITMIME))
+        named = outcome.bounce_recipients if isinstance(outcome, AddressedOutcomeHeader) else ()
         bounce = QueuedMessage.bounce(
             number,
             owner=item.node,
-            to=about.sender,
+            to=named or (about.sender,),
             flags=flags,
             now_ms=self.now_ms,
             offset=offset,

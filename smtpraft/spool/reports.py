@@ -16,7 +16,7 @@ from typing import Final
 from smtpraft.errors import NotReplicated, OutcomeUnknown, Stopped
 from smtpraft.spool import commands
 from smtpraft.spool.commands import OUTCOMES_MAX, OutcomeHeader, Refusal
-from smtpraft.spool.types import Outcome
+from smtpraft.spool.types import CHUNK_BYTES, Outcome
 
 log = logging.getLogger(__name__)
 
@@ -168,6 +168,13 @@ class Reports:
                 report.future.set_exception(error)
             else:
                 report.future.set_exception(Stopped("outcomes may not be recorded: the node stops"))
+
+
+def fits_one_command(outcome: Outcome) -> bool:
+    """True if `outcome` is small enough to be reported, with its bounce and the bounce's recipients."""
+    if len(outcome.bounce) > CHUNK_BYTES:
+        return False
+    return commands.outcome_bytes(commands.outcome_header(outcome)) <= COMMAND_BYTES_MAX
 
 
 def _notify_committed(batch: Sequence[_Waiting]) -> None:

@@ -297,6 +297,9 @@ class Outcome(msgspec.Struct, frozen=True, gc=False):
     queued for the message's sender in the transaction that records the failure, unless that sender is null (RFC 5321
     §6.1). If it is empty, the failure is recorded without a notification. From cluster level 2 on, `bounce` may also
     report successful deliveries or, with `warns`, a delay. At most one delay warning is queued per message.
+
+    `bounce_recipients` get the notification in place of the sender, for example the members of an alias. They may be
+    set only from cluster level 3 on.
     """
 
     message: MessageId
@@ -305,6 +308,7 @@ class Outcome(msgspec.Struct, frozen=True, gc=False):
     bounce: bytes = b""
     bounce_smtputf8: bool = False
     warns: bool = False
+    bounce_recipients: tuple[str, ...] = ()
 
 
 class EndedMessage(msgspec.Struct, frozen=True, gc=False):

@@ -8,11 +8,11 @@ import apsw
 import msgspec
 import pytest
 
-from smtpraft.spool import queue
+from smtpraft.spool import commands, queue
 from smtpraft.spool.errors import SpoolDamaged
 from smtpraft.spool.types import DsnRequest, MessageId, Outcome, deferred, delivered, failed
 
-from .journal import ENVELOPE, NULL_SENDER, TWO, Bench
+from .journal import ENVELOPE, NULL_SENDER, TWO, Bench, outcomes_command
 
 DSN = DsnRequest("HDRS", "QQ314159", (("SUCCESS", "rfc822;bob@example.net"), ("NEVER", "")))
 NOTICE = b"Subject: told\r\n\r\n"
@@ -92,3 +92,21 @@ def test_nobody_is_told_of_a_message_from_nobody(bench: Bench) -> None:
     assert late(bench, message)
     assert bench.outcome(message, delivered(bench.there(message).recipients[0]), bounce=NOTICE)
     assert told(bench) == 0
+
+
+def test_a_notification_goes_to_the_recipients_that_its_outcome_names(bench: Bench) -> None:
+    bench.raise_level()
+    members = ("ann@example.org", "ben@example.org")
+    infos = [bench.there(bench.accept()) for _ in range(2)]
+    named, plain = (Outcome(info.id, info.epoch, (failed(info.recipients[0], "550"),), NOTICE) for info in infos)
+    named = msgspec.structs.replace(named, bounce_recipients=members)
+    assert outcomes_command(plain)[:2] == bytes((commands.OUTCOMES, 1))  # older releases must read this one
+    assert outcomes_command(plain, named)[:2] == bytes((commands.OUTCOMES, 4))
+    assert bench.report(named, plain) == (True, True)
+    assert bench.report(named) == (False,)
+    first, second = bench.queue()
+    assert tuple(recipient.address for recipient in first.open_recipients) == members
+    assert [recipient.address for recipient in second.recipients] == [ENVELOPE.sender]
+    assert bench.outcome(first.id, delivered(first.recipients[0]))
+    assert bench.outcome(first.id, delivered(first.recipients[1]))
+    assert bench.queue() == [second]
