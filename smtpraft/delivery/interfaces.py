@@ -1,4 +1,4 @@
-"""The interfaces that delivery needs from its node: the replicated queue, the node lease and the cluster's records."""
+"""The interfaces that delivery needs from its node: the queue, the node lease, records, recipient lookup and DKIM."""
 
 from __future__ import annotations
 
@@ -44,6 +44,23 @@ class LeaseHolder(Protocol):
 
     def in_contact(self) -> bool:
         """True if this node reaches a majority, so that a result can be recorded. Thread-safe."""
+
+
+FindRecipients = Callable[[str, Callable[[Sequence[str] | None], None]], None]
+"""Looks up who gets a notification for an address, and calls back once, possibly before it returns.
+
+The result is the final recipients, empty for the address itself, or None on a temporary failure.
+"""
+
+
+class QueueSigner(Protocol):
+    """Makes DKIM signatures for delivery. If signing fails, each method returns the message as it was."""
+
+    async def signed(self, notification: bytes, time_s: float) -> bytes:
+        """Return a notification with the signatures of its author's domain, if that has keys."""
+
+    async def signed_again(self, original: Sequence[bytes], converted: Sequence[bytes]) -> Sequence[bytes]:
+        """Return `converted` with a new signature in place of each valid one of ours that `original` has."""
 
 
 class RecordStore(Protocol):

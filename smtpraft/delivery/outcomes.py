@@ -26,7 +26,7 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from smtpraft.delivery import bounce
-from smtpraft.delivery.attempt import Answer, RemoteHost, Verdict, clipped, deferred
+from smtpraft.delivery.attempt import LOOKUP_STATUS, Answer, RemoteHost, Verdict, clipped, deferred
 from smtpraft.delivery.bounce import Action
 from smtpraft.delivery.destination import Job
 from smtpraft.delivery.retry import RetrySchedule
@@ -213,6 +213,30 @@ class Concluder:
             return Outcome(outcome.message, outcome.epoch, outcome.results)
         self._metrics.bounces += 1
         return replace(outcome, bounce=written[1:], bounce_smtputf8=bool(written[0]))
+
+    def postponed(self, info: MessageInfo, outcome: Outcome, notice: Notice) -> tuple[Outcome, Notice | None]:
+        """Return what to record while the recipients of `notice` cannot be looked up.
+
+        Its failures become deferrals, so that the next attempt notifies the sender; a delay is reported then too. A
+        delivery cannot be repeated and stays in the notice. So does everything once the message is twice its lifetime
+        old: a notification that was queued at its expiry would have expired too.
+        """
+        expired_ms = self._retry.expires_at_ms(self._counts_from_ms(info))
+        attempts = max(result.attempt for result in outcome.results)
+        at_ms = self._retry.next_attempt_ms(attempts=attempts, accepted_ms=expired_ms, now_ms=notice.now_ms)
+        if at_ms is None:
+            return outcome, notice
+        lost = {one.ordinal for one in notice.recipients if one.action is Action.FAILED}
+        results = tuple(
+            replace(result, state=RecipientState.DEFERRED, delay_ms=at_ms - notice.now_ms, status=LOOKUP_STATUS)
+            if result.ordinal in lost
+            else result
+            for result in outcome.results
+        )
+        delivered = [one for one in notice.recipients if one.action in (Action.DELIVERED, Action.RELAYED)]
+        return replace(outcome, results=results, warns=False), notice._replace(
+            recipients=delivered
+        ) if delivered else None
 
     def delivered_batch(self, infos: Sequence[MessageInfo], answer: Answer, destination: Destination) -> list[Outcome]:
         """Like `outcome`, for new single-recipient messages that were all delivered locally with `answer`."""

@@ -1,6 +1,7 @@
 """Concludes attempts: turns their answers into outcomes, adds any notification, and reports them to the cluster.
 
-A worker does not wait for either step. A notification is written in the sandbox, by a task of its own.
+A worker does not wait for either step. Each notification has a task of its own, which looks up its recipients, writes
+it in the sandbox and signs it. It is then proposed in the same command as its outcome.
 """
 
 from __future__ import annotations
@@ -15,17 +16,23 @@ from msgspec.structs import replace
 
 from smtpraft.delivery.attempt import NO_HOST, Answer, RemoteHost
 from smtpraft.delivery.destination import Job
-from smtpraft.delivery.interfaces import MailQueue
+from smtpraft.delivery.interfaces import FindRecipients, MailQueue, QueueSigner
 from smtpraft.delivery.outcomes import UNREPORTED_MAX, Concluder, Notice, Outbox, notification
 from smtpraft.delivery.schedule import Schedule
 from smtpraft.delivery.workers import Answered, WorkSource
 from smtpraft.sandbox import StepFailed
+from smtpraft.spool.reports import fits_one_command
 from smtpraft.spool.types import MessageId, MessageNotFound, Outcome, RecipientState
 
 log = logging.getLogger("smtpraft.delivery.delivery")
 
 NOTICE_WEIGHT_BYTES: Final = 128 * 1024
 """A notification being written counts as one unreported result, plus one per this many bytes of its message."""
+
+LOOKUP_QUICK_S: Final = 0.5
+LOOKUP_SLOW_S: Final = 6.0  # longer than the lookup waits for a mail store
+SLOW_WEIGHT_MAX: Final = UNREPORTED_MAX // 4
+"""Notifications of about this total weight may wait for slow lookups. Others are postponed, so that mail moves on."""
 
 
 class Reporter:
@@ -41,6 +48,8 @@ class Reporter:
         start_task: Callable[[Coroutine[None, None, None], str], asyncio.Task[None]],
         reread: Callable[[MessageId], None],
         on_room: Callable[[], None],
+        find_recipients: FindRecipients | None = None,
+        signer: QueueSigner | None = None,
     ) -> None:
         """`reread` is called for a message whose result did not count, `on_room` when more attempts may begin."""
         self._source = source
@@ -51,6 +60,9 @@ class Reporter:
         self._start_task = start_task
         self._reread = reread
         self._on_room = on_room
+        self._find_recipients = find_recipients
+        self._signer = signer
+        self._slow_weight = 0
         self._notices: set[asyncio.Task[None]] = set()
         self.outbox = Outbox(client.report, answered=self._on_answered, room=on_room)
         self.notices_weight = 0
@@ -112,7 +124,45 @@ class Reporter:
         self._source.put_back(job)
 
     async def _notify(self, job: Job, outcome: Outcome, notice: Notice, weight: int) -> None:
-        """Write the notification in the sandbox, and report it together with `outcome`."""
+        """Report `outcome` with its notification, or postpone both if the sender's address cannot be looked up."""
+        info = job.item.info
+        due: Notice | None = notice
+        recipients = await self._recipients_for(info.sender, weight)
+        if recipients is None:
+            outcome, due = self._concluder.postponed(info, outcome, notice)
+            log.warning(
+                "the sender's address cannot be looked up, %s id=%s sender=%r",
+                "the next attempt notifies it" if due is None else "it is notified as it is",
+                info.id,
+                info.sender,
+            )
+        if due is None:
+            self._report(job, outcome)
+        else:
+            await self._write_and_report(job, outcome, due, recipients or ())
+        self.notices_weight -= weight
+        self._on_room()
+
+    async def _recipients_for(self, sender: str, weight: int) -> Sequence[str] | None:
+        """Return the result of `FindRecipients`, or None if it takes too long."""
+        if self._find_recipients is None:
+            return ()
+        found: asyncio.Future[Sequence[str] | None] = asyncio.get_running_loop().create_future()
+        try:
+            self._find_recipients(sender, found.set_result)
+        except Exception:
+            log.exception("lookup failed sender=%r", sender)
+            return None
+        if not found.done() and self._slow_weight < SLOW_WEIGHT_MAX:
+            await asyncio.wait([found], timeout=LOOKUP_QUICK_S)
+        if not found.done() and self._slow_weight < SLOW_WEIGHT_MAX:
+            self._slow_weight += weight
+            await asyncio.wait([found], timeout=LOOKUP_SLOW_S)
+            self._slow_weight -= weight
+        return found.result() if found.done() else None
+
+    async def _write_and_report(self, job: Job, outcome: Outcome, notice: Notice, recipients: Sequence[str]) -> None:
+        """Write the notification in the sandbox, sign it, and report it together with `outcome`."""
         try:
             written = b"".join(await self._source.sandbox.run(notification, notice, ()))
         except StepFailed as error:
@@ -126,10 +176,13 @@ class Reporter:
                 self._report(job, replace(outcome, results=delivered, warns=False))
             else:
                 self._source.put_back(job)
-        else:
-            self._report(job, self._concluder.with_notification(job.item.info, outcome, notice, written))
-        self.notices_weight -= weight
-        self._on_room()
+            return
+        outcome = self._concluder.with_notification(job.item.info, outcome, notice, written)
+        if outcome.bounce and self._signer is not None:
+            signed = replace(outcome, bounce=await self._signer.signed(outcome.bounce, notice.now_ms / 1000))
+            if fits_one_command(signed):
+                outcome = signed
+        self._report(job, _addressed(outcome, recipients) if outcome.bounce else outcome)
 
     def _on_answered(self, job: Job | None, outcome: Outcome, counted: bool) -> None:
         if not counted:
@@ -137,3 +190,15 @@ class Reporter:
             log.info("result did not count id=%s epoch=%d", outcome.message, outcome.epoch)
         if self._schedule.answered(job, outcome, counted):
             self._reread(outcome.message)
+
+
+def _addressed(outcome: Outcome, recipients: Sequence[str]) -> Outcome:
+    """Return `outcome` with the recipients of its notification: all, or the first ones if all do not fit an entry."""
+    addressed = replace(outcome, bounce_recipients=tuple(recipients))
+    count = len(recipients)
+    while count and not fits_one_command(addressed):
+        count //= 2
+        addressed = replace(outcome, bounce_recipients=tuple(recipients[:count]))
+    if count < len(recipients):
+        log.warning("a notification goes to only %d of %d addresses id=%s", count, len(recipients), outcome.message)
+    return addressed

@@ -18,7 +18,7 @@ from typing import Final, Protocol
 from smtpraft.config import DeliverySettings
 from smtpraft.delivery.addresses import BadAddress, split
 from smtpraft.delivery.attempt import NO_HOST, Answer, OutgoingMail, RemoteHost, Verdict, deferred, failed
-from smtpraft.delivery.content.text import examined
+from smtpraft.delivery.content.text import SignAgain, examined
 from smtpraft.delivery.destination import DestinationQueue, FailureEffect
 from smtpraft.delivery.discard import DISCARDED
 from smtpraft.delivery.maildir import Deposit, MaildirWriter, mailbox_path
@@ -49,6 +49,7 @@ class WorkSource(Protocol):
     metrics: DeliveryMetrics
     tls: TlsClient
     sandbox: Sandbox
+    sign_again: SignAgain | None
     draining: bool
     """True once no new attempt may begin."""
     taken_ahead: int

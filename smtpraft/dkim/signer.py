@@ -4,15 +4,19 @@
     no `From:` field, or two of them    not signed: verifiers would disagree about the author
 
 Every key of the domain signs, so a message can have both an RSA and an Ed25519 signature.
+
+Signing has two halves. `drafts` reads the message and needs no private key, so it can run in the sandbox.
+`Signer.completed` uses the key, and parses nothing.
 """
 
 from __future__ import annotations
 
 import hashlib
+import re
 from base64 import b64encode
 from collections import Counter
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from smtpraft.dkim.addresses import UnclearAuthor, authors_of
 from smtpraft.dkim.author import author_domain
@@ -21,9 +25,6 @@ from smtpraft.dkim.keys import DkimKey, load, sign
 from smtpraft.mail.header import body_of, section_of
 from smtpraft.mail.header import fields as fields_of
 from smtpraft.mail.mailbox import DOMAIN_CHARS_MAX, canonical_domain, split
-
-if TYPE_CHECKING:
-    from smtpraft.dkim.keys import PrivateKey
 
 OVERSIGNED: Final = (b"from", b"subject", b"date", b"to", b"cc")
 """Oversigned fields: listed once more than they occur, so that adding one breaks the signature (RFC 6376 §8.15)."""
@@ -34,12 +35,26 @@ SIGNED_IF_PRESENT: Final = (
 )
 """Fields that are signed if present. Those that mailing lists or relays add are in neither list."""
 _LINE_CHARS: Final = 72
+_OUR_BEGINNING: Final = re.compile(rb"DKIM-Signature: v=1; a=(\S+); c=\S+;\r\n\td=(\S+); s=(\S+); t=([0-9]{1,12});")
 
 
-class _Key(NamedTuple):
-    key: DkimKey
-    private: PrivateKey
+class KeyName(NamedTuple):
+    """What a signature says about its key."""
+
     algorithm: str
+    domain: str
+    selector: str
+
+
+class Draft(NamedTuple):
+    """A signature that lacks only its value."""
+
+    key: KeyName
+    time_s: int
+    field: bytes
+    """The `DKIM-Signature:` field, up to and including `b=`."""
+    data: bytes
+    """What the key must sign."""
 
 
 class Signer:
@@ -57,15 +72,22 @@ class Signer:
             UnusableKey: a key is unusable. Keys from `read_keys` never are.
         """
         self._delivered_form = delivered_form
-        self._keys: dict[str, list[_Key]] = {}
+        self._keys: dict[str, list[KeyName]] = {}
+        self._private = {}
         for key in keys:
             private = load(key.pem)
-            algorithm = "rsa-sha256" if hasattr(private, "key_size") else "ed25519-sha256"
-            self._keys.setdefault(key.domain, []).append(_Key(key, private, algorithm))
+            name = KeyName("rsa-sha256" if hasattr(private, "key_size") else "ed25519-sha256", key.domain, key.selector)
+            self._keys.setdefault(key.domain, []).append(name)
+            self._private[name] = private
+
+    @property
+    def key_names(self) -> list[KeyName]:
+        """The names of all keys."""
+        return list(self._private)
 
     def has_key_for(self, blocks: Sequence[bytes]) -> bool:
         """True if there is a key for the author's domain. Takes some microseconds."""
-        return bool(self._keys_for(author_domain(section_of(blocks))))
+        return bool(self.keys_for(author_domain(section_of(blocks))))
 
     def signed(
         self, trace: bytes, blocks: Sequence[bytes], time_s: float, authors: tuple[str, ...] = ()
@@ -78,19 +100,19 @@ class Signer:
         """
         leaving = self._delivered_form([trace + b"".join(blocks[:1]), *blocks[1:]])
         header = section_of(leaving)
-        keys = self._keys_for(_checked_domain(header, authors) if authors else author_domain(header))
+        keys = self.keys_for(_checked_domain(header, authors) if authors else author_domain(header))
         if not keys or not leaving[0].startswith(trace):
             return [trace, *blocks]
-        digest = hashlib.sha256()
-        for piece in relaxed_text(body_of(leaving, header)):
-            digest.update(piece)
-        whole_lines = header.removesuffix(b"\r\n") + b"\r\n"  # a message without a body may end in mid-line
-        fields = [field.removesuffix(b"\r\n") for field in fields_of(whole_lines)]
-        names = _names(fields)
-        signatures = [_signature(each, fields, names, digest.digest(), int(time_s)) for each in keys]
+        signatures = map(self.completed, drafts(keys, leaving, int(time_s)))
         return [trace, *signatures, leaving[0][len(trace) :], *leaving[1:]]
 
-    def _keys_for(self, domain: str) -> list[_Key]:
+    def completed(self, draft: Draft) -> bytes:
+        """Return the `DKIM-Signature:` field, with its line end. The same draft always gives the same bytes."""
+        value = b64encode(sign(self._private[draft.key], draft.data))
+        rows = [value[start : start + _LINE_CHARS] for start in range(0, len(value), _LINE_CHARS)]
+        return draft.field + b"\r\n\t".join(rows) + b"\r\n"
+
+    def keys_for(self, domain: str) -> list[KeyName]:
         """Return the keys of `domain`, or of its closest parent that has any."""
         if len(domain) > DOMAIN_CHARS_MAX:
             return []
@@ -99,6 +121,40 @@ class Signer:
                 return keys
             domain = domain.partition(".")[2]
         return []
+
+
+def drafts(keys: Sequence[KeyName], blocks: Sequence[bytes], time_s: int) -> list[Draft]:
+    """Return the draft of each key's signature of a message, which must be in the form in which it is sent."""
+    header = section_of(blocks)
+    digest = hashlib.sha256()
+    for piece in relaxed_text(body_of(blocks, header)):
+        digest.update(piece)
+    fields = [field.removesuffix(b"\r\n") for field in _whole_fields(header)]
+    names = _names(fields)
+    return [_draft(key, fields, names, digest.digest(), time_s) for key in keys]
+
+
+def claimed(keys: Sequence[KeyName], blocks: Sequence[bytes]) -> list[tuple[bytes, Draft]]:
+    """Return the signature fields of a message that claim to be by `keys`, each with the draft that it should match.
+
+    A field is genuine, and the message unchanged, if `Signer.completed` makes exactly that field from its draft. Only
+    the topmost field of each key counts, and only if it has the same time as the first: the work is one pass.
+    """
+    known = set(keys)
+    found: dict[KeyName, bytes] = {}
+    time_s = 0
+    for field in _whole_fields(section_of(blocks)):
+        if match := _OUR_BEGINNING.match(field):
+            key = KeyName(*(tag.decode("latin-1") for tag in match.group(1, 2, 3)))
+            if key in known and (not found or int(match[4]) == time_s):
+                time_s = int(match[4])
+                found.setdefault(key, field)
+    pairs = zip(found.values(), drafts(list(found), blocks, time_s), strict=True) if found else ()
+    return [(field, draft) for field, draft in pairs if field.startswith(draft.field)]
+
+
+def _whole_fields(header: bytes) -> list[bytes]:
+    return fields_of(header.removesuffix(b"\r\n") + b"\r\n")  # a message without a body may end in mid-line
 
 
 def _checked_domain(header: bytes, authors: tuple[str, ...]) -> str:
@@ -130,19 +186,16 @@ def _names(fields: Sequence[bytes]) -> list[bytes]:
     return alone + [name for name in SIGNED_IF_PRESENT for _ in range(counts[name])]
 
 
-def _signature(key: _Key, fields: Sequence[bytes], names: Sequence[bytes], text_digest: bytes, time_s: int) -> bytes:
-    """Return one `DKIM-Signature:` field, with its line end."""
+def _draft(key: KeyName, fields: Sequence[bytes], names: Sequence[bytes], text_digest: bytes, time_s: int) -> Draft:
     lines = [
         f"DKIM-Signature: v=1; a={key.algorithm}; c=relaxed/relaxed;",
-        f"d={key.key.domain}; s={key.key.selector}; t={time_s};",
+        f"d={key.domain}; s={key.selector}; t={time_s};",
         *_filled("h=", [name.decode("ascii") for name in names]),
         f"bh={b64encode(text_digest).decode('ascii')};",
         "b=",
     ]
     field = "\r\n\t".join(lines).encode("ascii")
-    value = b64encode(sign(key.private, signed_data(fields, names, field)))
-    rows = [value[start : start + _LINE_CHARS] for start in range(0, len(value), _LINE_CHARS)]
-    return field + b"\r\n\t".join(rows) + b"\r\n"
+    return Draft(key, time_s, field, signed_data(fields, names, field))
 
 
 def _filled(start: str, names: Sequence[str]) -> list[str]:

@@ -56,11 +56,12 @@ from smtpraft.node.metrics import (
     worker_metrics,
 )
 from smtpraft.node.monitoring import Monitoring
+from smtpraft.node.notices import NoticeRecipients
 from smtpraft.node.own_addresses import OwnAddresses
 from smtpraft.node.reload import Change, Reloads, compare
 from smtpraft.node.settings import node_options, read_secrets
 from smtpraft.node.shutdown import Shutdown
-from smtpraft.node.signing import public_records, signer_of
+from smtpraft.node.signing import DeliverySigner, public_records, signer_of
 from smtpraft.node.systemd import ServiceManager
 from smtpraft.sandbox import ForkServer, ProcessSandbox
 from smtpraft.smtp import Services, SmtpServer, SmtpWorkers, WorkersFailed
@@ -233,6 +234,10 @@ class Daemon:
             self.node.member_facts.answer(IDENTITY, self.identities.own)
             certificates = NodeCertificates(self.node, self._certificates.facts)
             self.node.member_facts.answer(CERTIFICATES, certificates.own)
+            self._signer = DeliverySigner(self._keys, self._sandbox, hostname=config.smtp.hostname)
+            recipients = self.accounts.people.recipients
+            assert recipients is not None
+            notified = NoticeRecipients(recipients, self.accounts.book, level=lambda: self.node.status().level)
             self.delivery = Delivery(
                 config.delivery,
                 client=self.client,
@@ -248,6 +253,8 @@ class Daemon:
                 notifies_all=lambda: view.supports_dsn,
                 sandbox=self._sandbox,
                 marks_poison=lambda: self.node.status().level >= POISON,
+                find_recipients=notified.find,
+                signer=self._signer,
             )
             self.monitoring = Monitoring(self.node, self.client, self.smtp, self.delivery, str(self._data_dir))
             self.admin = Admin(
@@ -452,6 +459,7 @@ class Daemon:
         changed = list(change.live)
         if keys != self._keys:
             self._keys = keys
+            self._signer.use_keys(keys)
             changed += {"dkim.keys"}.difference(changed)  # a key file changed, although the setting did not
         if any(name.startswith(("smtp.", "dkim.")) for name in changed) or shown != self._certificates.current:
             self._configure_smtp()

@@ -1,13 +1,29 @@
-"""Builds the DKIM signer of a node or a worker. It signs a message in the form in which delivery will send it."""
+"""Builds the DKIM signer of a node or a worker. It signs a message in the form in which delivery will send it.
+
+Delivery signs too: notifications, and our own mail after a conversion. That text is in the queue already, so it is read
+in the sandbox (docs/design.md, "Poison messages"). The private keys stay in the node.
+"""
 
 from __future__ import annotations
 
+import asyncio
+import hmac
+import logging
 from collections.abc import Sequence
+from concurrent.futures import Executor
 from functools import lru_cache
 
+from msgspec import msgpack
+
+from smtpraft.cluster.base.threads import started_pool
 from smtpraft.delivery.content.text import MailText
 from smtpraft.dkim.keys import DkimKey, load, record_of
-from smtpraft.dkim.signer import Signer
+from smtpraft.dkim.signer import Draft, KeyName, Signer, claimed, drafts
+from smtpraft.mail.header import block_count
+from smtpraft.mail.mailbox import canonical_domain
+from smtpraft.sandbox import Sandbox
+
+log = logging.getLogger(__name__)
 
 
 def signer_of(keys: Sequence[DkimKey]) -> Signer:
@@ -28,3 +44,83 @@ def _record(pem: bytes) -> str:
 def delivered_form(blocks: Sequence[bytes]) -> Sequence[bytes]:
     """Return a message as delivery sends it to an 8BITMIME server: without `Bcc:` and without overlong lines."""
     return MailText(blocks).make_form(eight_bit=True, smtputf8=True).blocks
+
+
+class DeliverySigner:
+    """Implements `delivery.interfaces.QueueSigner`."""
+
+    def __init__(self, keys: Sequence[DkimKey], sandbox: Sandbox, *, hostname: str) -> None:
+        """`hostname` is the domain in the `From:` of notifications."""
+        self._sandbox = sandbox
+        self._domain = canonical_domain(hostname)
+        self._thread: Executor | None = None
+        self.use_keys(keys)
+
+    def use_keys(self, keys: Sequence[DkimKey]) -> None:
+        """Sign with `keys` from now on."""
+        self._signer = signer_of(keys)
+        if keys and self._thread is None:
+            self._thread = started_pool(1, "smtpraft-dkim-delivery")
+
+    async def signed(self, notification: bytes, time_s: float) -> bytes:
+        """Return a notification with the signatures of its author's domain, if that has keys."""
+        signer = self._signer
+        keys = signer.keys_for(self._domain)
+        if not keys:
+            return notification
+        try:
+            reply = await self._sandbox.run(notification_drafts, (keys, int(time_s)), [notification])
+            found, leaving = msgpack.decode(b"".join(reply), type=tuple[list[Draft], bytes])
+            return b"".join([*await self._completed(signer, found), leaving])
+        except Exception:
+            log.exception("a notification goes unsigned")
+            return notification
+
+    async def signed_again(self, original: Sequence[bytes], converted: Sequence[bytes]) -> Sequence[bytes]:
+        """Return `converted` with a new signature in place of each valid one of ours that `original` has.
+
+        The old signature is the proof that the message was entitled to one, on whichever node accepted it.
+        """
+        signer = self._signer
+        if not signer.key_names:
+            return converted
+        try:
+            reply = await self._sandbox.run(claimed_signatures, signer.key_names, original)
+            claims = msgpack.decode(b"".join(reply), type=list[tuple[bytes, Draft]])
+            expected = await self._completed(signer, [draft for _, draft in claims])
+            ours = [
+                claim for claim, field in zip(claims, expected, strict=True) if hmac.compare_digest(claim[0], field)
+            ]
+            if not ours:
+                return converted
+            keys, time_s = [draft.key for _, draft in ours], ours[0][1].time_s
+            reply = await self._sandbox.run(signature_drafts, (keys, time_s), converted)
+            renewed = await self._completed(signer, msgpack.decode(b"".join(reply), type=list[Draft]))
+        except Exception:
+            log.exception("a converted message is not signed again")
+            return converted
+        count = block_count(converted)
+        first = b"".join(converted[:count])
+        for (old, _), new in zip(ours, renewed, strict=True):
+            first = first.replace(old, new, 1)
+        return [first, *converted[count:]]
+
+    async def _completed(self, signer: Signer, found: Sequence[Draft]) -> list[bytes]:
+        loop = asyncio.get_running_loop()
+        return [await loop.run_in_executor(self._thread, signer.completed, draft) for draft in found]
+
+
+def notification_drafts(request: tuple[list[KeyName], int], blocks: Sequence[bytes]) -> Sequence[bytes]:
+    """The sandbox step that returns the drafts for (keys, time) and the delivered form, in MessagePack."""
+    leaving = delivered_form(blocks)
+    return [msgpack.encode((drafts(request[0], leaving, request[1]), b"".join(leaving)))]
+
+
+def signature_drafts(request: tuple[list[KeyName], int], blocks: Sequence[bytes]) -> Sequence[bytes]:
+    """The sandbox step that returns the drafts for (keys, time), in MessagePack."""
+    return [msgpack.encode(drafts(request[0], blocks, request[1]))]
+
+
+def claimed_signatures(keys: list[KeyName], blocks: Sequence[bytes]) -> Sequence[bytes]:
+    """The sandbox step that returns the result of `claimed`, in MessagePack."""
+    return [msgpack.encode(claimed(keys, blocks))]

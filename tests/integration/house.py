@@ -11,6 +11,7 @@ from pathlib import Path
 
 from smtpraft.config import DeliverySettings, RouteSettings
 from smtpraft.delivery import Delivery
+from smtpraft.delivery.interfaces import FindRecipients, QueueSigner
 from smtpraft.sandbox import Sandbox
 from tests.integration.fake_queue import FakeNode, FakeQueue
 
@@ -24,6 +25,8 @@ class House:
         self.notifies_all = False
         self.sandbox: Sandbox | None = None
         self.marks_poison = True
+        self.find_recipients: FindRecipients | None = None
+        self.signer: QueueSigner | None = None
         self.queue = FakeQueue()
         self.node = FakeNode()
         self.failures: list[BaseException] = []
@@ -46,6 +49,8 @@ class House:
             notifies_all=lambda: self.notifies_all,
             sandbox=self.sandbox,
             marks_poison=lambda: self.marks_poison,
+            find_recipients=self.find_recipients,
+            signer=self.signer,
         )
         await delivery.start()
         try:

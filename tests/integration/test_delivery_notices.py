@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import email
 import smtplib
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from email.message import Message
 from pathlib import Path
 
 import pytest
 
-from smtpraft.spool.types import DsnRequest
+from smtpraft.delivery import reporter
+from smtpraft.delivery.outcomes import UNREPORTED_MAX
+from smtpraft.spool.reports import fits_one_command
+from smtpraft.spool.types import DsnRequest, RecipientState
 from tests.integration.house import House
 from tests.integration.sinks import EXTENSIONS, OK, Sink
 from tests.integration.test_serve import served
@@ -139,3 +142,72 @@ def test_a_real_node_takes_the_wish_and_fulfils_it(tmp_path: Path) -> None:
     _, [about, recipient] = told(report)
     assert (about["Original-Envelope-Id"], recipient["Action"]) == ("e1", "delivered")
     assert recipient["Original-Recipient"] == "rfc822; was@example.org"
+
+
+# The recipients of a notification
+
+Found = Callable[[Sequence[str] | None], None]
+
+
+def refuses_a(stage: str, said: str) -> str:
+    return "550 5.1.1 unknown" if stage == "rcpt" and A in said else OK
+
+
+async def test_a_failure_is_recorded_only_once_the_sender_can_be_looked_up(house: House) -> None:
+    answers = [None, ("ann@example.net", "ben@example.net")]
+    house.find_recipients = lambda _, found: found(answers.pop(0))
+    async with Sink(refuses_a) as sink, house.deliver(("*", sink.url)):
+        house.queue.accept([A, B])
+        await house.queue.wait_empty()
+    first, second = house.queue.outcomes
+    assert [result.state for result in first.results] == [RecipientState.DEFERRED, RecipientState.DELIVERED]
+    assert (first.results[0].status, first.bounce) == ("4.4.3", b"")
+    assert [result.state for result in second.results] == [RecipientState.FAILED]
+    assert second.bounce_recipients == ("ann@example.net", "ben@example.net")
+    assert len(house.queue.bounces) == len(sink.received) == 1
+
+
+async def test_a_lookup_that_always_fails_ends_in_a_notification_to_the_sender(house: House) -> None:
+    def broken(address: str, found: Found) -> None:
+        raise RuntimeError("a bug")
+
+    house.find_recipients = broken
+    async with Sink(refuses_a) as sink, house.deliver(("*", sink.url), expire_s=100):
+        house.queue.accept([A])
+        await house.queue.wait(lambda: bool(house.queue.outcomes))
+        assert not house.queue.bounces
+        house.queue.offset_ms += 200_000
+        await house.queue.wait_empty()
+    assert len(house.queue.bounces) == 1
+    assert house.queue.outcomes[-1].bounce_recipients == ()
+
+
+async def test_a_delivery_is_reported_although_the_lookup_fails(house: House) -> None:
+    house.find_recipients = lambda _, found: found(None)
+    async with Sink() as sink, house.deliver(("*", sink.url)):
+        house.queue.accept([A, B], dsn=ASKED)
+        await house.queue.wait_empty()
+    assert len(house.queue.bounces) == len(sink.received) == 1
+
+
+async def test_lookups_without_an_answer_do_not_stop_other_mail(house: House, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(reporter, "LOOKUP_QUICK_S", 0.01)
+    monkeypatch.setattr(reporter, "LOOKUP_SLOW_S", 3600)
+    house.find_recipients = lambda _, found: None
+    async with Sink(refuses_a) as sink, house.deliver(("*", sink.url), retry_s=[3600]):
+        for _ in range(UNREPORTED_MAX + 20):
+            house.queue.accept([A])
+        house.queue.accept([B])
+        await sink.wait_received(1)
+    assert all(result.state is not RecipientState.FAILED for each in house.queue.outcomes for result in each.results)
+
+
+async def test_recipients_that_do_not_fit_an_entry_are_left_out(house: House) -> None:
+    members = [f"{number}{'x' * 300}@example.net" for number in range(4000)]
+    house.find_recipients = lambda _, found: found(members)
+    async with Sink(refuses_a) as sink, house.deliver(("*", sink.url)):
+        house.queue.accept([A])
+        await house.queue.wait_empty()
+    [outcome] = house.queue.outcomes
+    assert fits_one_command(outcome)
+    assert outcome.bounce_recipients == tuple(members[:2000])

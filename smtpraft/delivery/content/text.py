@@ -5,13 +5,13 @@
     without 8BITMIME too    parts in 7 bits
 
 Nearly all mail needs no change, which a few searches show (`suits_all`). Delivery converts other mail in the
-sandbox, once for all transactions of an attempt.
+sandbox, once for all transactions of an attempt. A conversion breaks DKIM signatures, so ours are then made again.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, NamedTuple
 
 from smtpraft.delivery.content import header, lines, mime
@@ -22,6 +22,9 @@ EXAMINED_ON_LOOP_BYTES_MAX: Final = 2 * 1024 * 1024  # takes 2 ms
 _LINE_WITH_END_BYTES_MAX: Final = lines.LINE_BYTES_MAX + 2
 _NONE: Final = mime.ContentLimits()
 _IN_PROCESS: Final = InProcess()
+
+SignAgain = Callable[[Sequence[bytes], Sequence[bytes]], Awaitable[Sequence[bytes]]]
+"""Takes a message and its converted form, and returns that form with our signatures renewed."""
 
 
 class Form(NamedTuple):
@@ -61,12 +64,19 @@ def suits_all(content: Sequence[bytes]) -> bool:
 class MailText:
     """One outgoing message and its converted forms. `blocks` is the message without `Bcc:` and similar fields."""
 
-    __slots__ = ("_forms", "_sandbox", "_smtputf8", "_suits_all", "_too_long", "_unconverted", "blocks")
+    __slots__ = ("_forms", "_sandbox", "_sign_again", "_smtputf8", "_suits_all", "_too_long", "_unconverted", "blocks")
 
-    def __init__(self, content: Sequence[bytes], smtputf8: bool = False, sandbox: Sandbox = _IN_PROCESS) -> None:
+    def __init__(
+        self,
+        content: Sequence[bytes],
+        smtputf8: bool = False,
+        sandbox: Sandbox = _IN_PROCESS,
+        sign_again: SignAgain | None = None,
+    ) -> None:
         """`content` has CRLF line ends, in blocks cut anywhere. `smtputf8` is True if the client declared SMTPUTF8."""
         self._smtputf8 = smtputf8
         self._sandbox = sandbox
+        self._sign_again = sign_again
         self._too_long = False
         self._suits_all = suits_all(content)
         self.blocks = content if self._suits_all else header.mended(content)
@@ -89,7 +99,10 @@ class MailText:
         limits = self._limits(eight_bit, smtputf8)
         if limits is None:
             return self.unconverted
-        return self._keep(limits, await self._sandbox.run(conversion, limits, self.blocks))
+        blocks: Sequence[bytes] = await self._sandbox.run(conversion, limits, self.blocks)
+        if self._sign_again is not None:
+            blocks = await self._sign_again(self.blocks, blocks)
+        return self._keep(limits, blocks)
 
     @property
     def unconverted(self) -> Form:
@@ -122,11 +135,16 @@ class MailText:
         return form
 
 
-async def examined(content: Sequence[bytes], smtputf8: bool = False, sandbox: Sandbox = _IN_PROCESS) -> MailText:
+async def examined(
+    content: Sequence[bytes],
+    smtputf8: bool = False,
+    sandbox: Sandbox = _IN_PROCESS,
+    sign_again: SignAgain | None = None,
+) -> MailText:
     """Return a `MailText`. A large message, or one with a long header, is examined in a thread: that takes a while."""
 
     def examine() -> MailText:
-        text = MailText(content, smtputf8, sandbox)
+        text = MailText(content, smtputf8, sandbox, sign_again)
         _ = text.unconverted
         return text
 
@@ -134,7 +152,7 @@ async def examined(content: Sequence[bytes], smtputf8: bool = False, sandbox: Sa
     if size_bytes <= header.QUICK_SEARCH_BYTES or (
         size_bytes <= EXAMINED_ON_LOOP_BYTES_MAX and b"\r\n\r\n" in content[0][: header.QUICK_SEARCH_BYTES]
     ):
-        return MailText(content, smtputf8, sandbox)
+        return MailText(content, smtputf8, sandbox, sign_again)
     return await asyncio.to_thread(examine)
 
 

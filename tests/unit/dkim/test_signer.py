@@ -205,4 +205,4 @@ def test_checked_authors_are_signed_only_if_the_message_leaves_with_them() -> No
 
 
 def test_a_domain_of_endless_labels_has_no_key() -> None:
-    assert not signer_of([made("example.org", "s1", "ed25519")[0]])._keys_for("a." * 10_000_000 + "example.org")
+    assert not signer_of([made("example.org", "s1", "ed25519")[0]]).keys_for("a." * 10_000_000 + "example.org")

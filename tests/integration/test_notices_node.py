@@ -1,0 +1,55 @@
+"""A node addresses and signs its notifications as it does submitted mail."""
+
+from __future__ import annotations
+
+import asyncio
+import smtplib
+from pathlib import Path
+
+import pytest
+
+from smtpraft.client.api import ApiClient
+from tests.integration.sinks import OK, Sink
+from tests.integration.test_serve import served
+from tests.unit.dkim.judges import key_pair, verdicts
+
+pytestmark = pytest.mark.nodes
+
+ANN, BEN = "ann@example.org", "ben@example.org"
+SENDERS = {"sales@example.org": [ANN, BEN], "ann+shop@example.org": [ANN], "anything@example.org": [BEN], ANN: [ANN]}
+
+
+def knows_two(stage: str, said: str) -> str:
+    return "550 5.1.1 unknown" if stage == "rcpt" and ANN not in said and BEN not in said else OK
+
+
+def send(port: int, sender: str) -> None:
+    with smtplib.SMTP("127.0.0.1", port, timeout=30) as client:
+        client.sendmail(sender, ["gone@far.example"], b"Subject: hello\r\n\r\nhello\r\n")
+
+
+async def test_a_bounce_reaches_aliases_tags_and_the_catch_all_and_is_signed(tmp_path: Path) -> None:
+    pem, record = key_pair("ed25519")
+    key_file = tmp_path / "dkim.pem"
+    key_file.touch(0o600)
+    key_file.write_bytes(pem)
+    async with Sink(knows_two, lmtp=True) as store, Sink(knows_two) as world:
+        settings = {
+            "SMTP__HOSTNAME": "mx.example.org",
+            "SMTP__LOCAL_DOMAINS": "example.org",
+            "DKIM__KEYS": f"example.org=s1:{key_file}",
+            "DELIVERY__ROUTES": f"example.org={store.url},*={world.url}",
+        }
+        with served(tmp_path, **settings) as node:
+            port, admin = await asyncio.to_thread(node.serving)
+            for name, targets in (("sales@example.org", [ANN, BEN]), ("@example.org", [BEN])):
+                alias = {"name": name, "targets": targets}
+                await asyncio.to_thread(ApiClient([]).ask, f"127.0.0.1:{admin}", "POST", "/v1/aliases/put", alias)
+            for count, sender in enumerate(SENDERS, 1):
+                await asyncio.to_thread(send, port, sender)
+                await store.wait(lambda count=count: len({mail.content for mail in store.received}) == count)  # type: ignore[misc]
+    for sender, recipients in SENDERS.items():
+        copies = [mail for mail in store.received if f"\r\nTo: <{sender}>".encode() in mail.content]
+        assert [address for mail in copies for address in mail.recipients] == recipients
+        assert copies[0].sender == ""
+        assert verdicts(copies[0].content, {b"s1._domainkey.example.org.": record}) == [True]

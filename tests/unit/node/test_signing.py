@@ -1,0 +1,72 @@
+"""The signatures that delivery makes: of notifications, and of our own mail after a conversion."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import pytest
+
+from smtpraft.delivery.content.text import MailText
+from smtpraft.node import signing
+from smtpraft.node.signing import DeliverySigner, signer_of
+from smtpraft.sandbox import InProcess
+from tests.unit.dkim.judges import made, verdicts
+
+RSA, RSA_ZONE = made("example.org", "r", "rsa")
+ED25519, ED25519_ZONE = made("example.org", "e", "ed25519")
+KEYS, ZONE = [RSA, ED25519], RSA_ZONE | ED25519_ZONE
+
+TRACE = b"Received: from client by mx.example.org; Sat, 1 Jan 2000 00:00:00 +0000\r\n"
+NOTIFICATION = b"From: <MAILER-DAEMON@mx.example.org>\r\nSubject: Returned\r\n\r\nsorry\r\n"
+MAIL = (
+    "From: Zoë <zoe@example.org>\r\nSubject: Café\r\nMIME-Version: 1.0\r\n"
+    "Content-Type: text/plain; charset=utf-8\r\nContent-Transfer-Encoding: 8bit\r\n\r\nCrème brûlée for 4\r\n"
+).encode()
+
+
+def signer(hostname: str = "mx.example.org") -> DeliverySigner:
+    return DeliverySigner(KEYS, InProcess(), hostname=hostname)
+
+
+def signed_mail() -> bytes:
+    return b"".join(signer_of(KEYS).signed(TRACE, [MAIL], 1_000_000))
+
+
+async def converted(mail: bytes, *, eight_bit: bool = False, signs: bool = True) -> bytes:
+    text = MailText([mail], True, sign_again=signer().signed_again if signs else None)
+    return b"".join((await text.converted(eight_bit, False)).blocks)
+
+
+async def test_a_notification_is_signed_with_the_keys_of_the_host_name() -> None:
+    assert verdicts(await signer().signed(NOTIFICATION, 1_000_000), ZONE) == [True, True]
+    assert await signer("mx.example.net").signed(NOTIFICATION, 1_000_000) == NOTIFICATION
+
+
+async def test_a_notification_that_cannot_be_signed_is_kept(monkeypatch: pytest.MonkeyPatch) -> None:
+    def broken(blocks: Sequence[bytes]) -> Sequence[bytes]:
+        raise MemoryError
+
+    monkeypatch.setattr(signing, "delivered_form", broken)
+    assert await signer().signed(NOTIFICATION, 1_000_000) == NOTIFICATION
+
+
+@pytest.mark.parametrize("eight_bit", [False, True])
+async def test_our_signatures_are_valid_after_a_conversion(eight_bit: bool) -> None:
+    assert verdicts(await converted(signed_mail(), eight_bit=eight_bit, signs=False), ZONE) == [False, False]
+    assert verdicts(await converted(signed_mail(), eight_bit=eight_bit), ZONE) == [True, True]
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        (b"for 4", b"for 5"),
+        (b"Subject: Caf", b"Subject: Bar"),
+        (b"From: Zo", b"Reply-To: <other@example.net>\r\nFrom: Zo"),
+        (b"\tb=", b"\tb=AAAA"),
+        (b"t=1000000", b"t=1000001"),
+        (b"DKIM-Signature:", b"X-Signature:"),
+    ],
+)
+async def test_mail_that_we_did_not_sign_as_it_is_gets_no_signature(old: bytes, new: bytes) -> None:
+    changed = signed_mail().replace(old, new)
+    assert await converted(changed) == await converted(changed, signs=False)
