@@ -80,7 +80,7 @@ ROUTES: Final = [
     # Other names for the same.
     Row("mx-is-an-alias", "@ MX 10 mx\nmx CNAME a.postfix.test.", POSTFIX),
     Row("domain-is-an-alias", "@ CNAME one-mx.test.", POSTFIX),
-    Row("mx-is-an-ip-address", "@ MX 10 198.51.100.11.", Bounces("5.4.4")),
+    Row("mx-is-an-ip-address", "@ MX 10 198.51.100.11.", POSTFIX),
     # Ourselves.
     Row("mx-is-our-name", "@ MX 10 node-1.nodes.test.", Bounces("5.4.6")),
     Row("mx-is-our-address", "@ MX 10 mx\nmx A 198.51.100.1", Bounces("5.4.6")),
