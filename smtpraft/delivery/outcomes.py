@@ -166,15 +166,16 @@ class Concluder:
         """
         if len(answered) == 1 and answered[0][1].verdict is Verdict.DELIVERED and info.dsn is None:  # nearly all mail
             return Outcome(info.id, epoch, (self._delivered(info, *answered[0], destination, peer),)), None
-        site = peer.host or destination.site
         results: list[Result] = []
         lost: list[bounce.ReportedRecipient] = []
         told: list[bounce.ReportedRecipient] = []
         late: list[bounce.ReportedRecipient] = []
         delays: dict[int, int | None] = {}
         for recipient, answer in answered:
+            server = answer.peer or peer
+            site = server.host or destination.site
             if answer.verdict is Verdict.DELIVERED:
-                results.append(self._delivered(info, recipient, answer, destination, peer))
+                results.append(self._delivered(info, recipient, answer, destination, server))
                 if info.dsn is not None and not answer.reports and "SUCCESS" in info.dsn.notify(recipient.ordinal):
                     action = Action.RELAYED if destination.transport is RouteKind.SMTP else Action.DELIVERED
                     told.append(_report_entry(info, recipient, answer, answer.status, site, action))
@@ -196,7 +197,7 @@ class Concluder:
                     late.append(_report_entry(info, recipient, answer, answer.status, site, Action.DELAYED))
             results.append(result)
             self._count(result)
-            log_result(info, recipient, destination, result.state, answer, peer, delay_ms)
+            log_result(info, recipient, destination, result.state, answer, server, delay_ms)
         recipients = [one for one in lost if _wants(info, one, "FAILURE")]
         if told and self._notifies_all():
             recipients += told

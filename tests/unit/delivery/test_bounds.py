@@ -15,7 +15,7 @@ from smtpraft.delivery.attempt import Answer, RemoteHost, Verdict
 from smtpraft.delivery.destination import DestinationQueue
 from smtpraft.delivery.outcomes import Concluder, DeliveryMetrics, notification
 from smtpraft.delivery.retry import RetrySchedule
-from smtpraft.delivery.routes import Routes
+from smtpraft.delivery.routes import Routes, parse_destination
 from smtpraft.delivery.schedule import ATTEMPT_RECIPIENTS_MAX, Schedule
 from smtpraft.spool import commands
 from smtpraft.spool.reports import COMMAND_BYTES_MAX
@@ -110,3 +110,22 @@ def test_the_other_recipients_are_next() -> None:
         info = MessageInfo(**{name: getattr(info, name) for name in info.__struct_fields__} | {"recipients": rows})
         plan.load(info, 0)
     assert served == [recipient.ordinal for recipient in info.recipients]
+
+
+def test_a_notification_names_the_server_of_each_answer() -> None:
+    info, rng = message(2), random.Random(1)
+    retry = RetrySchedule([60], jitter_percent=0, expire_s=3600, rng=rng)
+    concluder = Concluder(node=ME, hostname="mx.example.org", retry=retry, metrics=DeliveryMetrics(), rng=rng)
+    refused = Answer(Verdict.FAILED, 550, "5.1.1", "unknown", "RCPT TO")
+    answers = (refused._replace(peer=RemoteHost(host="mx1.example.net")), refused)
+    _, notice = concluder.outcome(
+        info,
+        1,
+        list(zip(info.recipients, answers, strict=True)),
+        destination=parse_destination("smtp://any:25"),
+        peer=RemoteHost(host="mx2.example.net"),
+        content=(b"Subject: x\r\n\r\n",),
+        now_ms=1000,
+    )
+    assert notice is not None
+    assert [recipient.remote for recipient in notice.recipients] == ["mx1.example.net", "mx2.example.net"]
