@@ -1,4 +1,4 @@
-"""A node addresses and signs its notifications as it does submitted mail."""
+"""A node addresses and signs its notifications as it does submitted mail, and signs converted mail again."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ def knows_two(stage: str, said: str) -> str:
     return "550 5.1.1 unknown" if stage == "rcpt" and ANN not in said and BEN not in said else OK
 
 
-def send(port: int, sender: str) -> None:
+def send(port: int, sender: str, mail: bytes = b"Subject: hello\r\n\r\nhello\r\n") -> None:
     with smtplib.SMTP("127.0.0.1", port, timeout=30) as client:
-        client.sendmail(sender, ["gone@far.example"], b"Subject: hello\r\n\r\nhello\r\n")
+        client.sendmail(sender, ["gone@far.example"], mail)
 
 
 async def test_a_bounce_reaches_aliases_tags_and_the_catch_all_and_is_signed(tmp_path: Path) -> None:
@@ -53,3 +53,19 @@ async def test_a_bounce_reaches_aliases_tags_and_the_catch_all_and_is_signed(tmp
         assert [address for mail in copies for address in mail.recipients] == recipients
         assert copies[0].sender == ""
         assert verdicts(copies[0].content, {b"s1._domainkey.example.org.": record}) == [True]
+
+
+async def test_signed_mail_is_valid_at_a_server_without_8bitmime(tmp_path: Path) -> None:
+    pem, record = key_pair("rsa")
+    key_file = tmp_path / "dkim.pem"
+    key_file.touch(0o600)
+    key_file.write_bytes(pem)
+    header = f"From: {ANN}\r\nMIME-Version: 1.0\r\nContent-Type: text/plain; charset=utf-8\r\n\r\n"
+    mail = header.encode() + "crème brûlée\r\n".encode() * 80_000  # several blocks
+    async with Sink(extensions=("PIPELINING",)) as old:
+        with served(tmp_path, DKIM__KEYS=f"example.org=s1:{key_file}", DELIVERY__ROUTES=f"*={old.url}") as node:
+            port, _ = await asyncio.to_thread(node.serving)
+            await asyncio.to_thread(send, port, ANN, mail)
+            [received] = await old.wait_received(1)
+    assert received.content.isascii()
+    assert verdicts(received.content, {b"s1._domainkey.example.org.": record}) == [True]

@@ -173,7 +173,7 @@ class SmtpWorker:
                 pending.clear()
                 await asyncio.sleep(0)  # thousands of this sender's messages may be due
                 return
-        text = await examined(content, info.smtputf8, self._source.sandbox)
+        text = await examined(content, info.smtputf8, self._source.sandbox, self._source.sign_again)
         course = Course(pending, answered)
         try:
             silent = queue.evidence.pop_unanswered(info.id) if begun is None else None
