@@ -14,10 +14,11 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from smtpraft.delivery.attempt import NO_HOST, Answer, RemoteHost
+from smtpraft.delivery.attempt import NO_HOST, Answer, RemoteHost, Verdict
 from smtpraft.delivery.destination import Job
 from smtpraft.delivery.interfaces import FindRecipients, MailQueue, QueueSigner
 from smtpraft.delivery.outcomes import UNREPORTED_MAX, Concluder, Notice, Outbox, notification
+from smtpraft.delivery.routes import RouteKind
 from smtpraft.delivery.schedule import Schedule
 from smtpraft.delivery.workers import Answered, WorkSource
 from smtpraft.sandbox import StepFailed
@@ -48,6 +49,7 @@ class Reporter:
         start_task: Callable[[Coroutine[None, None, None], str], asyncio.Task[None]],
         reread: Callable[[MessageId], None],
         on_room: Callable[[], None],
+        on_store_refusal: Callable[[str], None],
         find_recipients: FindRecipients | None = None,
         signer: QueueSigner | None = None,
     ) -> None:
@@ -60,6 +62,7 @@ class Reporter:
         self._start_task = start_task
         self._reread = reread
         self._on_room = on_room
+        self._on_store_refusal = on_store_refusal
         self._find_recipients = find_recipients
         self._signer = signer
         self._slow_weight = 0
@@ -92,6 +95,10 @@ class Reporter:
             failure = StepFailed("recording an attempt raised an error", traceback.format_exc())
             self._start_task(self._hold_and_put_back(job, failure), "delivery-hold")
             return
+        if job.queue.destination.transport is RouteKind.LMTP:
+            for recipient, answer in answered:
+                if answer.verdict is Verdict.FAILED:
+                    self._on_store_refusal(recipient.address)
         if notice is None:
             self._report(job, outcome)
             return

@@ -255,6 +255,7 @@ class Daemon:
                 marks_poison=lambda: self.node.status().level >= POISON,
                 find_recipients=notified.find,
                 signer=self._signer,
+                on_store_refusal=self.accounts.book.recheck,
             )
             self.monitoring = Monitoring(self.node, self.client, self.smtp, self.delivery, str(self._data_dir))
             self.admin = Admin(
