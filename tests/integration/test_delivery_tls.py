@@ -7,19 +7,20 @@ import logging
 import os
 import socket
 import ssl
-from collections.abc import Callable, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine
 from pathlib import Path
 
 import pytest
 import uvloop
 
 from smtpraft.delivery import laststep
-from smtpraft.delivery.attempt import Abandoned, DestinationFailed, OutgoingMail, Verdict
+from smtpraft.delivery.attempt import Abandoned, Concern, DestinationFailed, OutgoingMail, Verdict
 from smtpraft.delivery.content.text import MailText
 from smtpraft.delivery.internet.exchangers import HostOrder
 from smtpraft.delivery.internet.resolver import Resolver
 from smtpraft.delivery.internet.tls_policy import demand_of
 from smtpraft.delivery.smtp.client import SmtpConnection
+from smtpraft.delivery.smtp.first_server import Candidate, Failures, first_session
 from smtpraft.delivery.smtp.login import Login
 from smtpraft.delivery.smtp.session import Server, Timeouts
 from smtpraft.delivery.tls.client import TlsClient
@@ -348,6 +349,25 @@ async def test_a_smart_host_that_refuses_our_password_keeps_the_mail_waiting(
         file.unlink()
         with pytest.raises(DestinationFailed, match="No such file"):
             await opened(sink, BY_NAME, login=login)
+
+
+async def test_a_wrong_password_is_tried_at_two_addresses_at_most(authority: Authority, tmp_path: Path) -> None:
+    file = tmp_path / "password"
+    file.write_text("wrong-one\n")
+    async with Sink(tls=context(authority.issue(NAME)), passwords={"me": "secret"}) as sink:
+
+        async def addresses() -> AsyncIterator[Candidate]:
+            for number in range(1, 6):
+                yield Candidate(Server(socket.AF_INET, f"127.0.0.{number}", sink.port))
+
+        with pytest.raises(DestinationFailed) as failure:
+            await first_session(
+                addresses(), lambda _: opened(sink, BY_NAME, login=Login("me", str(file))), Failures(), "relay"
+            )
+        assert failure.value.answer.concern is Concern.SITE
+        assert len(sink.sessions) == 2
+        await sink.sessions[0].over.wait()
+        assert sink.sessions[0].commands[-1] == "QUIT"
 
 
 @pytest.mark.virtual_time
