@@ -454,11 +454,11 @@ class Transport:
     # --- connection callbacks (connection.Owner) -----------------------------------------------------------------
 
     def queue_handshake(self, connection: Connection) -> None:
-        """See `connection.Owner`."""
+        """Queue the next step of an unauthenticated dialler's handshake."""
         self._unproven.queue(connection)
 
     def established(self, connection: Connection, who: Established) -> bool:
-        """See `connection.Owner`."""
+        """Adopt a connection whose handshake has succeeded. Return False if it was rejected and closed."""
         needed = self._identity.version_needed
         if who.version < needed and not who.removed_index:  # the level rose during the handshake
             connection.abort(too_old(who.peer, who.version, needed))
@@ -528,13 +528,13 @@ class Transport:
         return True
 
     def frames_received(self, connection: Connection, frames: list[tuple[int, bytes, bytes]]) -> None:
-        """See `connection.Owner`."""
+        """Pass the frames of one read to the receiver."""
         assert connection.who is not None
         if not self._stopping:
             self._receiver.frames_received(connection.who.peer, frames)
 
     def lost(self, connection: Connection) -> None:
-        """See `connection.Owner`."""
+        """Forget a connection that is down."""
         who = connection.who
         if who is None:
             self._unproven.discard(connection)
@@ -583,12 +583,12 @@ class Transport:
         return self.links[who.peer]
 
     def removal_reported(self, connection: Connection, index: int) -> None:
-        """See `connection.Owner`."""
+        """Pass on a member's report that the entry at `index` removed this node."""
         if not self._stopping and self.on_removed is not None:
             self.on_removed(index)
 
     def failed(self, error: Exception) -> None:
-        """See `connection.Owner`."""
+        """Report an unexpected exception in a connection. The node must stop."""
         log.error("transport failed", exc_info=error)
         if self._on_failure is not None:
             self._on_failure(error)

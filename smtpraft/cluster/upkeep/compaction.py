@@ -133,8 +133,8 @@ class Compaction:
             return False
         size_bytes = self._log.size_bytes(retain_index + 1, wanted)
         # A large snapshot takes long to send. If the log were compacted past it meanwhile, it would be sent again.
-        usual = max(self._options.snapshot_threshold_bytes, self._snapshots.copy_bytes)
-        too_much = size_bytes > HELD_FACTOR * usual
+        normal_bytes = max(self._options.snapshot_threshold_bytes, self._snapshots.copy_bytes)
+        too_much = size_bytes > HELD_FACTOR * normal_bytes
         now = self._clock()
         if too_much and now >= self._log_at:
             self._log_at = now + HELD_INTERVAL_S

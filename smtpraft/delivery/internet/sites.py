@@ -33,7 +33,7 @@ class SiteFull(SmtpRaftError):
         self._who = who
 
     def wait(self, call: Callable[[], None]) -> None:
-        """Call `call` when a slot is free for the destination that was refused."""
+        """Register a callback for when the full site has a free connection again."""
         self._site.wait(self._who, call)
 
 

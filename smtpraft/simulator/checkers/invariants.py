@@ -350,8 +350,8 @@ class Invariants:
             if changed:
                 raise Violation("R12", f"{process.id}: a pre-vote changed term {term} to {core.term}, or the vote")
             return
-        hears = before.leader != NO_NODE and before.silence_ticks < process.plan.election_ticks
-        if changed and hears and message.context != TRANSFER and core.role is not Role.LEADER:
+        has_leader = before.leader != NO_NODE and before.silence_ticks < process.plan.election_ticks
+        if changed and has_leader and message.context != TRANSFER and core.role is not Role.LEADER:
             raise Violation("L6", f"{process.id} has the live leader {before.leader}, but yields to {message.sender}")
         granted = core.vote == message.sender and core.term == message.term and changed
         if granted and (message.log_term, message.index) < before.last:
