@@ -244,7 +244,7 @@ class RouteSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class LimitSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """An entry of `delivery.limits`: cluster-wide limits on `mx:` deliveries to `domain`. 0 means no limit.
+    """An entry of `delivery.limits`: cluster-wide limits for the domain or relay `domain`. 0 means no limit.
 
     With `*` the limits apply to each domain separately, with `.example.org` to each subdomain.
     """
@@ -292,7 +292,7 @@ class DeliverySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Let `mx:` routes lead to private and loopback addresses too. With `false` such mail stays in the queue: anybody
     can point an MX record into your network."""
     limits: list[LimitSettings] = []
-    """Limits on connections and messages per minute for domains that `mx:` routes deliver to ([Limits](#limits))."""
+    """Limits on connections and messages per minute for relays and for the domains of `mx:` routes ([Limits](#limits))."""
 
 
 class DkimKeySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

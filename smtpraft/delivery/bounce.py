@@ -34,11 +34,12 @@ from smtpraft.mail.header import fields, section_of
 
 RETURNED_BYTES_MAX: Final = 50_000  # Postfix: bounce_size_limit
 HEADER_BYTES_MAX: Final = 16_000
-TEXT_BYTES_MAX: Final = 500
+TEXT_BYTES_MAX: Final = 1000  # large providers end a long reply with the link that explains it
 ALL_TEXT_BYTES_MAX: Final = 100_000  # the report on all recipients of an attempt must fit into one log entry
 EXPLAINED_RECIPIENTS_MAX: Final = 100  # in the human-readable part; the report lists all
 
 _HEX: Final = re.compile(r"\+([0-7][0-9A-F])")
+_LONG_WORD: Final = re.compile(r"(?<!\S)\S{900}(?=\S)")  # the rest of it would make a line of over 998 octets
 _CONTROL: Final = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029\ud800-\udfff]+")
 
 
@@ -280,6 +281,7 @@ def _one_line(text: str) -> str:
 
 
 def _folded(line: str, indent: str) -> list[str]:
+    line = _LONG_WORD.sub(r"\g<0> ", line)
     return textwrap.wrap(line, 78, subsequent_indent=indent, break_long_words=False, break_on_hyphens=False)
 
 

@@ -34,8 +34,8 @@ LEVEL: Final = 3
      the notifications that its sender asked for, including those of delivery and delay; forwarded mail may have a
      rewritten sender (`spool/commands.py`); records (`spool/records.py`); the SYNCED frame (`network/wire.py`)
  3   0.2.0: no frames in clear text from a node that requires TLS (`network/tls.py`); grants, which are deleted with
-     their user, and a bound in bytes on MTA-STS policies (`spool/records.py`); messages held as poison
-     (`spool/queue.py`)
+     their user, and a bound in bytes on MTA-STS policies (`spool/records.py`); messages held as poison, and
+     outcomes that name the recipients of their notification (`spool/queue.py`)
 
 Nothing may be added to a level that was released, because its nodes would not know the addition.
 """

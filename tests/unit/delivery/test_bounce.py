@@ -224,3 +224,15 @@ def test_a_person_is_told_of_the_first_hundred() -> None:
     assert "<a99@example.org>" in text
     assert "<a100@example.org>" not in text
     assert "and 50 more" in text
+
+
+def test_a_long_reply_keeps_the_link_at_its_end() -> None:
+    link = "https://postmaster.example.org/errors#550"
+    what = made(undelivered(answer=NO_USER._replace(text="policy says no " * 60 + link)))
+    assert what.content.count(link.encode()) == 2  # in the explanation and in the report
+
+
+def test_a_reply_that_is_one_long_word_needs_no_encoding() -> None:
+    what = made(undelivered(answer=NO_USER._replace(text="x" * 5000)))
+    assert max(map(len, what.content.split(b"\r\n"))) <= 998
+    assert b"quoted-printable" not in what.content
