@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import logging
 import os
+import random
 import socket
 import sys
 from collections.abc import AsyncIterator, Callable
@@ -234,7 +235,7 @@ async def test_answers_of_one_turn_are_one_frame(stage_of: Callable[..., Stage])
 async def test_short_messages_pass_a_long_one_that_comes_in_parts(stage_of: Callable[..., Stage]) -> None:
     stage = stage_of()
     worker = await stage.begin()
-    content = os.urandom(3 * PART_BYTES)
+    content = random.Random(0).randbytes(3 * PART_BYTES)
     await worker.say(FrameKind.LONG, MESSAGE.pack(1, 5000) + encode(ENVELOPE))
     for at in range(0, len(content), PART_BYTES):
         await worker.say(FrameKind.PART, NUMBER.pack(1) + content[at : at + PART_BYTES])

@@ -48,7 +48,7 @@ def test_frames_arrive_whole_and_in_order(run: Run, ports: Iterator[list[int]]) 
     async def test() -> None:
         async with cluster_of(ports) as cluster:
             first, one, second, two = await pair(cluster)
-            large = os.urandom(3_000_000)
+            large = random.Random(0).randbytes(3_000_000)
             sent = [(TYPE, b"head %d" % number, b"tail" * number) for number in range(500)]
             for type, head, tail in sent:
                 assert first.send(TWO, type, head, [tail[:7], memoryview(tail)[7:]])
