@@ -4,7 +4,7 @@ Each login reads the account linearizably, which takes a round trip to a majorit
 password therefore takes effect on all nodes at once.
 
 Checking a password takes 25 ms. A correct one is cached until the account changes, as an HMAC under a random key of
-this process.
+this process. So is a wrong one, because repeating it does not lead to a ban.
 """
 
 from __future__ import annotations
@@ -12,11 +12,13 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import hmac
+import logging
 import secrets
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
+from smtpraft.errors import SmtpRaftError
 from smtpraft.logins.bans import network_of
 from smtpraft.logins.conversation import Conversation, LoginResult, Step
 from smtpraft.logins.failed_logins import FailedLogins
@@ -25,12 +27,14 @@ from smtpraft.logins.passwords import NOBODY, SALT_BYTES, SCRAM_ROUNDS, AppHash,
 from smtpraft.logins.sasl import BANNED, Ask, SaslConversation, refused
 from smtpraft.logins.saslprep import prepared
 from smtpraft.logins.scram import Exchange, Malformed
-from smtpraft.logins.users import DECOY, NAME_BYTES_MAX, PASSWORD_BYTES_MAX, Account, decode_account
+from smtpraft.logins.users import DECOY, NAME_BYTES_MAX, PASSWORD_BYTES_MAX, Account, decode_account, with_next_scram
 from smtpraft.mail.mailbox import canonical_address
 from smtpraft.spool.recordclient import Records
 from smtpraft.spool.records import Space
 
-REMEMBERED_MAX: Final = 10_000  # names of real accounts only: 5 MB at most
+log = logging.getLogger(__name__)
+
+REMEMBERED_MAX: Final = 10_000  # correct passwords, and as many wrong ones: 7 MB at most
 WRONG_PASSWORD, UNKNOWN, OTHER_USER = "wrong password", "no such user", "cannot log in as another user"
 NO_NAME, LONG_PASSWORD = "the name is empty or too long", "the password is too long"
 _NO_KEYS: Final = (ScramKeys(bytes(32), bytes(32)),)
@@ -47,6 +51,8 @@ class ClusterLogins:
         self._failed_logins = failed_logins
         self._key = secrets.token_bytes(32)
         self._verified: dict[str, tuple[int, bytes]] = {}
+        self._rejected: dict[tuple[int, bytes], None] = {}
+        self._renewing: set[str] = set()
         self._tasks: set[asyncio.Task[Any]] = set()
 
     def converse(self, mechanism: str, client: str) -> Conversation:
@@ -99,25 +105,50 @@ class ClusterLogins:
             return refused(client, name, BANNED)
         kept = account.password if account is not None else None
         proof = hmac.digest(self._key, f"{name}\0{password}".encode(), "sha256")
+
+        async def welcome(used: Hash | AppHash) -> Step:
+            if account is not None and account.has_too_many_rounds and not used.next_scram:
+                await self._renew_scram(client, name, revision, partial(with_next_scram, account, used, password))
+            return _welcome(name, used)
+
         known_revision, known_proof = self._verified.get(name, (0, b""))
         if kept is not None and revision == known_revision and hmac.compare_digest(proof, known_proof):
-            return _welcome(name, kept)
+            return await welcome(kept)
         if account is not None and (digest := app_digest(password)) is not None:
             for app in account.apps:
                 if hmac.compare_digest(digest, app.digest):
-                    return _welcome(name, app)
-        async with self._hashing.turn(_queue_key(client)):
-            if self._failed_logins.refuses(client):  # it may have been banned while it waited
-                return refused(client, name, BANNED)
-            right = await self._hashing.work(partial(matches, password if kept else "", kept or NOBODY))
+                    return await welcome(app)
+        right = False
+        if (revision, proof) not in self._rejected:
+            async with self._hashing.turn(_queue_key(client)):
+                if self._failed_logins.refuses(client):  # it may have been banned while it waited
+                    return refused(client, name, BANNED)
+                right = await self._hashing.work(partial(matches, password if kept else "", kept or NOBODY))
         if kept is None or not right:
-            self._failed_logins.failed(client)
+            self._rejected[revision, proof] = None
+            if len(self._rejected) > REMEMBERED_MAX:
+                del self._rejected[next(iter(self._rejected))]
+            self._failed_logins.failed(client, proof)
             return refused(client, name, WRONG_PASSWORD if account is not None else UNKNOWN)
         self._verified.pop(name, None)
         self._verified[name] = revision, proof
         if len(self._verified) > REMEMBERED_MAX:
             del self._verified[next(iter(self._verified))]
-        return _welcome(name, kept)
+        return await welcome(kept)
+
+    async def _renew_scram(self, client: str, name: str, revision: int, record: Callable[[], bytes]) -> None:
+        """Store the account that `record` computes. A failure does not fail the login; the next one tries again."""
+        if name in self._renewing:
+            return
+        self._renewing.add(name)
+        try:
+            async with self._hashing.turn(_queue_key(client)):
+                value = await self._hashing.work(record)
+            await self._records.write(Space.USERS, name, value, expected=revision)
+        except SmtpRaftError as error:
+            log.info("SCRAM keys not renewed user=%r reason=%r", name, error)
+        finally:
+            self._renewing.remove(name)
 
     async def _scram(self, client: str, response: bytes | None, ask: Ask) -> Step:
         exchange = Exchange(await ask(b"") if response is None else response, secrets.token_urlsafe(18))
@@ -131,12 +162,15 @@ class ClusterLogins:
         if self._failed_logins.refuses(client):
             return refused(client, name, BANNED)
         passwords = _passwords(account)
-        signature = exchange.finish(answer, [each.scram for each in passwords] or _NO_KEYS)
-        if signature is None:
-            self._failed_logins.failed(client)
+        current = [keys for each in passwords for keys in each.all_scram]
+        signature = exchange.finish(answer, [*current, *(account.retired if account else ())] or _NO_KEYS)
+        used = next((each for each in passwords if exchange.proven in each.all_scram), None)
+        if signature is None or used is None:
+            # Every proof is different, so a repeat can be recognised only if it matches a revoked password.
+            self._failed_logins.failed(client, exchange.proven.stored if exchange.proven else None)
             return refused(client, name, WRONG_PASSWORD if account is not None else UNKNOWN)
         await ask(signature)  # RFC 4954 §4: the 235 carries no data, so this is sent as a last challenge
-        return _welcome(name, next(each for each in passwords if each.scram is exchange.proven))
+        return _welcome(name, used)
 
     async def _account(self, name: str) -> tuple[Account | None, int]:
         await self._records.catch_up()
@@ -150,9 +184,7 @@ class ClusterLogins:
 
 
 def _passwords(account: Account | None) -> tuple[Hash | AppHash, ...]:
-    if account is None:
-        return ()
-    return account.apps if account.password is None else (account.password, *account.apps)
+    return () if account is None else account.passwords
 
 
 def _credential(password: Hash | AppHash) -> bytes:

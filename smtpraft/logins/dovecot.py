@@ -75,22 +75,24 @@ class DovecotLogins:
         link = await self._connection()
         first = [] if response is None else [f"resp={_encoded(response)}"]  # must be the last field
         about = "service=smtp", "secured", "no-penalty", f"rip={escaped(client)}"  # we do the banning
+        guess = _encoded(response or b"")  # all that the client sends; with SCRAM it never repeats
         with link.login() as id:
             reply = await link.ask(id, "AUTH", mechanism, *about, *first)
             while reply.verb == CONT:
                 answer = await ask(_decoded(reply.fields[0] if reply.fields else ""))
                 if self._failed_logins.refuses(client):
                     return refused(client, "", BANNED)
+                guess += " " + _encoded(answer)
                 reply = await link.ask(id, CONT, _encoded(answer))
         if reply.verb == FAIL:
             if reply.value("temp") is not None or reply.value("code") == "temp_fail":
                 raise DovecotUnavailable("Dovecot reports a temporary failure: see its log")
-            self._failed_logins.failed(client)
+            self._failed_logins.failed(client, guess.encode())
             return refused(client, reply.value("user") or "", "refused by Dovecot: see its log")
         user = reply.value("user") or ""
         for field in NO_LOGIN:
             if reply.value(field) is not None:
-                self._failed_logins.failed(client)
+                self._failed_logins.failed(client, guess.encode())
                 return refused(client, user, f"Dovecot answers with the field {field}")
         if not user:
             raise DovecotUnavailable("Dovecot's reply lacks the user name")

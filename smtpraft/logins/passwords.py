@@ -1,7 +1,7 @@
 """Password hashing and verification. Slow functions must run on the threads of `hashing.py`.
 
     user passwords      argon2id (RFC 9106), and the keys of SCRAM-SHA-256 (RFC 5802): with stolen hashes, a guess
-                        costs 19 MiB or 100,000 rounds
+                        costs 19 MiB or 65,536 rounds
     app passwords       130 random bits that we generate: they cannot be guessed, so SHA-256 is enough
 
 All passwords of a user share one SCRAM salt and round count. The server must send these before it knows which password
@@ -25,7 +25,7 @@ SALT_BYTES: Final = 16
 HASH_BYTES: Final = 32
 MEMORY_KIB: Final = 19 * 1024  # with two passes, the least that OWASP recommends: 25 ms
 PASSES: Final = 2
-SCRAM_ROUNDS: Final = 100_000  # RFC 7677 requires 4096. The client pays this at each login: 0.1 to 0.3 s
+SCRAM_ROUNDS: Final = 65_536  # the most that Cyrus SASL, and so Postfix, computes; RFC 7677 requires 4096
 
 APP_ALPHABET: Final = "abcdefghijkmnopqrstuvwxyz"  # no `l`, which looks like 1; letters only, for phone keyboards
 APP_GROUPS: Final = 7  # of four letters: 130 bits
@@ -42,7 +42,7 @@ class NoArgon2(SmtpRaftError):
         )
 
 
-class Hidden(msgspec.Struct, array_like=True, frozen=True):
+class Hidden(msgspec.Struct, array_like=True, frozen=True, omit_defaults=True):
     """Base of stored secrets, whose repr hides the fields. Fields are only ever appended, each with a default."""
 
     def __repr__(self) -> str:
@@ -64,6 +64,13 @@ class Hash(Hidden, frozen=True):
     memory_kib: int
     passes: int
     scram: ScramKeys
+    next_scram: tuple[ScramKeys, ...] = ()
+    """The value of `all_scram` once the account has moved to `SCRAM_ROUNDS`; see `users.py`."""
+
+    @property
+    def all_scram(self) -> tuple[ScramKeys, ...]:
+        """The keys that a SCRAM client with this password can prove."""
+        return (self.scram,)
 
 
 class AppHash(Hidden, frozen=True):
@@ -73,6 +80,15 @@ class AppHash(Hidden, frozen=True):
     created_ms: int
     digest: bytes
     scram: ScramKeys
+    next_scram: tuple[ScramKeys, ...] = ()
+    """As in `Hash`."""
+    other_scram: tuple[ScramKeys, ...] = ()
+    """The keys of the other `app_spellings`. A SCRAM server never sees the password, so it cannot ignore hyphens."""
+
+    @property
+    def all_scram(self) -> tuple[ScramKeys, ...]:
+        """The keys that a SCRAM client with this password can prove."""
+        return (self.scram, *self.other_scram)
 
 
 def scram_keys(password: str, salt: bytes, rounds: int) -> ScramKeys:
@@ -127,5 +143,15 @@ def new_app_password() -> str:
 
 def app_digest(password: str) -> bytes | None:
     """Hash an app password, ignoring case, spaces and hyphens. Return None if it lacks the form of an app password."""
-    letters = re.sub(r"[\s-]", "", password).lower()
+    letters = _letters(password)
     return hashlib.sha256(letters.encode()).digest() if _APP_PASSWORD.fullmatch(letters) else None
+
+
+def app_spellings(password: str) -> tuple[str, str]:
+    """Return an app password as it was generated, and without its hyphens."""
+    letters = _letters(password)
+    return "-".join(letters[at : at + 4] for at in range(0, len(letters), 4)), letters
+
+
+def _letters(password: str) -> str:
+    return re.sub(r"[\s-]", "", password).lower()

@@ -3,11 +3,16 @@
 Record, in the space USERS: full address in its canonical form → MessagePack of `Account`.
 
 Concurrent changes never overwrite each other: each is a compare-and-set on the account's revision.
+
+An account that was stored with more than `SCRAM_ROUNDS` moves to that number. New keys need the password itself, and
+all passwords of an account must move together. So each one gets its `next_scram` when it is set or used by PLAIN or
+LOGIN, and the account moves when all have it. No password stops working at any point.
 """
 
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import secrets
 from collections.abc import Callable, Sequence
 from typing import Final
@@ -22,7 +27,9 @@ from smtpraft.logins.passwords import (
     Hash,
     Hidden,
     NoArgon2,
+    ScramKeys,
     app_digest,
+    app_spellings,
     hashed,
     new_app_password,
     scram_keys,
@@ -37,6 +44,7 @@ PASSWORD_CHARS_MIN: Final = 8
 PASSWORD_BYTES_MAX: Final = 255
 APP_PASSWORDS_MAX: Final = 100
 LABEL_CHARS_MAX: Final = 64
+RETIRED_KEYS_MAX: Final = 8
 TRIES: Final = 10
 OPERATOR: Final = ""  # the operator's key in the hashing queue
 DECOY: Final = "decoy"
@@ -81,6 +89,18 @@ class Account(Hidden, frozen=True):
     scram_rounds: int
     password: Hash | None
     apps: tuple[AppHash, ...] = ()
+    retired: tuple[ScramKeys, ...] = ()
+    """The keys of the passwords that were revoked last. They identify a device that repeats one by SCRAM."""
+
+    @property
+    def passwords(self) -> tuple[Hash | AppHash, ...]:
+        """All passwords that can log in."""
+        return self.apps if self.password is None else (self.password, *self.apps)
+
+    @property
+    def has_too_many_rounds(self) -> bool:
+        """True if some SCRAM clients refuse the account's round count."""
+        return self.scram_rounds > SCRAM_ROUNDS
 
 
 decode_account: Final = msgspec.msgpack.Decoder(Account).decode
@@ -150,11 +170,14 @@ class Users:
         _check_password(password)
         account, _ = await self._account(name)
         kept = await self._hashed(password, account.scram_salt, account.scram_rounds)
+        if kept is not None:
+            async with self._hashing.turn(OPERATOR):
+                next_scram = await self._hashing.work(lambda: _next_scram(account, [password]))
+            kept = msgspec.structs.replace(kept, next_scram=next_scram)
 
         def change(newest: Account) -> Account:
-            if newest.scram_salt != account.scram_salt:
-                raise UserError(f"{name} was deleted and added again meanwhile: try again")
-            return msgspec.structs.replace(newest, password=kept)
+            _check_same_salt(name, account, newest)
+            return msgspec.structs.replace(newest, password=kept, retired=_retired(newest, newest.password))
 
         await self._change(name, change)
 
@@ -171,13 +194,14 @@ class Users:
         password = new_app_password()
         digest = app_digest(password)
         assert digest is not None, "a generated app password is well-formed"
+        spellings = app_spellings(password)
         async with self._hashing.turn(OPERATOR):
-            keys = await self._hashing.work(lambda: scram_keys(password, account.scram_salt, account.scram_rounds))
-        app = AppHash(label, self._now_ms(), digest, keys)
+            keys = await self._hashing.work(lambda: _keys(spellings, account.scram_salt, account.scram_rounds))
+            next_scram = await self._hashing.work(lambda: _next_scram(account, spellings))
+        app = AppHash(label, self._now_ms(), digest, keys[0], next_scram, keys[1:])
 
         def change(newest: Account) -> Account:
-            if newest.scram_salt != account.scram_salt:
-                raise UserError(f"{name} was deleted and added again meanwhile: try again")
+            _check_same_salt(name, account, newest)
             if any(other.label == label for other in newest.apps):
                 raise UserExists(f"{name} has an app password {label!r}: delete it first, or choose another label")
             if len(newest.apps) >= APP_PASSWORDS_MAX:
@@ -192,10 +216,11 @@ class Users:
         name, label = _name(name), label.strip()
 
         def change(newest: Account) -> Account:
-            left = tuple(app for app in newest.apps if app.label != label)
-            if len(left) == len(newest.apps):
+            revoked = next((app for app in newest.apps if app.label == label), None)
+            if revoked is None:
                 raise UnknownUser(f"{name} has no app password {label!r}")
-            return msgspec.structs.replace(newest, apps=left)
+            left = tuple(app for app in newest.apps if app is not revoked)
+            return msgspec.structs.replace(newest, apps=left, retired=_retired(newest, revoked))
 
         await self._change(name, change)
 
@@ -210,7 +235,7 @@ class Users:
         for _ in range(TRIES):
             account, revision = await self._account(name)
             newer = change(account)
-            value = None if newer is None else _encode(newer)
+            value = None if newer is None else _encode(_moved_if_ready(newer))
             try:
                 return await self._records.write(Space.USERS, name, value, expected=revision)
             except KeyConflict:
@@ -230,6 +255,57 @@ class Users:
         if DECOY not in self._records.of(Space.SECRETS):
             with contextlib.suppress(KeyConflict):  # another node was quicker
                 await self._records.write(Space.SECRETS, DECOY, secrets.token_bytes(32), expected=0)
+
+
+def with_next_scram(account: Account, used: Hash | AppHash, password: str) -> bytes:
+    """Return the record of `account` with the `next_scram` of `used`, which is the hash of `password`. Slow."""
+    replace = msgspec.structs.replace
+    if isinstance(used, Hash):
+        account = replace(account, password=replace(used, next_scram=_next_scram(account, [password])))
+    else:
+        newer = replace(used, next_scram=_next_scram(account, app_spellings(password)))
+        account = replace(account, apps=tuple(newer if app is used else app for app in account.apps))
+    return _encode(_moved_if_ready(account))
+
+
+def _moved_if_ready(account: Account) -> Account:
+    """Return the account with `SCRAM_ROUNDS` if it has more and all its passwords have their `next_scram`."""
+    if not account.has_too_many_rounds or not all(each.next_scram for each in account.passwords):
+        return account
+    replace, own = msgspec.structs.replace, account.password
+    return replace(
+        account,
+        scram_salt=_next_salt(account),
+        scram_rounds=SCRAM_ROUNDS,
+        password=None if own is None else replace(own, scram=own.next_scram[0], next_scram=()),
+        apps=tuple(
+            replace(app, scram=app.next_scram[0], other_scram=app.next_scram[1:], next_scram=()) for app in account.apps
+        ),
+    )
+
+
+def _next_scram(account: Account, spellings: Sequence[str]) -> tuple[ScramKeys, ...]:
+    return _keys(spellings, _next_salt(account), SCRAM_ROUNDS) if account.has_too_many_rounds else ()
+
+
+def _next_salt(account: Account) -> bytes:
+    """The salt changes with the rounds, so that a concurrent command on a node of any release notices the move."""
+    return hashlib.sha256(account.scram_salt).digest()[:SALT_BYTES]
+
+
+def _keys(spellings: Sequence[str], salt: bytes, rounds: int) -> tuple[ScramKeys, ...]:
+    return tuple(scram_keys(spelling, salt, rounds) for spelling in spellings)
+
+
+def _check_same_salt(name: str, account: Account, newest: Account) -> None:
+    if newest.scram_salt != account.scram_salt:
+        raise UserError(f"{name} was deleted and added again, or got new SCRAM keys, meanwhile: try again")
+
+
+def _retired(account: Account, revoked: Hash | AppHash | None) -> tuple[ScramKeys, ...]:
+    if revoked is None:
+        return account.retired
+    return (*account.retired, *revoked.all_scram, *revoked.next_scram)[-RETIRED_KEYS_MAX:]
 
 
 def _person(name: str, value: bytes) -> Person:

@@ -111,8 +111,8 @@ async def test_what_one_node_is_told_all_know_and_remember(directory: Path, work
             assert await can_log_in(town, third, ann, f"another {number}") == "5"
         await town.add_user(third, ann)
 
-        for _ in range(A_MINUTE):
-            assert await can_log_in(town, second, ann, "a guess", client=GUESSER) == "5"
+        for number in range(A_MINUTE):
+            assert await can_log_in(town, second, ann, f"guess {number}", client=GUESSER) == "5"
         assert await can_log_in(town, second, ann, client=GUESSER) != "2"
         await until(lambda: has_ban(town, first), "the ban is committed")
         stage.kill(second)

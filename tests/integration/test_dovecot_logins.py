@@ -128,13 +128,15 @@ class Counted:
 
     def __init__(self) -> None:
         self.failures: list[str] = []
+        self.guesses: list[bytes | None] = []
         self.banned: set[str] = set()
 
     def refuses(self, client: str) -> bool:
         return client in self.banned
 
-    def failed(self, client: str) -> None:
+    def failed(self, client: str, guess: bytes | None = None) -> None:
         self.failures.append(client)
+        self.guesses.append(guess)
 
 
 @pytest.fixture
@@ -184,6 +186,10 @@ async def test_dovecot_says_who_a_client_is(
     counted = logins._failed_logins
     assert isinstance(counted, Counted)
     assert sorted(counted.failures) == ["192.0.2.1"] * 6 + ["2001:db8::1"]
+    for password in ("old password", "old password", "another"):
+        assert await login(logins, "anna@example.org", password) == WRONG
+    assert counted.guesses[-3] == counted.guesses[-2] != counted.guesses[-1]
+    assert len(set(counted.guesses)) == 9
     counted.banned.add("192.0.2.1")
     assert await plain(logins, "anna@example.org", "correct horse") == WRONG
     counted.banned.clear()

@@ -79,6 +79,7 @@ async def test_all_mechanisms_know_a_user_and_each_of_his_passwords(site: Site, 
         assert await plain(logins, ANNA, password, acts_for="bert@example.org") == WRONG
         assert await scram(logins, ANNA, password, header="n,a=bert@example.org,") == WRONG
     assert await plain(logins, ANNA, app.replace("-", "")) == WELCOME
+    assert await scram(logins, ANNA, app.replace("-", "")) == WELCOME
     conversation = logins.converse("PLAIN", "192.0.2.1")
     assert await said_to(conversation, f"\0{ANNA}\0{PASSWORD}".encode("latin-1")) == WELCOME
 
@@ -318,3 +319,28 @@ async def test_a_cryptography_without_argon2_is_named_at_the_start_and_at_each_u
     assert await plain(logins, ANNA, PASSWORD) == UNAVAILABLE
     with pytest.raises(UserError, match="lacks Argon2"):
         await site.users.change_password(ANNA, PASSWORD)
+
+
+@pytest.mark.parametrize("mechanism", [plain, login, scram])
+async def test_devices_that_repeat_revoked_passwords_lock_nobody_out(
+    site: Site, logins: ClusterLogins, mechanism: Callable[..., Awaitable[Step]]
+) -> None:
+    await site.users.add(ANNA, PASSWORD)
+    app = await site.users.add_app_password(ANNA, "phone")
+    await site.users.delete_app_password(ANNA, "phone")
+    await site.users.change_password(ANNA, "another password")
+    with patch.object(cluster, "matches", side_effect=passwords.matches) as hashed:
+        for old in [PASSWORD, app] * (A_MINUTE + 1):
+            assert await mechanism(logins, ANNA, old) == WRONG
+    assert hashed.call_count == (0 if mechanism is scram else 2)
+    assert await mechanism(logins, ANNA, "another password") == WELCOME
+    await site.users.change_password(ANNA, PASSWORD)
+    assert await mechanism(logins, ANNA, PASSWORD) == WELCOME
+
+
+async def test_one_password_tried_on_many_names_is_a_ban(site: Site, logins: ClusterLogins) -> None:
+    await site.users.add(ANNA, PASSWORD)
+    with patch.object(cluster, "matches", return_value=False):
+        for number in range(A_MINUTE):
+            assert await plain(logins, f"user{number}@example.org", "summer2026", client=GUESSER) == WRONG
+    assert await plain(logins, ANNA, PASSWORD, client=GUESSER) == WRONG
