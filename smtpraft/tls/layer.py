@@ -66,7 +66,7 @@ class TlsLayer(asyncio.Transport, asyncio.BufferedProtocol):
         self._buffer = buffer
         self._incoming = ssl.MemoryBIO()
         self._outgoing = ssl.MemoryBIO()
-        self.connection: Final = connection(self._incoming, self._outgoing)
+        self.connection = connection(self._incoming, self._outgoing)
         self._transport: asyncio.Transport
         self._fd = -1
         self._threads: Executor

@@ -12,12 +12,13 @@ import ssl
 import warnings
 from collections.abc import Callable, Sequence
 from concurrent.futures import Executor, ThreadPoolExecutor
-from functools import partial
+from functools import cache, partial
 from typing import Final, cast
 
 from smtpraft.cluster.network.turns import LoopBudget
 from smtpraft.tls.certificate import is_for
 from smtpraft.tls.certificates import Certificates, ServerCertificate, load_pem
+from smtpraft.tls.hello import is_partial_record, server_name
 from smtpraft.tls.layer import OLD_CIPHERS, TlsLayer, shared_buffer
 
 HANDSHAKE_S: Final = 30.0
@@ -65,10 +66,13 @@ class TlsServer:
         current = set(shown)
         contexts = {key: made for key, made in self._contexts.copy().items() if current.issuperset(key[0])}
 
-        def context_for(names: Sequence[str]) -> ssl.SSLContext:
+        def choice_for(names: Sequence[str]) -> _Choice:
             first = names[0].lower()
             candidates = sorted({*places.get(first, ()), *places.get(_wildcard(first), ())})
-            key = (_for_all([shown[place] for place in candidates], names) or (shown[0],), min_version)
+            return _for_all([shown[place] for place in candidates], names) or (shown[0],), min_version
+
+        def context_for(names: Sequence[str]) -> ssl.SSLContext:
+            key = choice_for(names)
             if key not in contexts:
                 contexts[key] = _make_context(*key)
             return contexts[key]
@@ -88,10 +92,11 @@ class TlsServer:
 
         default.sni_callback = choose
         self._context, self._contexts = default, contexts
+        self._without_sni = cache(partial(_make_context, *choice_for(shown[0].names or [""])))
 
     def layer(self, session: asyncio.BaseProtocol, agreed: Agreed, turns: LoopBudget) -> ServerLayer:
         """Return TLS for `session`. `agreed` is called when the handshake ends, unless we close the connection."""
-        return ServerLayer(session, self._context, self._buffer, self._threads, agreed, turns)
+        return ServerLayer(session, self._context, self._buffer, self._threads, agreed, turns, self._without_sni)
 
     def close(self) -> None:
         """Shut the handshake threads down, so that no further handshake starts."""
@@ -136,10 +141,14 @@ class ServerLayer(TlsLayer):
         threads: Executor,
         agreed: Agreed,
         turns: LoopBudget,
+        without_sni: Callable[[], ssl.SSLContext] | None = None,
     ) -> None:
+        """If `context` has an SNI callback, `without_sni` returns a context with the same certificates and none."""
         wrap = partial(context.wrap_bio, server_side=True)
         super().__init__(asyncio.get_running_loop(), session, wrap, buffer, turns)
         self._threads = threads
+        self._without_sni = without_sni
+        self._hello: bytearray | None = bytearray()  # a copy of the client's first record, until it is complete
         self._on_agreed = agreed
         self._timer: asyncio.TimerHandle | None = None
 
@@ -152,6 +161,19 @@ class ServerLayer(TlsLayer):
         """Start the handshake on `transport`, and its timeout. The client's next byte must begin the handshake."""
         self._timer = self._loop.call_later(HANDSHAKE_S, self._time_out)
         self.begin(transport, self._threads, self._handshake_ended)
+
+    def _take_handshake(self, data: bytes | memoryview) -> None:
+        if self._hello is not None and self._without_sni is not None:
+            self._hello += data
+            if not is_partial_record(self._hello):
+                hello, self._hello = bytes(self._hello), None
+                # The `ssl` module aborts the handshake if it cannot decode the name for an SNI callback. OpenSSL has
+                # not seen the whole record yet, so it has sent nothing, and the handshake can start again.
+                if not server_name(hello).isascii():
+                    self._incoming = ssl.MemoryBIO()
+                    self.connection = self._without_sni().wrap_bio(self._incoming, self._outgoing, server_side=True)
+                    data = hello
+        super()._take_handshake(data)
 
     def _handshake_ended(self, error: Exception | None) -> None:
         self._stop_timer()
