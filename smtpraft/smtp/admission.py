@@ -80,15 +80,21 @@ class ConnectionAdmission:
         self._is_banned = is_banned
         self._all_closed = asyncio.Event()
 
-    def admit(self, session: OpenSession, address: IpAddress | None, settings: SmtpSettings, needs_login: bool) -> str:
+    def ban_reply(self, address: IpAddress | None, settings: SmtpSettings) -> str:
+        """Return the reply that denies a connection to a submission port if the client is banned, else ""."""
+        if address is not None and self._is_banned(str(address)):
+            return self.deny("banned", f"421 4.7.0 {settings.hostname} Error: too many failed logins, come back later")
+        return ""
+
+    def admit(self, session: OpenSession, address: IpAddress | None, settings: SmtpSettings, checks_ban: bool) -> str:
         """Register a session and return "", or return the reply that denies its connection."""
         key, hostname = client_key(address), settings.hostname
         if self._counts.total() >= settings.max_connections:
             return self.deny("total", f"421 4.3.2 {hostname} Error: too many connections")
         if self._counts.of(key) >= settings.max_connections_per_client:
             return self.deny("client", f"421 4.7.0 {hostname} Error: too many connections from your address")
-        if needs_login and address is not None and self._is_banned(str(address)):
-            return self.deny("banned", f"421 4.7.0 {hostname} Error: too many failed logins, come back later")
+        if checks_ban and (reply := self.ban_reply(address, settings)):
+            return reply
         self.sessions[session] = key
         self._counts.add(key)
         self._statistics.connections += 1

@@ -1,20 +1,24 @@
 """Receives content in BDAT chunks (RFC 3030), through the interface of a `ContentReader`.
 
 A chunk is always read to its end, even if it is refused; otherwise the next command could not be found. The content is
-validated exactly as after DATA: it is dot-stuffed and fed to a `ContentReader`, followed by a final dot.
+dot-stuffed and fed to a `ContentReader`, followed by a final dot.
+
+Line ends are repaired for every client, as Postfix does: a bare LF becomes CRLF, and a bare CR a space. A chunk has a
+length, so no line end in it can end the message and smuggle in another.
 """
 
 from __future__ import annotations
 
 from smtpraft.smtp.scan import ContentReader
+from smtpraft.smtp.scan.faults import BareOctet
 
 
 class Chunks:
     """The chunks of one message. Call `begin` for each chunk, then `feed` until it returns True."""
 
-    def __init__(self, size_max_bytes: int, loose: bool, buffer: memoryview) -> None:
+    def __init__(self, size_max_bytes: int, buffer: memoryview) -> None:
         """`buffer` is the shared receive buffer. `filled` copies out of it at once."""
-        self._reader = ContentReader(size_max_bytes, loose)
+        self._reader = ContentReader(size_max_bytes, True)
         self._buffer = buffer
         self._left = 0
         self._line_end = b""
@@ -23,6 +27,8 @@ class Chunks:
         self.is_last = False
         self.refusal = ""
         """The reply to the chunk if the transaction cannot have a message; otherwise empty."""
+        self.has_nul = False
+        """True if the content was discarded because it has a NUL."""
         self.rest = b""
         """The input after the chunk: the client's next commands."""
 
@@ -55,22 +61,21 @@ class Chunks:
         self.rest = b""
 
     def feed(self, data: bytes) -> bool:
-        """Process received bytes. Return True if the chunk is complete.
-
-        Raises:
-            BareOctet: the content has a bare CR, a bare LF or a NUL.
-        """
+        """Process received bytes. Return True if the chunk is complete."""
         self.rest = data[self._left :]
         if self.rest:
             data = data[: self._left]
         self._left -= len(data)
-        if data and not self.refusal:
-            self._feed_text(data)
-        if self._left:
-            return False
-        if self.is_last and not self.refusal:
-            self._reader.feed(b".\r\n" if self._is_empty else b"\r\n.\r\n")
-        return True
+        if not (self.refusal or self.has_nul):
+            try:
+                if data:
+                    self._feed_text(data)
+                if self.is_last and not self._left:
+                    self._reader.feed(b".\r\n" if self._is_empty else b"\r\n.\r\n")
+            except BareOctet:
+                self.has_nul = True
+                self._reader.forget()
+        return not self._left
 
     def room(self) -> memoryview:
         return self._buffer

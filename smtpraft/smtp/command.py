@@ -101,6 +101,9 @@ def parse_mail(argument: str, rights: Rights = STRANGER, takes_dsn: Callable[[],
             if equals:
                 raise CommandRefused("501 5.5.4 Error: SMTPUTF8 takes no value")
             smtputf8 = True
+        elif keyword == "AUTH":  # RFC 4954 §5: the original submitter. We trust no client's claim, and pass none on.
+            if not equals:
+                raise CommandRefused("501 5.5.4 Error: AUTH needs an address or <>")
         elif keyword in ("RET", "ENVID") and takes_dsn():
             if keyword == "ENVID":
                 envelope_id = value

@@ -115,6 +115,12 @@ class ClientConnection:
             return
         self._fd = sockets.descriptor(transport)
         self.session = admitted
+        if admitted.denial:
+            self._enter(CLOSED)
+            log.info("connection refused client=%r reply=%r", self.proxied or peer, admitted.denial)
+            transport.write(admitted.denial.encode() + b"\r\n")
+            self._start_wait(CLOSE_S)  # the host closes the connection after the handshake
+            return
         self._wait_for_command()
         try:
             self._greet()
@@ -223,7 +229,9 @@ class ClientConnection:
 
     def drain(self) -> None:
         """Send 421 now if the session is idle, or else as soon as the current message is answered."""
-        if self._content is None and not self._is_busy():
+        if self.session.denial:
+            self.abort()  # it may never finish its handshake
+        elif self._content is None and not self._is_busy():
             self._run()
 
     def abort(self) -> None:

@@ -70,12 +70,17 @@ class SessionHost:
         if self.draining:
             return self.admission.deny("draining", f"421 4.3.2 {self.settings.hostname} Service shutting down")
         address = client_address(peer[0]) if peer else None
-        needs_login = self.role_of(session.listener).takes_logins
-        if refusal := self.admission.admit(session, address, self.settings, needs_login):
+        role = self.role_of(session.listener)
+        needs_login = role.takes_logins
+        # A banned client can read its reply only after the handshake. Until then it counts towards the limits.
+        begins_with_tls = role is ListenerRole.SUBMISSIONS and self.tls is not None
+        if refusal := self.admission.admit(session, address, self.settings, needs_login and not begins_with_tls):
             return refusal
         client = Client(session.loop, address, STRANGER if needs_login else self.handler.policy.rights_of(address))
         client.needs_login = needs_login
         client.peer = peer
+        if begins_with_tls:
+            client.denial = self.admission.ban_reply(address, self.settings)
         return client
 
     def ehlo_reply(self, is_secure: bool, takes_dsn: bool) -> bytes:
@@ -104,6 +109,8 @@ class SessionHost:
         if error is None:
             client.tls = f"{layer.version} {layer.cipher}"
             self.statistics.tls_sessions[layer.version] += 1
+            if client.denial:
+                session.loop.call_soon(layer.close)  # the layer sends the reply when this call returns
         elif layer.has_received or not isinstance(error, ConnectionError):  # otherwise it was only a port check
             self.statistics.tls_failures += 1
             log.info("no TLS client=%s reason=%r", client.client_host, reason_of(error))

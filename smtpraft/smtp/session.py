@@ -30,6 +30,7 @@ from smtpraft.smtp.command import (
     NO_DSN,
     CommandRefused,
     MailArguments,
+    original_recipient,
     parse_bdat,
     parse_mail,
     parse_rcpt,
@@ -60,6 +61,11 @@ login_log = logging.getLogger("smtpraft.smtp.authentication")
 ERRORS_MAX: Final = 20  # Postfix: smtpd_hard_error_limit
 JUNK_COMMANDS_MAX: Final = 100  # NOOP, RSET, EHLO, refused MAIL between messages; Postfix: smtpd_junk_command_limit
 RECIPIENTS_REFUSED_MAX: Final = 1000  # Postfix: smtpd_recipient_overshoot_limit
+ENVELOPE_BYTES_MAX: Final = 900 * 1024
+"""The limit for the recipients of a message, with their DSN parameters, which must fit into one log entry of 1 MiB.
+
+The rest of the entry is for the other fields, and for the 100 recipients that the fast path may have taken uncounted.
+"""
 FAILED_LOGINS_MAX: Final = 5
 AUTH_LINE_BYTES_MAX: Final = 12_288  # RFC 4954 §4
 OVERDUE_COMMIT_S: Final = 30.0  # a backstop beyond the commit deadline, which the cluster enforces
@@ -68,6 +74,9 @@ RESERVE_BYTES: Final = 64 * 1024  # memory is reserved in steps of this size; SI
 _HTTP_VERBS: Final = frozenset((b"GET", b"POST", b"PUT", b"HEAD", b"OPTIONS", b"CONNECT", b"HOST:", b"USER-AGENT:"))
 _LONG_COMMANDS: Final = frozenset((b"MAIL", b"RCPT", b"AUTH"))
 _TOO_LARGE: Final = "552 5.3.4 Error: message size exceeds fixed limit"  # RFC 1870 §6.1
+_ENVELOPE_FULL: Final = "452 4.5.3 Error: too many recipients for one message, their addresses are too long"
+_RECIPIENT_OVERHEAD_BYTES: Final = 16  # the lengths and positions that an entry stores with a recipient
+_TLS_HANDSHAKE: Final = b"\x16\x03"  # RFC 8446 §5.1: the record type and the major version
 _NO_MEMORY: Final = "452 4.3.1 Error: insufficient memory, try again later"
 
 _T = TypeVar("_T")
@@ -109,6 +118,8 @@ class SmtpSession(ClientConnection):
                 self._enter(COMMAND)
                 self._execute(b"AUTH", SmtpSession._take_auth_line, line)
                 continue
+            if not (self._junk_commands or self._errors or self.session.host_name):
+                self._refuse_tls_handshake()
             command = next_command()
             if command is None:
                 break
@@ -224,6 +235,14 @@ class SmtpSession(ClientConnection):
         if fault is LineFault.BARE and self._blank_lines == self._errors == 2 and not self.session.host_name:
             self._refuse_unlisted_balancer()  # a PROXY v2 header begins with two empty lines and a line with a NUL
         self._error(f"500 5.5.2 Error: {fault.value}")
+
+    def _refuse_tls_handshake(self) -> None:
+        """End a session that begins with a TLS handshake. The client cannot read the reply; it is for the log."""
+        data = self._lines.take_rest()
+        self._lines.feed(data)
+        if data.startswith(_TLS_HANDSHAKE):
+            reply = "500 5.5.2 Error: TLS handshake instead of a command: set the client to STARTTLS, or to port 465"
+            self._refuse("command", reply, last=True)
 
     def _refuse_unlisted_balancer(self) -> None:
         """End a session that sends a PROXY header: the client behind it would get the balancer's rights.
@@ -378,6 +397,11 @@ class SmtpSession(ClientConnection):
             self._refuse_recipient(refusal, address)
             return
         envelope = self.envelope
+        size_bytes = envelope.recipients_bytes + _stored_bytes(address, dsn, found)
+        if size_bytes > ENVELOPE_BYTES_MAX:
+            self._refuse_recipient(_ENVELOPE_FULL, address)
+            return
+        envelope.recipients_bytes = size_bytes
         count = len(envelope.rcpt_tos)
         self._handler.add_recipient(envelope, address, found)
         envelope.recipients_seen.add(key)
@@ -448,7 +472,7 @@ class SmtpSession(ClientConnection):
         envelope = self.envelope
         chunks = envelope.chunks
         if chunks is None:
-            chunks = Chunks(self._settings.max_message_bytes, self.session.rights.loose_syntax, self._buffer)
+            chunks = Chunks(self._settings.max_message_bytes, self._buffer)
             envelope.chunks = chunks
             if not envelope.rcpt_tos:
                 chunks.refuse(_no_recipients(envelope))
@@ -534,7 +558,10 @@ class SmtpSession(ClientConnection):
         if content.forgotten:
             self._release()
             self.envelope = Transaction()
-            self._refuse("data", _TOO_LARGE if content.size_bytes > content.size_max_bytes else _NO_MEMORY)
+            if isinstance(content, Chunks) and content.has_nul:
+                self._refuse("data", "554 5.5.2 Error: NUL in the message")
+            else:
+                self._refuse("data", _TOO_LARGE if content.size_bytes > content.size_max_bytes else _NO_MEMORY)
             return
         envelope = self.envelope
         envelope.content_blocks = content.take_blocks()
@@ -718,9 +745,7 @@ class SmtpSession(ClientConnection):
             return
         if mechanism.upper() not in offered:
             raise CommandRefused("504 5.5.4 Error: this mechanism is not offered")
-        response = None
-        if initial:
-            response = b"" if initial[0] == "=" else _decode_base64(initial[0].encode())
+        response = _decode_base64(initial[0].encode()) if initial else None
         self._conversation = logins.converse(mechanism.upper(), client.client_host.removeprefix("IPv6:"))
         self._send_auth_response(response)
 
@@ -795,12 +820,23 @@ class SmtpSession(ClientConnection):
         self._send_auth_response(response)
 
 
+def _stored_bytes(address: str, dsn: tuple[str, str], found: RecipientAnswer | None) -> int:
+    """Return an upper bound for the bytes that one RCPT adds to the message's log entry."""
+    notify, original = dsn
+    if found is None or found.addresses == (address,):
+        return len((address + notify + original).encode()) + _RECIPIENT_OVERHEAD_BYTES
+    each_bytes = len(notify) + len((original or original_recipient(address)).encode()) + _RECIPIENT_OVERHEAD_BYTES
+    return len("".join(found.addresses).encode()) + len(found.addresses) * each_bytes
+
+
 def _no_recipients(envelope: Transaction) -> str:
     """Return the reply to DATA or BDAT in a transaction without recipients (RFC 2920 §3.1)."""
     return "554 5.5.1 Error: no valid recipients" if envelope.has_rcpt else "503 5.5.1 Error: need RCPT command"
 
 
 def _decode_base64(text: bytes) -> bytes:
+    if text == b"=":  # an empty response (RFC 4954 §4); some clients also answer a challenge with it
+        return b""
     try:
         return binascii.a2b_base64(text, strict_mode=True)
     except binascii.Error:

@@ -82,6 +82,8 @@ class Client(Session):
         """The full address of the authenticated user; empty before AUTH."""
         self.credential = b""
         """Identifies the password that was used (`Step.credential`)."""
+        self.denial = ""
+        """If not empty, the client was admitted only to finish its TLS handshake and receive this reply."""
 
 
 class Transaction(Envelope):
@@ -89,6 +91,9 @@ class Transaction(Envelope):
 
     authors: tuple[str, ...] = ()
     """The `From:` addresses for which a user's message may be signed. Set by `AuthorCheck`."""
+
+    recipients_bytes = 0
+    """An upper bound for the size of the recipients in the message's log entry."""
 
     def __init__(self) -> None:
         super().__init__()

@@ -100,9 +100,10 @@ class Room:
         self._clients: list[Client] = []
         self._gate = asyncio.Event()
         self._gate.set()
+        lookups = services.People(people, people, lambda client: people is not None and client in people.banned)
         self.server = SmtpServer(
             self.settings,
-            Services(submit=self.submit, ready=lambda: self.is_ready, people=services.People(people, people)),
+            Services(submit=self.submit, ready=lambda: self.is_ready, people=lookups),
             certificates=certificates,
         )
 

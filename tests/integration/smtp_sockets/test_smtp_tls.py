@@ -435,3 +435,48 @@ async def test_old_devices_only_where_the_setting_lets_them(start_room: StartRoo
     kind = await start_room(certificates=shop.read(files, min_version="1.0"), listen=["submissions=127.0.0.1:0"])
     await (await kind.connect(ssl=old, server_hostname=NAME)).greet()
     assert kind.server.statistics.tls_sessions == {"TLSv1": 1}
+
+
+async def test_a_banned_client_reads_its_421_inside_tls(start_room: StartRoom, shop: Shop, engine: str) -> None:
+    people = People()
+    people.banned.add("127.0.0.1")
+    certificates = shop.read(shop.files(NAME))
+    room = await start_room(engine=engine, certificates=certificates, listen=["submissions=127.0.0.1:0"], people=people)
+    client = await room.connect(ssl=shop.client(), server_hostname=NAME)
+    assert await client.hear_all() == b"421 4.7.0 mx.test Error: too many failed logins, come back later\r\n"
+    assert room.server.statistics.connections_denied == {"banned": 1}
+    await until(lambda: room.server.statistics.connections == 0)
+    silent = await room.connect()
+    await until(lambda: room.server.statistics.connections == 1, "its handshake counts towards the limits")
+    await room.server.drain(HOUR_S)
+    assert await silent.hear_all() == b""
+
+
+def client_hello(shop: Shop, name: str) -> bytes:
+    records = ssl.MemoryBIO()
+    with pytest.raises(ssl.SSLWantReadError):
+        shop.client().wrap_bio(ssl.MemoryBIO(), records, server_hostname=name).do_handshake()
+    return records.read()
+
+
+@pytest.mark.parametrize("cut", [1, 4, 100])
+async def test_a_server_name_beyond_ascii_is_answered_like_an_unknown_one(room: Room, shop: Shop, cut: int) -> None:
+    hello = client_hello(shop, "buecher.test").replace(b"buecher", "bücher".encode())
+    client = await room.connect(listener=1)
+    await client.say(hello[:cut])
+    await turns()
+    await client.say(hello[cut:])
+    async with asyncio.timeout(LIMIT_S):
+        answer = await client.reader.readexactly(6)
+    assert (answer[0], answer[5]) == (22, 2), "a handshake record with a ServerHello, and no alert"
+
+
+async def test_a_handshake_on_a_starttls_port_is_logged_as_one(
+    room: Room, shop: Shop, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("INFO")
+    client = await room.connect()
+    await client.say(client_hello(shop, NAME))
+    await client.hear_all()
+    assert "TLS handshake instead of a command" in caplog.text
+    assert "bare CR" not in caplog.text

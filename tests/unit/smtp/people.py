@@ -57,6 +57,7 @@ class People:
         self.unavailable = False
         self.revoked = False
         self.granted: set[str] = set()
+        self.banned: set[str] = set()
         self.ended = 0
         self.asked: list[Any] = []
         self.aliases: dict[str, RecipientAnswer] = {}

@@ -226,3 +226,21 @@ async def test_a_bare_postmaster_is_looked_up(people: People) -> None:
     assert codes(await peer.say(b"Subject: x\r\n\r\n.\r\n")) == [250]
     assert peer.accepted[0][0].recipients == (ANN,)
     await peer.finish()
+
+
+@pytest.mark.parametrize("value", [b"<>", ANN.encode(), b"<boss@mx.test>", b"a+3Db@c.example"])
+async def test_the_auth_parameter_of_mail_is_accepted_and_ignored(people: People, value: bytes) -> None:
+    """RFC 4954 §5."""
+    peer = await met(people)
+    await peer.say(PLAIN)
+    mail = FROM_ANN.removesuffix(b"\r\n")
+    assert codes(await peer.say(mail + b" AUTH\r\n" + mail + b" SIZE=9 auth=" + value + b"\r\n")) == [501, 250]
+    assert codes(await peer.say(b"RCPT TO:<far@away.example>\r\nBDAT 3 LAST\r\na:b")) == [250, 250]
+    assert peer.accepted[0][0].auth == ANN
+    await peer.finish()
+
+
+async def test_a_single_equals_sign_is_an_empty_response_to_a_challenge(people: People) -> None:
+    peer = await met(people)
+    assert codes(await peer.say(b"AUTH LOGIN\r\n=\r\n")) == [334, 334]
+    await peer.finish()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from itertools import pairwise
 
 import pytest
@@ -9,7 +10,6 @@ from hypothesis import given, seed, settings
 from hypothesis import strategies as st
 
 from smtpraft.smtp.chunks import Chunks
-from smtpraft.smtp.scan.faults import BareOctet
 
 from .peer import MAIL, RCPT, Peer, codes
 
@@ -101,10 +101,25 @@ async def test_a_length_that_nobody_can_read_ends_the_session(argument: bytes) -
     await peer.finish()
 
 
-async def test_bare_line_ends_of_strangers_are_refused_as_after_data() -> None:
+@pytest.mark.parametrize("step", [1, 1000])
+async def test_bare_line_ends_of_strangers_are_repaired_and_end_nothing(step: int) -> None:
     peer = Peer(host="192.0.2.1", local_domains=["d"])
-    assert codes(await peer.say(b"EHLO x\r\n" + MAIL + RCPT + b"BDAT 4 LAST\r\na\nb\n")) == [250, 250, 250, 554]
-    assert peer.session.over
+    text = b"a: b\n\none\n.\r\nQUIT\r\n.\n..\rtwo\n"
+    assert codes(await peer.say(b"EHLO x\r\n")) == [250]
+    said = MAIL + RCPT + b"BDAT %d LAST\r\n%bNOOP\r\n" % (len(text), text)
+    heard = b"".join([await peer.say(said[at : at + step]) for at in range(0, len(said), step)])
+    assert codes(heard) == [250] * 4
+    assert text_of(peer) == b"a: b\r\n\r\none\r\n.\r\nQUIT\r\n.\r\n.. two\r\n"
+    await peer.finish()
+
+
+async def test_a_chunk_with_a_nul_is_read_to_its_end_and_fails_the_whole_message() -> None:
+    """RFC 3030 §2."""
+    peer = await begun()
+    assert await peer.say(b"BDAT 10\r\na\0\r\n") == b""
+    assert codes(await peer.say(b"QUIT\r\nBDAT 4 LAST\r\ntail")) == [554, 503]
+    assert peer.accepted == []
+    assert codes(await peer.say(MAIL + RCPT + b"BDAT 3 LAST\r\na:b")) == [250, 250, 250]
     await peer.finish()
 
 
@@ -127,30 +142,21 @@ async def test_memory_is_given_back_where_a_message_is_not_finished() -> None:
     lines=st.lists(st.text("ab.\r", max_size=4).map(str.encode), max_size=5),
     ends=st.lists(st.sampled_from([b"\r\n", b"\n"]), min_size=5, max_size=5),
     cuts=st.lists(st.integers(0, 30), max_size=4),
-    loose=st.booleans(),
 )
-def test_however_it_is_cut_the_text_is_the_same(
-    lines: list[bytes], ends: list[bytes], cuts: list[int], loose: bool
-) -> None:
+def test_however_it_is_cut_the_text_is_the_same(lines: list[bytes], ends: list[bytes], cuts: list[int]) -> None:
     text = b"".join(line + end for line, end in zip(lines, ends, strict=False))
 
-    def taken(places: list[int]) -> bytes | None:
-        chunks = Chunks(10_000, loose, memoryview(bytearray(10)))
+    def taken(places: list[int]) -> bytes:
+        chunks = Chunks(10_000, memoryview(bytearray(10)))
         places = [0, *sorted(min(place, len(text)) for place in places), len(text)]
-        try:
-            for begin, end in pairwise(places):
-                chunks.begin(end - begin, is_last=False)
-                assert chunks.feed(text[begin:end] + b"next") is True
-                assert chunks.rest == b"next"
-            chunks.begin(0, is_last=True)
-            assert chunks.feed(b"") is True
-        except BareOctet:
-            return None
+        for begin, end in pairwise(places):
+            chunks.begin(end - begin, is_last=False)
+            assert chunks.feed(text[begin:end] + b"next") is True
+            assert chunks.rest == b"next"
+        chunks.begin(0, is_last=True)
+        assert chunks.feed(b"") is True
         return b"".join(chunks.take_blocks())
 
     whole = taken([])
     assert taken(cuts) == whole
-    if text.count(b"\r") == text.count(b"\n") == text.count(b"\r\n"):
-        assert whole == text
-    elif not loose:
-        assert whole is None or whole == text.removesuffix(b"\n").removesuffix(b"\r") + b"\r\n"
+    assert whole == b"".join(re.sub(rb"\r+", b" ", line) + b"\r\n" for line in re.split(rb"\r*\n", text)[:-1])

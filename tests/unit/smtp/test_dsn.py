@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from smtpraft.spool.types import DsnRequest
+from smtpraft.recipients.result import RecipientAnswer
+from smtpraft.spool.commands import encode_accept
+from smtpraft.spool.types import CHUNK_BYTES, DsnRequest
 
 from .peer import MAIL, Peer, codes
+from .people import People
 
 pytestmark = pytest.mark.usefixtures("engine")
 
@@ -40,4 +43,24 @@ async def test_a_stranger_cannot_have_us_write_to_others() -> None:
     peer = Peer(takes_dsn=True, host="192.0.2.1", local_domains=["example.org"])
     assert b"DSN" not in await peer.say(b"EHLO c\r\n")
     assert codes(await peer.say(MAIL + b"RCPT TO:<c@example.org> NOTIFY=SUCCESS\r\n")) == [250, 555]
+    await peer.finish()
+
+
+@pytest.mark.parametrize("members", [1, 1000])
+async def test_recipients_that_do_not_fit_into_a_log_entry_wait_for_the_next_message(members: int) -> None:
+    people = People()
+    peer = Peer(takes_dsn=True, people=people, local_domains=["d"], max_recipients=3000)
+    await peer.say(b"EHLO c\r\n" + MAIL)
+    for number in range(3000 // members):
+        targets = tuple(f"{'ü' * 100}{number}.{member}@far.example" for member in range(members))
+        people.aliases[f"list{number}@d"] = RecipientAnswer(addresses=targets)
+        rcpt = b"RCPT TO:<list%d@d> ORCPT=rfc822;%b\r\n" % (number, b"o" * 490)
+        if (reply := await peer.say(rcpt)) != b"250 2.1.5 Ok\r\n":
+            break
+    assert reply.startswith(b"452 4.5.3 ")
+    assert codes(await peer.say(TEXT)) == [354, 250]
+    [(envelope, _)] = peer.accepted
+    assert len(envelope.recipients) == number * members >= 1000
+    assert len(encode_accept(envelope, [])) <= CHUNK_BYTES
+    assert codes(await peer.say(MAIL + rcpt)) == [250, 250]
     await peer.finish()
