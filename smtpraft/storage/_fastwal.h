@@ -209,6 +209,7 @@ static int wal_write_all(int fd, struct iovec *spans, int count, uint64_t positi
             if (errno == EINTR) continue;
             return errno;
         }
+        if (!written && spans->iov_len) return EIO; /* no progress: trying again could loop forever */
         position += (uint64_t)written;
         while (count && (size_t)written >= spans->iov_len) {
             written -= (ssize_t)spans->iov_len;
@@ -218,7 +219,6 @@ static int wal_write_all(int fd, struct iovec *spans, int count, uint64_t positi
         if (count) {
             spans->iov_base = (char *)spans->iov_base + written;
             spans->iov_len -= (size_t)written;
-            if (!written) return EIO;
         }
     }
     return 0;

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 import random
+import resource
 import shutil
 import socket
 import threading
@@ -20,6 +22,7 @@ from smtpraft.fastlog import ENTRY_NORMAL, Log
 from smtpraft.storage import HardState, RealDisk, Wal, WalCorrupt, WalFailed, WalWriter, begin_writing
 from smtpraft.storage.fastwriter import COMPILED, CompiledWalWriter
 from smtpraft.storage.hard_state_copy import BEHIND_MAX, SLOT_BYTES, decode_promise
+from smtpraft.storage.wal import BATCH_HEADER_BYTES
 from tests.waiting import until
 
 CLUSTER = b"0123456789abcdef"
@@ -319,6 +322,25 @@ async def test_a_disk_that_fails_ends_the_writer(tmp_path: Path, device: str, ac
     with pytest.raises(Stopped):
         made.submit(b"d")
     made.wal.close()
+
+
+async def test_a_write_that_is_cut_short_between_two_buffers_is_continued(tmp_path: Path) -> None:
+    """A file size limit cuts it after the batch's header. Only the write of the rest gets the kernel's error."""
+    made = Bench(tmp_path)
+    limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+    made.submit(b"a")
+    await made.settle()
+    (segment,) = made.directory.glob("*.wal")
+    end = -(-len(segment.read_bytes().rstrip(b"\0")) // PAGE) * PAGE
+    resource.setrlimit(resource.RLIMIT_FSIZE, (end + BATCH_HEADER_BYTES, limits[1]))
+    try:
+        made.submit(b"b")
+        await until(lambda: bool(made.failures))
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+    await made.close()
+    assert segment.read_bytes()[end : end + BATCH_HEADER_BYTES].strip(b"\0")
+    assert os.strerror(errno.EFBIG) in str(made.failures[0])
 
 
 async def test_entries_that_do_not_fit_are_an_error_and_nothing_is_written(tmp_path: Path) -> None:
