@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Mapping, Sequence
 
 from prometheus_client import Metric
@@ -127,7 +128,9 @@ def smtp_metrics(statistics: SmtpStatistics) -> Iterable[Metric]:
 
 def certificate_metrics(certificates: Certificates | None, problem: str, now: float) -> Iterable[Metric]:
     """Yield the time until each TLS certificate expires, and whether the certificate files are usable."""
-    left = {each.name: each.until - now for each in reversed(certificates.shown if certificates is not None else ())}
+    left: dict[str, float] = {}
+    for each in certificates.shown if certificates is not None else ():
+        left[each.name] = min(each.until - now, left.get(each.name, math.inf))  # RSA and EC often share a name
     yield labelled("certificate_expiry_seconds", "Time until a certificate shown to clients ends.", "name", left)
     yield gauge("certificate_failed", "1 if the files of [tls] cannot be used; the log says why.", float(problem != ""))
 
