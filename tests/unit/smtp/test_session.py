@@ -341,7 +341,7 @@ async def test_a_bug_after_the_commit_is_no_451(monkeypatch: pytest.MonkeyPatch)
     def broken(*arguments: object) -> None:
         raise ZeroDivisionError
 
-    for name, told in (("smtpraft.smtp.handler.tell", [250]), ("smtpraft.smtp.statistics.Histogram.observe", [])):
+    for name, told in (("smtpraft.smtp.handler.log_event", [250]), ("smtpraft.smtp.statistics.Histogram.observe", [])):
         peer = Peer()
         await peer.say(b"EHLO c\r\n" + MAIL + RCPT + b"DATA\r\n")
         with monkeypatch.context() as patch:
