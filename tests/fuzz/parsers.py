@@ -120,7 +120,7 @@ def _command_lines(segments: Sequence[bytes]) -> None:
 
 
 def _content(segments: Sequence[bytes]) -> None:
-    chunks = Chunks(MESSAGE_BYTES * 2, True, memoryview(b""))
+    chunks = Chunks(MESSAGE_BYTES * 2, memoryview(b""))
     chunks.begin(sum(map(len, segments)), is_last=True)
     for reader in (chunks, scan.ContentReader(MESSAGE_BYTES * 2, True), scan.ContentReader(MESSAGE_BYTES * 2)):
         any(reader.feed(segment) for segment in segments)
