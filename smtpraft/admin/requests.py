@@ -100,6 +100,8 @@ async def parse_body(request: web.Request, kind: type[_Request]) -> _Request:
         values = await request.json() if request.can_read_body else {}
     except (ValueError, LookupError, RecursionError):  # not JSON, an unknown charset, or nested too deeply
         values = None
+    except ConnectionError:  # otherwise aiohttp logs a traceback
+        raise ApiError(400, "the connection was closed before the end of the body") from None
     if not isinstance(values, dict):
         raise ApiError(400, "send a JSON object")
     if kind.__struct_config__.forbid_unknown_fields:

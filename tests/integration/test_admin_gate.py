@@ -97,7 +97,7 @@ async def test_nobody_can_hold_the_port(port: Port, tmp_path: Path) -> None:
     stream.cancel()
 
 
-async def test_a_request_must_arrive_in_time(port: Port) -> None:
+async def test_a_request_must_arrive_in_time(port: Port, caplog: pytest.LogCaptureFixture) -> None:
     async with asyncio.timeout(LIMIT_S):
         idle = await port.send(GET + b"\r\n")
         await idle.readuntil(b"ok\n")
@@ -111,6 +111,7 @@ async def test_a_request_must_arrive_in_time(port: Port) -> None:
             await wait_closed(reader)
         port.writers[0].write(GET + b"\r\n")
         assert b" 200 " in await idle.readline(), "a connection between two requests has no deadline"
+    assert not [record for record in caplog.records if record.exc_info], "a closed connection is not an error"
 
 
 async def test_requests_have_limits_and_are_answered_below_them(port: Port) -> None:
