@@ -29,9 +29,9 @@ import logging
 logging.disable(logging.CRITICAL)
 from smtpraft import fastlog
 from smtpraft.simulator.plan import Plan
-from smtpraft.simulator.run import live
+from smtpraft.simulator.run import run_one
 for seed in (2, 3, 5, 8):
-    day = live(Plan.draw(seed, seconds=5))
+    day = run_one(Plan.draw(seed, seconds=5))
     print(seed, day.digest, day.events, day.commits, day.rule)
 """
 
@@ -62,13 +62,13 @@ def test_fresh_seeds_are_printed_before_their_first_day(
 ) -> None:
     printed: list[str] = []
 
-    def live_none(orders: list[RunSpec], jobs: int) -> list[object]:
+    def run_none(orders: list[RunSpec], jobs: int) -> list[object]:
         assert [order.seed for order in orders] == [4711, 4712, 4713]
         printed.append(capsys.readouterr().out)
         return []
 
     monkeypatch.setattr(simulate.secrets, "randbelow", lambda limit: 4711)
-    monkeypatch.setattr(simulate, "live_all", live_none)
+    monkeypatch.setattr(simulate, "run_all", run_none)
     simulate.simulate(build_parser().parse_args(["simulate", "--fresh", "--seeds", "3"]))
     assert printed == ["fresh seeds 4711 to 4713; again: --seed 4711 --seeds 3\n"]
 

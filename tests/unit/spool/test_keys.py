@@ -98,7 +98,7 @@ async def test_limits_hold_to_the_byte(keys: KeyValues) -> None:
     assert len(found.value) == VALUE_BYTES_MAX
     with pytest.raises(ValueError, match="a value of 65537 bytes: at most 65536"):
         await keys.put("k", bytes(VALUE_BYTES_MAX + 1))
-    with pytest.raises(ValueError, match="no revision"):
+    with pytest.raises(ValueError, match="not a revision"):
         await keys.put("k", b"", expected=-1)
 
 
