@@ -292,7 +292,7 @@ class DeliverySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Let `mx:` routes lead to private and loopback addresses too. With `false` such mail stays in the queue: anybody
     can point an MX record into your network."""
     limits: list[LimitSettings] = []
-    """Limits on connections and messages per minute for relays and for the domains of `mx:` routes ([Limits](#limits))."""
+    """Limits on connections and messages per minute for relays and the domains of `mx:` routes ([Limits](#limits))."""
 
 
 class DkimKeySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

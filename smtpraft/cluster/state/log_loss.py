@@ -63,7 +63,7 @@ def open_machine(applier: Applier, entries: Log, *, alone: bool) -> dict[NodeId,
                 "(`smtpraft snapshot restore`); nothing is changed"
             )
             raise
-        log.error("the state machine is damaged; it is put aside and rebuilt from the log or from other nodes: %s", error)
+        log.error("the state machine is damaged; it is put aside and rebuilt from the log or other nodes: %s", error)
         error.put_aside()
         _, sessions = applier.open()
     return sessions
