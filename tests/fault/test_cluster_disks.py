@@ -166,11 +166,18 @@ async def led_by_one_of(stage: Stage, nodes: list[DemoNode]) -> bool:
     return any(status is not None and status["role"] == "leader" for _, status in await stage.cluster.statuses(nodes))
 
 
-async def test_a_leader_killed_at_a_system_call_loses_nothing(directory: Path) -> None:
+KILLED_AT: Final = {
+    "off": ("fdatasync", WRITES, "writev", "write", "fdatasync", WRITES),
+    "on": ("fdatasync", WRITES, "write"),  # with TLS a frame leaves by the loop's `write`, not by our `writev`
+}
+
+
+@pytest.mark.parametrize("tls", KILLED_AT)
+async def test_a_leader_killed_at_a_system_call_loses_nothing(directory: Path, tls: str) -> None:
     """Aimed at the moments that matter: as it writes or syncs its log, or speaks to others."""
-    async with Stage(directory) as stage:
+    async with Stage(directory, settings={"CLUSTER__TLS": tls}) as stage:
         async with stage.load() as load:
-            for when, call in enumerate(("fdatasync", WRITES, "writev", "write", "fdatasync", WRITES), start=1):
+            for when, call in enumerate(KILLED_AT[tls], start=1):
                 await load.wait_acknowledged(40)
                 leader = await stage.cluster.leader()
                 outage = stage.journal.outage(leader.id, Fault.ENDS)

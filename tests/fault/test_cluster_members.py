@@ -104,7 +104,7 @@ async def test_what_is_unwise_is_declined_with_reasons(directory: Path) -> None:
         assert f"is {second.id}, not {stranger.id}" in await declined(
             "add", f"{stranger.id}=localhost:{second.cluster_port}"
         )
-        assert "no member; the members are node-1, node-2, node-3" in await declined("promote", stranger.id)
+        assert "not a member; the members are node-1, node-2, node-3" in await declined("promote", stranger.id)
         cluster.launch(stranger, CLUSTER__PEERS="[]", CLUSTER__NAME="another")
         await until(lambda: " serving node=" in log_of(stranger), "it serves alone")
         assert "belongs to cluster 'another'" in await declined(
