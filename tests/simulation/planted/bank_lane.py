@@ -125,49 +125,57 @@ LANE: Final = (
     ),
     # The round.
     Bug(
-        "the round acknowledges before the sync",
+        "the fast turn acknowledges before the sync",
         _ROUND,
         "        self.appends.begin(entries.last)\n",
         "        if answers and answers[0].to != self.core.id:\n            self.driver.send(answers.pop(0))\n"
         "        self.appends.begin(entries.last)\n",
         quick=True,
     ),
-    Bug("the round writes without a sync", _ROUND, "state, True, write, ack)", "state, False, write, ack)"),
+    Bug("the fast turn writes without a sync", _ROUND, "state, True, write, ack)", "state, False, write, ack)"),
     Bug(
-        "one write of the round stands for all that follow it",
+        "one write of the fast turn stands for all that follow it",
         _ROUND,
         "self.raftlog.stable_to(write.last, write.last_term)",
         "self.raftlog.stable_to(self.raftlog.last_index, self.raftlog.last_term)",
     ),
-    Bug("the round takes a refusal for an acknowledgement", _ROUND, " or p[40] or ", " or "),
+    Bug("the fast turn takes a refusal for an acknowledgement", _ROUND, " or p[40] or ", " or "),
     Bug(
-        "the round applies what is not stored", _ROUND, "raftlog.next_committed(False)", "raftlog.next_committed(True)"
+        "the fast turn applies what is not stored",
+        _ROUND,
+        "raftlog.next_committed(False)",
+        "raftlog.next_committed(True)",
     ),
     Bug(
-        "the round's frame calls the entry before it committed",
+        "the fast turn's frame calls the entry before it committed",
         _ROUND,
         "        store_u64(p + 24, message.commit)\n",
         "        store_u64(p + 24, message.index)\n",
     ),
     # The ledger.
-    Bug("the ledger applies a repeat", _LEDGER, " or PySet_Contains(done, number):", ":"),
-    Bug("the ledger applies a repeat that is long done", _LEDGER, "if number < run.below[slot] or ", "if "),
+    Bug("the fast applier applies a repeat", _LEDGER, " or PySet_Contains(done, number):", ":"),
+    Bug("the fast applier applies a repeat that is long done", _LEDGER, "if number < run.below[slot] or ", "if "),
     Bug(
-        "the ledger records a delivery for the newest message",
+        "the fast applier records a delivery for the newest message",
         _LEDGER,
         "        if row.state == HANDED or row.owner != node or epoch != row.index:\n            return NULL\n",
         "        if row.state == HANDED or row.owner != node or epoch != row.index:\n            return NULL\n"
         "        if self.rows[self.row_count - 1].state == LIVE:\n            outcome.row = self.row_count - 1\n",
     ),
-    Bug("the ledger takes a deferral for a delivery", _LEDGER, " or state != fmt.STATE_DELIVERED or delay or ", " or "),
     Bug(
-        "the ledger leaves a delivered message in the queue",
+        "the fast applier takes a deferral for a delivery",
+        _LEDGER,
+        " or state != fmt.STATE_DELIVERED or delay or ",
+        " or ",
+    ),
+    Bug(
+        "the fast applier leaves a delivered message in the queue",
         _LEDGER,
         "if self.rows[row].state == LIVE:",
         "if self.rows[row].state != HANDED:",
     ),
     Bug(
-        "the ledger gives every message to its own node",
+        "the fast applier gives every message to its own node",
         _LEDGER,
         "        node = self.nodes[row.owner]\n",
         "        node = self.own_node\n",
