@@ -17,6 +17,7 @@ from tests.waiting import until
 from . import poisoned
 from .cluster import Stage, log_of
 from .figures import Figures
+from .journal import Fault
 from .talk import Talk
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(180)]
@@ -63,16 +64,20 @@ async def test_poison_is_held_and_a_majority_takes_mail_throughout(
             await load.wait_acknowledged(20)
             began = time.monotonic()
             async with Talk(victim, stage.journal) as talk:
+                if function == READS_ALL_MAIL:  # the outage begins with the poison, not with the later kill
+                    outage = stage.journal.outage(victim.id, Fault.ENDS)
                 assert (await talk.send(POISON)).startswith("250")
             if (effect, function) == ("exits", READS_ALL_MAIL):
                 await until(lambda: not victim.running, "the bug ends the node")
-                await stage.restart(*stage.kill(victim))
+                victim.kill()
+                await stage.restart(outage)
             await until(is_held, "the message is held", limit_s=90)
             figures.add(
                 f"poison that {effect} in {function.partition(':')[2]}: held after", [time.monotonic() - began], "s"
             )
             if effect == "spins":
-                await stage.restart(*stage.kill(victim))  # the watchdog, as late as it could be
+                victim.kill()  # the watchdog, as late as it could be
+                await stage.restart(outage)
             await load.wait_acknowledged(20)
             await load.finish()
 
