@@ -35,6 +35,8 @@ ENGINE_AIOSMTPD: Final = "aiosmtpd"
 ENGINES: Final = (ENGINE_FAST, ENGINE_AIOSMTPD)
 LOG_LEVELS: Final = ("debug", "info", "warning", "error")
 DNS_PORT: Final = 53
+LETS_ENCRYPT: Final = "https://acme-v02.api.letsencrypt.org/directory"
+ACME_NAMES_MAX: Final = 25  # in one certificate; their challenges must fit one request between nodes
 
 
 class ConfigError(ValueError):
@@ -264,15 +266,34 @@ class TlsSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """`[tls]`: the certificates for clients of `smtp.listen`."""
 
     cert_file: Annotated[str, RELOADABLE] = ""
-    """Certificate with its chain, PEM. Empty: no TLS for clients."""
+    """Certificate with its chain, PEM. Empty: no TLS for clients, unless `[acme]` is enabled."""
     key_file: Annotated[str, RELOADABLE] = ""
-    """The certificate's private key, PEM. Empty: it is in `cert_file`."""
+    """The certificate's private key, PEM. Empty: it is in `cert_file`; with `[acme]`, the node makes one."""
     min_version: Annotated[str, one_of("1.0", "1.1", "1.2", "1.3"), RELOADABLE] = "1.2"
     """Oldest version of TLS that is accepted. Below 1.2, old ciphers are accepted too: only for devices that support
     nothing newer."""
     more: Annotated[list[CertificateSettings], RELOADABLE] = []
     """Further certificates, as `{ cert_file = "…", key_file = "…" }`: for other names, or with a key of another kind
     (RSA, EC) for the same."""
+
+
+class AcmeSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """`[acme]`: a certificate that the node orders and renews itself."""
+
+    enabled: bool = False
+    """`true`: the node gets its [certificate](certificates.md) from an ACME authority, in place of `tls.cert_file`."""
+    accept_terms: bool = False
+    """`true`: you agree to the authority's terms of service. Required with `enabled`."""
+    names: Annotated[list[str], RELOADABLE] = []
+    """Names in the certificate besides `smtp.hostname`, such as the name that mail clients use for all nodes."""
+    contact: Annotated[str, RELOADABLE] = ""
+    """Mail address at which the authority can reach you. Optional."""
+    directory: Annotated[str, RELOADABLE] = LETS_ENCRYPT
+    """URL of the authority's ACME directory."""
+    ca_file: Annotated[str, RELOADABLE] = ""
+    """Root certificates, PEM, that verify the HTTPS server of a private authority. Empty: those of the system."""
+    listen: list[str] = []
+    """Addresses on which the node answers the authority's HTTP challenges. Empty: port 80 of all addresses."""
 
 
 class AuthSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -423,6 +444,17 @@ class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     dkim: DkimSettings = msgspec.field(default_factory=DkimSettings)
     admin: AdminSettings = msgspec.field(default_factory=AdminSettings)
     log: LogSettings = msgspec.field(default_factory=LogSettings)
+    acme: AcmeSettings = msgspec.field(default_factory=AcmeSettings)
+
+    @property
+    def has_certificate(self) -> bool:
+        """True if the SMTP listeners offer TLS. With `[acme]` they do from the start, before any order."""
+        return bool(self.tls.cert_file) or self.acme.enabled
+
+    @property
+    def acme_names(self) -> list[str]:
+        """The names that the node orders a certificate for, in ASCII; `smtp.hostname` is the first."""
+        return list(dict.fromkeys(map(dns_name, (self.smtp.hostname, *self.acme.names))))
 
 
 @dataclass(frozen=True, slots=True)
@@ -649,6 +681,7 @@ def find_problems(config: Config) -> list[str]:
         *_range_problems(config),
         *_cluster_problems(config),
         *_mail_problems(config),
+        *_acme_problems(config),
     ]
 
 
@@ -780,10 +813,41 @@ def _listener_problems(config: Config) -> Iterator[str]:
         except ValueError as error:
             yield f"smtp.listen: {error}"
             continue
-        if listener.role is not None and listener.role.takes_logins and not config.tls.cert_file:
-            yield f"smtp.listen: {text!r} needs a certificate, because logins require TLS; set tls.cert_file"
-    if not config.tls.cert_file and (config.tls.key_file or config.tls.more):
+        if listener.role is not None and listener.role.takes_logins and not config.has_certificate:
+            yield (
+                f"smtp.listen: {text!r} needs a certificate, because logins require TLS; set tls.cert_file, "
+                "or acme.enabled"
+            )
+    if not config.has_certificate and (config.tls.key_file or config.tls.more):
         yield "tls.cert_file: is needed for tls.key_file and tls.more"
+
+
+def _acme_problems(config: Config) -> Iterator[str]:
+    acme = config.acme
+    if not acme.enabled:
+        return
+    if not acme.accept_terms:
+        terms = " (https://letsencrypt.org/repository/)" if acme.directory == LETS_ENCRYPT else ""
+        yield _problem(config, "acme.accept_terms", f"read the authority's terms of service{terms}, and set it to true")
+    if config.tls.cert_file:
+        yield _problem(config, "tls.cert_file", "cannot be used with acme.enabled; remove it, or move it to tls.more")
+    for setting, name in (("smtp.hostname", config.smtp.hostname), *(("acme.names", name) for name in acme.names)):
+        if not re.fullmatch(r"([a-z0-9-]+\.)+[a-z][a-z0-9-]*", dns_name(name)):
+            yield (
+                f"{setting}: ACME cannot certify {name!r}; write a full host name, such as 'mail.example.org', "
+                "and no wildcard or IP address"
+            )
+    if len(config.acme_names) > ACME_NAMES_MAX:
+        yield f"acme.names: a certificate has at most {ACME_NAMES_MAX} names, smtp.hostname included; list fewer"
+    if acme.contact and not re.fullmatch(r"[A-Za-z0-9._+=-]+@[A-Za-z0-9.-]+", acme.contact):
+        yield _problem(config, "acme.contact", "must be one mail address in ASCII, such as 'postmaster@example.org'")
+    if not re.fullmatch(r"https://[!-~]+", acme.directory):
+        yield _problem(config, "acme.directory", "must be the https:// URL of the authority's ACME directory")
+    for text in acme.listen:
+        try:
+            parse_address(text)
+        except ValueError as error:
+            yield f"acme.listen: {error}"
 
 
 def _proxy_listener_problems(config: Config) -> Iterator[str]:
@@ -812,7 +876,7 @@ def _reaches_outside(listen: str) -> bool:
 def key_files(settings: TlsSettings) -> list[str]:
     """Return the files with private keys that `[tls]` names."""
     pairs = [(settings.cert_file, settings.key_file), *((pair.cert_file, pair.key_file) for pair in settings.more)]
-    return [key_file or cert_file for cert_file, key_file in pairs if cert_file]
+    return [key_file or cert_file for cert_file, key_file in pairs if key_file or cert_file]
 
 
 def find_warnings(config: Config) -> Iterator[str]:

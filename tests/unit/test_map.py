@@ -20,12 +20,13 @@ LIBRARY: Final = {"consensus", "storage", "cluster", "fastlog", "config", *BOTTO
 # The packages that each top-level package may import. Every package must be listed here.
 MAY_IMPORT: Final = {
     "cli": {
-        *("bench", "demo", "node", "client", "simulator", "filters", "version"),
+        *("bench", "demo", "node", "client", "simulator", "filters", "acme", "version"),
         *("smtp", "delivery", "admin", "logins", "recipients", "tls", "dkim", "dns", "spool", *LIBRARY),
     },
     "bench": {"demo", "client", "spool", "version", *LIBRARY},
     "demo": {"client", "delivery", "version", *LIBRARY},
     "node": {
+        "acme",
         "limits",
         *("client", "smtp", "delivery", "admin", "logins", "recipients", "tls", "dkim", "spool", "version"),
         "sandbox",
@@ -41,6 +42,7 @@ MAY_IMPORT: Final = {
     "admin": {"logins", "recipients", "tls", "spool", "version", *LIBRARY},
     "logins": {"spool", *LIBRARY},
     "recipients": {"spool", *LIBRARY},
+    "acme": {"tls", "version", *LIBRARY},
     "limits": LIBRARY,
     "tls": LIBRARY,
     "dns": LIBRARY,
