@@ -80,15 +80,7 @@ def build_parser() -> _Parser:
     _add_recover(commands, output)
     _add_config(commands, output, configured)
     _add_wal(commands, output)
-    setup = _command(commands, "setup", "cli.setup:setup", "create the cluster secret and the admin token", output)
-    setup.add_argument(
-        "directory",
-        metavar="DIR",
-        nargs="?",
-        default="/etc/smtpraft",
-        help="directory (/etc/smtpraft); existing files are kept",
-    )
-
+    _add_setup(commands, output)
     _add_dkim(commands, output)
     dns = _command(
         commands, "dns", "cli.dns.command:dns", "print and check the DNS records that the configuration needs", remote
@@ -373,6 +365,42 @@ def _add_config(commands: _Commands, output: _Parser, configured: _Parser) -> No
     show = _command(actions, "show", "cli.configuration:show", "print the settings as TOML", output, configured)
     show.add_argument("file", metavar="FILE", nargs="?")
     show.add_argument("--effective", action="store_true", help="include defaults, and each value's source")
+
+
+def _add_setup(commands: _Commands, output: _Parser) -> None:
+    text = "write the configuration and keys of a new cluster, or install them on a machine"
+    setup = _command(commands, "setup", "cli.setup:setup", text, output)
+    setup.description = (
+        "Writes a folder for each node of a new cluster, and prints the DNS records. On a terminal it asks for what "
+        "is missing. With DIR alone, or without options and terminal, it makes only the cluster secret and the admin "
+        "token. It never overwrites a file."
+    )
+    setup.epilog = (
+        "example: smtpraft setup --domain example.org --mailboxes lmtp://10.0.0.9:24 --node mx1=203.0.113.1 "
+        "--node mx2=203.0.113.2 --node mx3=203.0.113.3"
+    )
+    add = setup.add_argument
+    add(
+        "directory",
+        metavar="DIR",
+        nargs="?",
+        help="for the nodes' folders (smtpraft-setup), or for secret and token alone (/etc/smtpraft)",
+    )
+    add("--domain", metavar="DOMAIN", action="append", help="a domain to receive and send mail for; may be repeated")
+    add(
+        "--node",
+        metavar="NAME=PUBLIC[,PRIVATE]",
+        action="append",
+        help="a node and the IP addresses of its machine; once for each node",
+    )
+    add("--mailboxes", metavar="URL", action="append", help="the mail store, as in lmtp://10.0.0.9:24; may be repeated")
+    add("--postmaster", metavar="ADDRESS", help="who gets the mail for postmaster and abuse (postmaster@DOMAIN)")
+    add("--client-name", metavar="NAME", help="the name of all nodes in mail programs (mail.DOMAIN)")
+    add("--acme", metavar="URL", help="the certificate authority, whose terms you accept (letsencrypt)")
+    add("--nat", action="store_true", help="the public IPv4 addresses are those of gateways, not of the machines")
+    add("--set", metavar="SECTION.KEY=VALUE", action="append", help="a further setting for all nodes; may be repeated")
+    add("--from-postfix", metavar="DIR", help="take the settings from Postfix's configuration, such as /etc/postfix")
+    add("--install", metavar="FOLDER", help="copy a node's folder to /etc/smtpraft and start the node, as root")
 
 
 def _add_dkim(commands: _Commands, output: _Parser) -> None:

@@ -17,7 +17,7 @@ FILES: Final = {"secret": "cluster.secret_file", "admin-token": "admin.token_fil
 
 def setup(arguments: Namespace) -> int:
     """Create the missing files, readable only by this user. Existing files are not changed."""
-    directory = Path(arguments.directory)
+    directory = Path(arguments.directory or "/etc/smtpraft")
     made: dict[str, bool] = {}
     try:
         directory.mkdir(mode=0o755, parents=True, exist_ok=True)
