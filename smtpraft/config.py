@@ -423,6 +423,19 @@ class AdminSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Clients whose certificate has one of these common or DNS names get full access."""
 
 
+class HistorySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """`[history]`: what this node keeps for `smtpraft trace`."""
+
+    keep_s: Annotated[int, between(0, 3650 * 86_400)] = 7 * 86_400
+    """How long this node keeps the envelopes and delivery attempts of mail, and its refusals. 0: keep none, and delete
+    what was kept."""
+    max_bytes: Annotated[int, between(MIB, 1 << 40)] = 1024 * MIB
+    """Disk space for the history of accepted mail, which takes about 500 bytes a message. Beyond it, the oldest is
+    deleted early."""
+    refusals_max_bytes: Annotated[int, between(MIB, 1 << 40)] = 128 * MIB
+    """The same for refused mail, so that a flood of spam does not displace accepted mail."""
+
+
 class LogSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """`[log]`: the node's log output."""
 
@@ -443,6 +456,7 @@ class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     delivery: DeliverySettings = msgspec.field(default_factory=DeliverySettings)
     dkim: DkimSettings = msgspec.field(default_factory=DkimSettings)
     admin: AdminSettings = msgspec.field(default_factory=AdminSettings)
+    history: HistorySettings = msgspec.field(default_factory=HistorySettings)
     log: LogSettings = msgspec.field(default_factory=LogSettings)
     acme: AcmeSettings = msgspec.field(default_factory=AcmeSettings)
 

@@ -36,7 +36,8 @@ LEVEL: Final = 3
  3   0.2.0: no frames in clear text from a node that requires TLS (`network/tls.py`); grants, which are deleted with
      their user, and a bound in bytes on MTA-STS policies (`spool/records.py`); messages held as poison, and
      outcomes that name the recipients of their notification, and double bounces (`spool/queue.py`); messages that are
-     accepted as held (`spool/commands.py`); every node discards mail for `bench.invalid` (`mail/benchdomain.py`); alias
+     accepted as held, the Message-ID and TLS of a message, and the server and TLS of an attempt (`spool/commands.py`);
+     every node discards mail for `bench.invalid` (`mail/benchdomain.py`); alias
      domains (`recipients/aliases.py`); further SCRAM keys in accounts (`logins/users.py`)
 
 Nothing may be added to a level that was released, because its nodes would not know the addition.
