@@ -25,6 +25,7 @@ SERVERS: Final = frozenset(
         "exim4",
         "haproxy",
         "knotd",
+        "pebble",
         "postfix",
         "prometheus",
         "rspamd",

@@ -27,6 +27,7 @@ PROGRAMS: Final = {
     "swaks": "swaks",
     "curl": "curl",
     "php": "php-cli",
+    "pebble": "pebble",
 }
 LIBRARIES: Final = ("libphp-phpmailer", "libnet-ssleay-perl", "libsasl2-modules")
 """Packages without a program: for php, swaks and Postfix."""
