@@ -48,7 +48,9 @@ class Services:
     discards_bench: Callable[[], bool] = lambda: False
     """True if all nodes discard mail for `bench.invalid`. Once true, it stays true."""
     takes_held: Callable[[], bool] = lambda: False
-    """True if all nodes can accept a message into quarantine. Once true, it stays true."""
+    """True if all nodes know version 4 of ACCEPT, with a quarantine and a Message-ID. Once true, it stays true."""
+    record_refusal: Callable[[bytes], None] = lambda refusal: None
+    """Adds an encoded `RefusedMail` to the node's history. It never blocks."""
     nameservers: tuple[str, ...] = ()
     """`delivery.nameservers`, for the filter process."""
     people: People = People()

@@ -67,6 +67,8 @@ class _Conversation:
         self.is_discarded = False
         self.held = ""
         """Kept here too, so that a discard or a quarantine outlasts the process."""
+        self.refused_by = ""
+        """The filter that last refused, deferred or discarded something in this transaction."""
         self.outcome: str | None = None
         """If set, the verdict on all further commands of the transaction: the process is not asked again."""
 
@@ -109,6 +111,11 @@ class ExternalFilters(Filter):
 
     def applies_to(self, client: Client) -> bool:
         return any(entry.applies_to(not client.rights.relay) for entry in self._entries)
+
+    def rule(self, client: Client) -> str:
+        """Return the name of the filter that refused the client's last command."""
+        conversation = client.filtering
+        return (isinstance(conversation, _Conversation) and conversation.refused_by) or "filters"
 
     def mail(self, client: Client, envelope: Transaction, arguments: MailArguments) -> Verdict:
         facts = self._facts_of(client)
@@ -253,7 +260,9 @@ class ExternalFilters(Filter):
             if event.verdict == "fail" and self._entries[event.index].is_optional:
                 conversation.skipped.append(event.index)
             elif event.verdict == "fail":
-                conversation.outcome = FILTER_FAILED
+                conversation.outcome, conversation.refused_by = FILTER_FAILED, name
+            elif event.verdict in ("defer", "refuse", "discard"):
+                conversation.refused_by = name
             self._statistics.filter_verdicts[name, event.step, event.verdict] += 1
             log.log(
                 logging.ERROR if event.verdict == "fail" else logging.INFO,
