@@ -1,0 +1,61 @@
+"""Generates secrets and keys, and writes them to files that only their readers can open."""
+
+from __future__ import annotations
+
+import grp
+import os
+import secrets
+from pathlib import Path
+from typing import Final
+
+from smtpraft.client.exits import CommandError, Exit
+from smtpraft.dkim.keys import RSA_BITS, record_of
+
+KEY_GROUP: Final = "smtpraft-keys"
+"""The group through which a node under `smtpraft@.service` reads key files (`smtpraft@.service.d/keys.conf`)."""
+SECRET_FILES: Final = {"secret": "cluster.secret_file", "admin-token": "admin.token_file"}
+"""The files that systemd passes to a node, and their settings."""
+
+
+def new_secret() -> bytes:
+    """Return the content of a file with a cluster secret or a token: 32 random bytes in hexadecimal."""
+    return secrets.token_hex(32).encode() + b"\n"
+
+
+def new_dkim_key(*, ed25519: bool = False) -> tuple[bytes, str]:
+    """Return a new private key in PEM, and the text of its DNS record."""
+    try:
+        from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+        from cryptography.hazmat.primitives.asymmetric.rsa import generate_private_key
+        from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
+    except ModuleNotFoundError as error:
+        raise CommandError(Exit.UNAVAILABLE, f"{error}: pip install cryptography") from None
+    key = Ed25519PrivateKey.generate() if ed25519 else generate_private_key(65_537, RSA_BITS)
+    return key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()), record_of(key)
+
+
+def write_private(path: Path, content: bytes) -> None:
+    """Create a file that only this user can read, and sync it. A failed write leaves no file behind.
+
+    Raises:
+        OSError: the file exists already, or cannot be written.
+    """
+    file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+    try:
+        with open(file, "wb") as out:
+            out.write(content)
+            out.flush()
+            os.fsync(out.fileno())
+    except BaseException:
+        path.unlink()
+        raise
+
+
+def share_with_unit(path: Path) -> bool:
+    """Let `KEY_GROUP` read a file or a directory. Return False if there is no such group, or this user may not."""
+    try:
+        os.chown(path, -1, grp.getgrnam(KEY_GROUP).gr_gid)
+    except (KeyError, OSError):
+        return False
+    path.chmod(0o750 if path.is_dir() else 0o640)
+    return True

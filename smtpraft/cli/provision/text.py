@@ -1,0 +1,98 @@
+"""Derives a node's settings from the plan, and formats them as a commented configuration file. No I/O."""
+
+from __future__ import annotations
+
+import textwrap
+from typing import Final
+
+import msgspec
+
+from smtpraft.cli.configuration import as_toml
+from smtpraft.cli.provision.keys import SECRET_FILES
+from smtpraft.cli.provision.plan import Plan, PlannedNode
+from smtpraft.client.local_node import ETC, PORT_DEFAULT
+from smtpraft.client.output import printable
+from smtpraft.config import SECTIONS, SETTINGS, Address
+
+CLUSTER_PORT: Final = 5001
+_WIDTH: Final = 118
+_COMMENTS: Final = {
+    "cluster.listen": "Open this port to the other nodes only. Their connections are encrypted.",
+    "cluster.peers": "Read at the first start. Later, `smtpraft member` changes the members.",
+    "smtp.local_domains": "Everybody may send to these domains. Each needs a route in [delivery].",
+    "delivery.routes": "The first route that matches is used. `mx:` delivers to the servers that DNS names.",
+    "delivery.inet": 'SPF and PTR records cover the IPv4 address only. With records for IPv6 too, set "any".',
+    "delivery.source_address": "Mail leaves from this address.",
+    "admin.listen": "Status page, metrics and API, in plain HTTP: keep this port off the internet.",
+}
+
+
+def configuration_text(plan: Plan, node: PlannedNode) -> str:
+    """Return the content of `node`'s configuration file."""
+    settings, comments = _settings(plan, node), _COMMENTS | plan.comments
+    lines = [
+        f"# Node {node.id}. To see all settings: smtpraft config show --effective {ETC / node.id}.toml",
+        f"# After a change, on every node: smtpraft config check, then systemctl reload smtpraft@{node.id}",
+    ]
+    assert settings.keys() <= SETTINGS.keys(), settings.keys() - SETTINGS.keys()
+    for section in SECTIONS:
+        names = [name for name in SETTINGS if name in settings and name.startswith(f"{section}.")]
+        lines += ["", f"[{section}]"] if names else []
+        for name in names:
+            comment = printable(comments.get(name, ""))
+            lines += textwrap.wrap(comment, _WIDTH, initial_indent="# ", subsequent_indent="# ", break_long_words=False)
+            lines.append(_assignment(name.partition(".")[2], settings[name]))
+    return "\n".join(lines) + "\n"
+
+
+def _settings(plan: Plan, node: PlannedNode) -> dict[str, object]:
+    """Return the settings of `node` by name. Those that the unit sets are included, for a start without the unit."""
+    settings: dict[str, object] = {
+        "node.id": node.id,
+        "node.data_dir": f"/var/lib/smtpraft/{node.id}",
+        "cluster.name": plan.name,
+        **{setting: str(ETC / name) for name, setting in SECRET_FILES.items()},
+        "smtp.listen": ["0.0.0.0:25"],
+        "smtp.hostname": node.hostname,
+        "smtp.local_domains": plan.domains,
+        "delivery.routes": plan.routes,
+        "dkim.keys": plan.dkim,
+        "admin.listen": str(Address(node.private or "127.0.0.1", PORT_DEFAULT)),
+    }
+    if len(plan.nodes) > 1 or node.private:
+        settings["cluster.listen"] = str(_cluster_address(node))
+        settings["cluster.peers"] = [f"{each.id}={_cluster_address(each)}" for each in plan.nodes if each != node]
+        if not node.private and node.public[0] not in node.own_public:
+            settings["cluster.advertise"] = settings["cluster.listen"]
+            settings["cluster.listen"] = f"0.0.0.0:{CLUSTER_PORT}"
+    if node.public and any("mx:" in route.urls for route in plan.routes):
+        settings["delivery.source_address"] = list(node.own_public)
+        if len(node.public) == 1:
+            settings["delivery.inet"] = "ipv6" if ":" in node.public[0] else "ipv4"
+    return {name: value for name, value in settings.items() if value != []} | plan.settings
+
+
+def _cluster_address(node: PlannedNode) -> Address:
+    return Address(node.private or node.public[0], CLUSTER_PORT)
+
+
+def _assignment(key: str, value: object) -> str:
+    """Return `key = value`. Tables and long lists get a line for each element."""
+    if not isinstance(value, list | tuple):
+        return f"{key} = {as_toml(value)}"
+    items = [_without_defaults(item) for item in value]
+    line = f"{key} = {as_toml(items)}"
+    if len(line) <= _WIDTH and not any(isinstance(item, dict) for item in items):
+        return line
+    return "\n".join([f"{key} = [", *(f"  {as_toml(item)}," for item in items), "]"])
+
+
+def _without_defaults(item: object) -> object:
+    """Return a struct as a dict of the fields that differ from their defaults, and any other value as it is."""
+    if not isinstance(item, msgspec.Struct):
+        return item
+    return {
+        field.name: getattr(item, field.name)
+        for field in msgspec.structs.fields(item)
+        if getattr(item, field.name) not in (field.default, [])
+    }
