@@ -27,6 +27,8 @@ from aiohttp import web
 from smtpraft.admin.answers import ApiError
 from smtpraft.admin.routes import AccessRole
 from smtpraft.config import AdminSettings, ConfigError, parse_address
+from smtpraft.keyfiles.files import UnusableFile
+from smtpraft.keyfiles.pem import read_key_pair, trust
 
 
 def server_context(settings: AdminSettings) -> ssl.SSLContext | None:
@@ -41,14 +43,14 @@ def server_context(settings: AdminSettings) -> ssl.SSLContext | None:
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.options |= ssl.OP_NO_RENEGOTIATION  # a client could make the node sign on the loop without limit
     try:
-        context.load_cert_chain(settings.tls_cert_file, settings.tls_key_file or None)
-    except (OSError, ssl.SSLError) as error:
-        raise ConfigError(f"admin.tls_cert_file, admin.tls_key_file: cannot be used: {error}") from None
+        read_key_pair(settings.tls_cert_file, settings.tls_key_file).load_into(context)
+    except UnusableFile as error:
+        raise ConfigError(f"admin.tls_cert_file, admin.tls_key_file: {error}") from None
     if settings.tls_client_ca_file:
         try:
-            context.load_verify_locations(settings.tls_client_ca_file)
-        except (OSError, ssl.SSLError) as error:
-            raise ConfigError(f"admin.tls_client_ca_file: cannot be used: {error}") from None
+            trust(context, settings.tls_client_ca_file)
+        except UnusableFile as error:
+            raise ConfigError(f"admin.tls_client_ca_file: {error}") from None
         context.verify_mode = ssl.CERT_OPTIONAL  # probes and clients with a token need no certificate
     return context
 

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import os
-from pathlib import Path
 from typing import Final
 
 from smtpraft.config import ConfigError
+from smtpraft.keyfiles import secrets
+from smtpraft.keyfiles.files import MissingFile, UnreadableFile, UnusableFile
 
 log = logging.getLogger(__name__)
 
@@ -22,15 +24,17 @@ def read_token(path: str, setting: str = "token_file") -> bytes:
         ConfigError: the file cannot be read, or has no valid token. The error never quotes the token.
     """
     try:
-        token = Path(path).read_bytes().strip()
-        if os.stat(path).st_mode & 0o007:
-            log.warning("token readable by every user path=%r advice=%r", path, f"chmod 640 {path}")
-    except OSError as error:
-        raise ConfigError(f"admin.{setting}: cannot read {path!r}: {error.strerror}; {_HINT}") from None
+        token = secrets.read_token(path)
+    except UnreadableFile as error:
+        hint = f"; {_HINT}" if isinstance(error, MissingFile) else ""
+        raise ConfigError(f"admin.{setting}: cannot read {path!r}: {error.cause}{hint}") from None
+    except UnusableFile as error:
+        raise ConfigError(f"admin.{setting}: {path!r} {error.reason}; {_HINT}") from None
     if len(token) < TOKEN_BYTES_MIN:
         raise ConfigError(
             f"admin.{setting}: {path!r} holds {len(token)} bytes, a token needs {TOKEN_BYTES_MIN} or more; {_HINT}"
         )
-    if not all(0x21 <= byte <= 0x7E for byte in token):
-        raise ConfigError(f"admin.{setting}: {path!r} must hold one line of printable ASCII; {_HINT}")
+    with contextlib.suppress(OSError):
+        if os.stat(path).st_mode & 0o007:
+            log.warning("token readable by every user path=%r advice=%r", path, f"chmod 640 {path}")
     return token

@@ -3,76 +3,84 @@
 from __future__ import annotations
 
 import json
+import os
 import sys
-import time
 from argparse import Namespace
 
 import msgspec
 
-from smtpraft.admin.access import server_context
-from smtpraft.admin.token import read_token
-from smtpraft.client.exits import Exit
+from smtpraft.cli.checks.settings import review
+from smtpraft.client import local_node
+from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.output import print_json, print_rows, printable
-from smtpraft.cluster.network.secret import read_secret
-from smtpraft.config import Config, ConfigError, configured_filters
-from smtpraft.dkim.keys import read_keys
-from smtpraft.node.preflight import source_problems
-from smtpraft.node.settings import examine, load_or_fail
-from smtpraft.tls.certificates import doubts, read_certificates
+from smtpraft.config import configured_filters
+from smtpraft.node.settings import load_or_fail
 
 
 def check(arguments: Namespace) -> int:
-    """Report whether a node could start with the given configuration file and the current environment."""
-    loaded, problems = examine(arguments.file or arguments.config, as_unit=True)
-    problems += secret_problems(loaded.config)
-    problems += source_problems(loaded.config.delivery)
-    warnings = list(loaded.warnings)
-    try:
-        warnings += read_keys(loaded.config.dkim.keys)[1]
-    except ConfigError as error:
-        problems += error.problems
-    try:
-        warnings += doubts(read_certificates(loaded.config.tls), time.time())
-    except ConfigError as error:
-        problems += error.problems
-    if configured_filters(loaded.config.smtp):
+    """Report whether a node could start with a configuration file and the current environment.
+
+    Without a file, check every node's file in /etc/smtpraft.
+    """
+    paths = _paths(arguments)
+    all_problems: list[str] = []
+    all_warnings: list[str] = []
+    for path in paths:
+        name, problems, warnings = _check_one(path)
+        if len(paths) > 1:
+            problems, warnings = ([_in_file(name, text) for text in texts] for texts in (problems, warnings))
+        all_problems += problems
+        all_warnings += warnings
+        if arguments.write_out != "json":
+            for text in (*problems, *(f"warning: {warning}" for warning in warnings)):
+                print(f"smtpraft: {printable(text)}", file=sys.stderr)
+            if not problems:
+                print(f"{name}: OK")
+    if arguments.write_out == "json":
+        print_json({"ok": not all_problems, "problems": all_problems, "warnings": all_warnings})
+    return Exit.CONFIG if all_problems else Exit.OK
+
+
+def _paths(arguments: Namespace) -> list[str | None]:
+    """Return the configuration files that the command is about; [None] if there is none.
+
+    Raises:
+        CommandError: there may be files in /etc/smtpraft, but this user cannot list them.
+    """
+    if (named := arguments.file or arguments.config) is not None:
+        return [named]
+    if files := local_node.config_files(None, os.environ):
+        return [*files]
+    if os.path.isdir(local_node.ETC) and not os.access(local_node.ETC, os.R_OK | os.X_OK):
+        raise CommandError(Exit.CONFIG, f"this user may not list {local_node.ETC}; run this as root, or name a file")
+    return [None]
+
+
+def _check_one(path: str | None) -> tuple[str, list[str], list[str]]:
+    """Return the name of a configuration, its errors and its warnings."""
+    found = review(path)
+    problems = [*found.mistakes, *found.problems]
+    warnings = [*found.warnings, *found.certificate_doubts, *found.unit_doubts]
+    if configured_filters(found.loaded.config.smtp):
         from smtpraft.filters.probe import probe_filters
 
-        failures, doubtful = probe_filters(loaded.config)
+        failures, doubtful = probe_filters(found.loaded.config)
         problems += failures
         warnings += doubtful
-    if arguments.write_out == "json":
-        print_json({"ok": not problems, "problems": problems, "warnings": warnings})
-    else:
-        for problem in problems:
-            print(f"smtpraft: {printable(problem)}", file=sys.stderr)
-        for warning in warnings:
-            print(f"smtpraft: warning: {printable(warning)}", file=sys.stderr)
-        if not problems:
-            print(f"{loaded.path or 'the defaults'}: OK")
-    return Exit.CONFIG if problems else Exit.OK
+    return found.loaded.path or "the defaults", problems, warnings
 
 
-def secret_problems(config: Config) -> list[str]:
-    """Return the problems with the cluster secret, the admin tokens and the admin API's TLS files."""
-    problems: list[str] = []
-    for read in (
-        lambda: read_secret(config.cluster.secret_file) if config.cluster.secret_file else None,
-        lambda: read_token(config.admin.token_file) if config.admin.token_file else None,
-        lambda: read_token(config.admin.read_token_file, "read_token_file") if config.admin.read_token_file else None,
-        lambda: server_context(config.admin),
-    ):
-        try:
-            read()
-        except ConfigError as error:
-            problems += error.problems
-    return problems
+def _in_file(name: str, text: str) -> str:
+    return text if text.startswith(name) else f"{name}: {text}"
 
 
 def show(arguments: Namespace) -> int:
     """Print the settings that are set explicitly, or with `--effective` all settings and the source of each."""
     style, effective = arguments.write_out, arguments.effective
-    loaded = load_or_fail(arguments.file or arguments.config, as_unit=True)
+    path, *others = _paths(arguments)
+    if others:
+        print(f"smtpraft: this is {path}; name another file of {local_node.ETC} to see that", file=sys.stderr)
+    loaded = load_or_fail(path, as_unit=True)
     tree: dict[str, dict[str, object]] = msgspec.to_builtins(loaded.config)
     rows = [
         (section, key, value, loaded.sources[f"{section}.{key}"])

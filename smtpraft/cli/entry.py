@@ -62,7 +62,7 @@ def run(arguments: Namespace) -> int:
     from smtpraft.cli.endpoints import with_client
 
     function = resolve_name(f"smtpraft.{arguments.command}")
-    if "endpoints" in arguments:
+    if "endpoints" in arguments and "makes_own_client" not in arguments:
         function = with_client(function)
     return int(function(arguments))
 

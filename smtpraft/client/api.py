@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import codecs
 import contextlib
 import http.client
 import json
@@ -12,12 +11,13 @@ import ssl
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from pathlib import Path
 from typing import Any, BinaryIO, Final
 from urllib.parse import urlencode
 
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.local_node import dialled, local_endpoints
+from smtpraft.keyfiles.files import UnreadableFile, UnusableFile, read_file
+from smtpraft.keyfiles.secrets import read_token
 
 PAGE_MESSAGES: Final = 500
 _HAS_MAJORITY: Final = "/readyz?exclude=room&exclude=not-draining"
@@ -118,21 +118,19 @@ class ApiClient:
         Raises:
             CommandError: a certificate or key file cannot be used.
         """
+        from smtpraft.keyfiles.pem import client_context, read_key_pair  # most commands do not use HTTPS
+
         cacert, cert, key = self.tls.cacert, self.tls.cert, self.tls.key
-        for option, path in (("--cacert", cacert), ("--cert", cert), ("--key", key)):
-            try:
-                if path:  # the ssl module does not say which file is missing
-                    Path(path).open("rb").close()
-            except OSError as error:
-                raise CommandError(Exit.CONFIG, f"{option} {path}: {error.strerror}") from None
-        used = f"--cacert {cacert}"
         try:
-            context = ssl.create_default_context(cafile=cacert or None)
+            context = client_context(cacert)
             if cert:
-                used = f"--cert {cert} --key {key}" if key else f"--cert {cert}"
-                context.load_cert_chain(cert, key or None)
-        except OSError as error:  # includes ssl.SSLError
-            raise CommandError(Exit.CONFIG, f"{used}: cannot be used: {error}") from None
+                read_key_pair(cert, key).load_into(context)
+            elif key:
+                read_file(key)  # not used without a certificate, but a mistyped name is reported
+        except UnusableFile as error:
+            option = {key: "--key", cert: "--cert", cacert: "--cacert"}.get(error.path, "--cert")
+            said = f"{error.path}: {error.cause}" if isinstance(error, UnreadableFile) else str(error)
+            raise CommandError(Exit.CONFIG, f"{option} {said}") from None
         return context
 
     def _credentials(self, endpoint: str) -> dict[str, str]:
@@ -466,12 +464,11 @@ def token_from(path: str | None, configured: str = "") -> tuple[str, str]:
     if not (path := named or configured):
         return "", ""
     try:
-        token = Path(path).read_bytes().removeprefix(codecs.BOM_UTF8).strip()
-    except OSError as error:
-        reason = f"token file {path}: {error.strerror or error}"
+        return read_token(path).decode("ascii"), ""
+    except UnreadableFile as error:
+        reason = f"token file {path}: {error.cause}"
         if not named:
             return "", reason
         raise CommandError(Exit.CONFIG, reason) from None
-    if not token or not all(0x21 <= byte <= 0x7E for byte in token):
-        raise CommandError(Exit.CONFIG, f"token file {path}: it must hold one line of printable ASCII")
-    return token.decode("ascii"), ""
+    except UnusableFile as error:
+        raise CommandError(Exit.CONFIG, f"token file {error}") from None

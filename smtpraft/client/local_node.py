@@ -15,7 +15,7 @@ import ipaddress
 import os
 import socket
 import tomllib
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -24,7 +24,7 @@ from smtpraft.client.exits import CommandError, Exit
 
 PORT_DEFAULT: Final = 8025
 ETC: Final = Path("/etc/smtpraft")
-DEFAULTS: Final[dict[str, str | list[str]]] = {
+DEFAULTS: Final[dict[str, str | bool | list[str]]] = {
     "node.data_dir": "./smtpraft-data",
     "admin.listen": f"127.0.0.1:{PORT_DEFAULT}",
     "admin.socket": "admin.sock",
@@ -35,6 +35,7 @@ DEFAULTS: Final[dict[str, str | list[str]]] = {
     "smtp.proxy_protocol": [],
     "smtp.proxy_listeners": [],
     "tls.cert_file": "",
+    "acme.enabled": False,
 }
 """A copy of the defaults in `smtpraft.config`, which is too slow to import for a client command."""
 
@@ -53,6 +54,11 @@ class LocalNode(NamedTuple):
     document: Mapping[str, Any]
     environ: Mapping[str, str]
 
+    @property
+    def has_certificate(self) -> bool:
+        """True if the node's SMTP listeners offer TLS."""
+        return bool(self.setting("tls.cert_file")) or self.setting("acme.enabled").strip().lower() == "true"
+
     def setting(self, name: str) -> str:
         """Return the value of a string setting listed in `DEFAULTS`."""
         return str(self._given(name))
@@ -65,7 +71,7 @@ class LocalNode(NamedTuple):
                 given = tomllib.loads(f"given = {given}")["given"]  # an array, as `config show` prints it
         return [item.strip() for item in (given.split(",") if isinstance(given, str) else map(str, given))]
 
-    def _given(self, name: str) -> str | list[str]:
+    def _given(self, name: str) -> Any:
         section, _, key = name.partition(".")
         content = self.document.get(section)
         written = content.get(key) if isinstance(content, dict) else None
@@ -85,14 +91,24 @@ def local_nodes(config: str | None, environ: Mapping[str, str]) -> list[LocalNod
         if problems:
             raise CommandError(Exit.CONFIG, *problems)
         return [LocalNode(Path(path), document, environ)]
-    if any(_variable(name) in environ for name in DEFAULTS):
-        return [LocalNode(None, {}, environ)]
     found = []
-    for file in _files():
-        _, document, problems = read_document(str(file))
+    for file in config_files(None, environ):
+        _, document, problems = read_document(file)
         if not problems:
-            found.append(LocalNode(file, document, environ))
+            found.append(LocalNode(Path(file), document, environ))
     return found or [LocalNode(None, {}, environ)]
+
+
+def config_files(config: str | None, environ: Mapping[str, str]) -> list[str]:
+    """Return the configuration files of the local nodes, valid or not. There are none if variables configure a node."""
+    if path := config or environ.get("SMTPRAFT_CONFIG", ""):
+        return [path]
+    if any(_variable(name) in environ for name in DEFAULTS):
+        return []
+    try:
+        return sorted(map(str, ETC.glob("*.toml")))
+    except OSError:
+        return []
 
 
 def local_endpoints(config: str | None, environ: Mapping[str, str]) -> list[LocalEndpoint]:
@@ -110,11 +126,10 @@ def unit_variables(path: str | None) -> dict[str, str]:
     The result is empty unless the file is in `etc/smtpraft` and the unit is installed or has run on that system. The
     system may be another machine's disk that is mounted here.
     """
-    folder = Path(path or "").resolve().parent
-    if path is None or folder.parts[-2:] != ETC.parts[-2:]:
+    root = system_root(path)
+    if path is None or root is None:
         return {}
-    root = folder.parents[1]
-    state = root / "var/lib/smtpraft"
+    folder, state = root / "etc/smtpraft", root / "var/lib/smtpraft"
     units = (root / at / "systemd/system/smtpraft@.service" for at in ("etc", "lib", "usr/lib"))
     if not any(map(os.path.exists, (state, *units))):  # unlike Path.exists, it never raises PermissionError
         return {}
@@ -126,11 +141,10 @@ def unit_variables(path: str | None) -> dict[str, str]:
     return variables
 
 
-def _files() -> Iterator[Path]:
-    try:
-        yield from sorted(ETC.glob("*.toml"))
-    except OSError:
-        return
+def system_root(path: str | None) -> Path | None:
+    """Return the root of the system in whose `etc/smtpraft` the file at `path` is, or None if it is elsewhere."""
+    folder = Path(path or "").resolve().parent
+    return folder.parents[1] if path is not None and folder.parts[-2:] == ETC.parts[-2:] else None
 
 
 def _variable(name: str) -> str:

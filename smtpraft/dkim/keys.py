@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from base64 import b64encode
 from collections.abc import Collection, Sequence
-from pathlib import Path
 from typing import TYPE_CHECKING, Final, TypeAlias
 
 import msgspec
 
 from smtpraft.config import ConfigError, DkimKeySettings
+from smtpraft.keyfiles.files import MissingFile, UnusableFile
+from smtpraft.keyfiles.pem import read_private_key
 from smtpraft.mail.mailbox import canonical_domain
 
 if TYPE_CHECKING:
@@ -21,7 +22,6 @@ if TYPE_CHECKING:
 RSA_BITS_MIN: Final = 1024  # RFC 8301 §3.2: verifiers treat signatures by shorter keys as invalid
 RSA_BITS: Final = 2048  # the recommended minimum for signers
 RSA_BITS_MAX: Final = 4096  # the longest key that every verifier must support
-_KEY_FILE_BYTES_MAX: Final = 64 * 1024
 
 
 class DkimKey(msgspec.Struct, frozen=True, array_like=True):
@@ -88,13 +88,10 @@ def load(pem: bytes) -> PrivateKey:
     try:
         # RSA key validation takes as long as a hundred signatures. The test signature in `_try` proves as much.
         key = load_pem_private_key(pem, None, unsafe_skip_rsa_key_validation=True)
-    except TypeError:
+    except (TypeError, ValueError, UnsupportedAlgorithm):
         raise UnusableKey(
-            "is encrypted with a password; remove the password with `openssl pkey -in FILE -out NEW`"
+            "holds no private key that can be parsed; copy it again, or make one with `smtpraft dkim new DOMAIN`"
         ) from None
-    except (ValueError, UnsupportedAlgorithm):
-        what = "is a public key" if b"PUBLIC KEY" in pem else "holds no private key in PEM"
-        raise UnusableKey(f"{what}; make one with `smtpraft dkim new DOMAIN`") from None
     if not isinstance(key, RSAPrivateKey | Ed25519PrivateKey):
         raise UnusableKey("is neither an RSA nor an Ed25519 key; make one with `smtpraft dkim new DOMAIN`")
     return key
@@ -127,14 +124,13 @@ def sign(key: PrivateKey, data: bytes) -> bytes:
 
 def _read(path: str) -> bytes:
     try:
-        with Path(path).open("rb") as file:
-            return file.read(_KEY_FILE_BYTES_MAX)
-    except FileNotFoundError:
+        return read_private_key(path)
+    except MissingFile:
         advice = "is not there; copy it from another node, or make one with `smtpraft dkim new DOMAIN`"
-    except PermissionError:
-        advice = "may not be read by the user that the node runs as; give the file to its group, with chmod 640"
-    except (OSError, ValueError) as error:
-        advice = f"cannot be read: {error.strerror if isinstance(error, OSError) else error}"
+    except UnusableFile as error:
+        advice = error.reason
+        if advice.startswith("holds no"):
+            advice += "; name the private key's file, or make a new key with `smtpraft dkim new DOMAIN`"
     raise UnusableKey(advice)
 
 

@@ -10,13 +10,13 @@ import ipaddress
 import os
 import re
 from collections.abc import Iterable, Iterator
-from pathlib import Path
 from typing import Final
 
 from smtpraft.cluster.base.addresses import is_loopback, parse_advertise, parse_listen, parse_peers
-from smtpraft.config import Address, Config, ConfigError, parse_listener
+from smtpraft.config import Address, Config, parse_listener
 from smtpraft.delivery.routes import MX, Destination, RouteKind, Routes
-from smtpraft.delivery.smtp.login import read_password
+from smtpraft.keyfiles.files import UnusableFile
+from smtpraft.keyfiles.secrets import read_password, read_shared_secret
 from smtpraft.mail.mailbox import canonical_domain
 from smtpraft.types import NodeId
 
@@ -28,7 +28,7 @@ VARIABLES: Final = frozenset(
 PATHS: Final = (
     *("node.data_dir", "cluster.secret_file", "admin.token_file", "admin.read_token_file", "admin.socket"),
     *("admin.tls_cert_file", "admin.tls_key_file", "admin.tls_client_ca_file", "dkim.keys"),
-    *("tls.cert_file", "tls.key_file", "tls.more"),
+    *("tls.cert_file", "tls.key_file", "tls.more", "acme.ca_file"),
 )
 _PREFIX: Final = "SMTPRAFT_"
 _NEAR: Final = 0.85
@@ -144,10 +144,7 @@ def _routes(config: Config) -> Iterator[str]:
         elif back := _leads_back(config, destination):
             yield f"delivery.routes: {destination} is {back}: mail would loop"
         if destination.login is not None:
-            try:
-                read_password(destination.login.password_file)
-            except ConfigError as error:
-                yield f"delivery.routes: {error}; mail for {destination} waits for it"
+            yield from _password(destination.login.password_file, destination)
     days = delivery.expire_s / 86_400
     kept = f"kept for {days:g} day{'s' if days != 1 else ''}, and returned"
     to_internet = MX in routes.destinations
@@ -186,6 +183,14 @@ def _routes(config: Config) -> Iterator[str]:
         yield f"delivery.expire_s {delivery.expire_s:g} ends before the first retry: no message is tried twice"
 
 
+def _password(path: str, destination: Destination) -> Iterator[str]:
+    try:
+        if doubt := read_password(path).doubt:
+            yield f"delivery.routes: password_file: {path} {doubt}"
+    except UnusableFile as error:
+        yield f"delivery.routes: password_file: {error}; mail for {destination} waits for it"
+
+
 def _mx_identity(config: Config, routes: Routes) -> Iterator[str]:
     """Warn if other mail servers would reject this node's host name, or could not reach its postmaster."""
     smtp = config.smtp
@@ -205,7 +210,7 @@ def _mx_identity(config: Config, routes: Routes) -> Iterator[str]:
 def _has_postmaster(config: Config, routes: Routes) -> bool:
     """True if mail for this server's postmaster has a route. `recipients.lookup` chooses the postmaster's domain."""
     smtp = config.smtp
-    are_known = smtp.recipients == "known" or (smtp.recipients == "auto" and config.tls.cert_file)
+    are_known = smtp.recipients == "known" or (smtp.recipients == "auto" and config.has_certificate)
     homes = [smtp.hostname, *(smtp.local_domains if are_known else ())]
     return any(routes.find(f"postmaster@{home}") is not None for home in homes)
 
@@ -255,16 +260,11 @@ def _invisible_in_secret(config: Config) -> Iterator[str]:
     """Warn if an editor added a byte order mark or white space to the secret, which makes it a different secret."""
     path = config.cluster.secret_file
     try:
-        secret = Path(path).read_bytes() if path else b""
-    except OSError:
+        doubt = read_shared_secret(path).doubt if path else ""
+    except UnusableFile:
         return  # `read_secret` reports this
-    if secret.startswith((b"\xef\xbb\xbf", b"\xff\xfe", b"\xfe\xff")):
-        what = "begins with a byte order mark"
-    elif secret.removesuffix(b"\n").removesuffix(b"\r") != secret.strip():
-        what = "has white space at an end"
-    else:
-        return
-    yield (
-        f"cluster.secret_file {path} {what}, which is part of the secret: nodes whose file lacks it are refused; "
-        "give every node the same file, preferably a new one from `openssl rand -hex 32`"
-    )
+    if doubt:
+        yield (
+            f"cluster.secret_file {path} {doubt}: nodes whose file differs in that are refused; give every node the "
+            "same file, preferably a new one from `openssl rand -hex 32`"
+        )

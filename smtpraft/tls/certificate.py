@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import contextlib
 import ipaddress
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Final
+
+from smtpraft.keyfiles.der import fields_of
+from smtpraft.mail.mailbox import dns_name
 
 if TYPE_CHECKING:
     from cryptography.x509 import Certificate
 
-_VERSION: Final = b"\xa0"  # the tag [0]; absent in version 1 certificates
-_FIELDS_BEFORE_KEY: Final = 5  # serial number, algorithm, issuer, validity, subject (RFC 5280 §4.1)
+NAMES_REPORTED_MAX: Final = 10  # of one certificate, in the admin API
+NAMES_SHOWN_MAX: Final = 3  # in a message
 
 _SHARED_NAME_LABELS: Final = ("mail", "smtp", "submission")
 
@@ -30,6 +33,27 @@ def is_for(certified: Iterable[str], wanted: Sequence[str]) -> bool:
         if "." in parent and not _is_address(name) and f"*{dot}{parent}" in certified:
             return True
     return False
+
+
+def name_advice(certified: Sequence[str], hostname: str) -> str:
+    """Return a warning if a node called `hostname` has no certificate for that name, otherwise "".
+
+    A name without a domain, such as the default `localhost`, needs none.
+    """
+    if "." not in hostname or is_for(certified, [dns_name(hostname)]):
+        return ""
+    return (
+        f"the certificate is for {', '.join(certified[:NAMES_SHOWN_MAX]) or 'no name'}, not for {hostname} "
+        "(smtp.hostname), so clients that verify that name refuse it; get one that includes it"
+    )
+
+
+def chain_advice(issuer: str) -> str:
+    """Return the end of a sentence about a certificate that comes without the certificate of `issuer`."""
+    return (
+        f"lacks its chain, so clients cannot verify it: the certificate of its issuer ({issuer}) is not in the file; "
+        "name the file with the whole chain (certbot: fullchain.pem), or append that certificate"
+    )
 
 
 def names_of(certificate: Certificate) -> list[str]:
@@ -71,28 +95,4 @@ def public_key(certificate: bytes) -> bytes:
     Raises:
         ValueError: the input is not a certificate.
     """
-    start, end = next(_elements(certificate, 0, len(certificate)), (0, 0))  # Certificate
-    start, end = next(_elements(certificate, start, end), (0, 0))  # TBSCertificate
-    fields = list(_elements(certificate, start, end))
-    position = _FIELDS_BEFORE_KEY + (certificate[start : start + 1] == _VERSION)
-    if len(fields) <= position:
-        raise ValueError("not a certificate: it has no key")
-    return certificate[fields[position - 1][1] : fields[position][1]]
-
-
-def _elements(data: bytes, start: int, end: int) -> Iterator[tuple[int, int]]:
-    """Yield where the content of each DER element between `start` and `end` begins and ends."""
-    while start < end:
-        length = data[start + 1 : start + 2]
-        if not length:
-            raise ValueError("not a certificate: it is truncated")
-        at = start + 2
-        size = length[0]
-        if size & 0x80:
-            count = size & 0x7F
-            size = int.from_bytes(data[at : at + count], "big")
-            at += count
-        if at + size > end:
-            raise ValueError("not a certificate: it is truncated")
-        yield at, at + size
-        start = at + size
+    return fields_of(certificate).public_key

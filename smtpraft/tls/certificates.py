@@ -6,23 +6,21 @@ reads a certificate while its key is being replaced.
 
 from __future__ import annotations
 
-import contextlib
 import datetime as dt
 import hashlib
-import os
 import ssl
-import tempfile
 from collections.abc import Iterator, Sequence
-from pathlib import Path
 from typing import Final
 
 import msgspec
 
 from smtpraft.config import CertificateSettings, ConfigError, TlsSettings
-from smtpraft.tls.layer import reason_of
+from smtpraft.keyfiles.files import UnusableFile
+from smtpraft.keyfiles.pem import KeyPair, key_pair_of, read_key_pair
+from smtpraft.tls.certificate import NAMES_SHOWN_MAX, chain_advice, names_of, public_key
+from smtpraft.tls.issuers import lacks_issuer
 
-FILE_BYTES_MAX: Final = 1024 * 1024
-NAMES_SHOWN_MAX: Final = 3
+ISSUER_CHARS_MAX: Final = 100
 
 
 class ServerCertificate(msgspec.Struct, frozen=True, array_like=True):
@@ -40,6 +38,8 @@ class ServerCertificate(msgspec.Struct, frozen=True, array_like=True):
     """The end of validity, in POSIX time like `since`."""
     key_hash: str
     """The SHA-256 of the public key, as in a TLSA record `3 1 1`."""
+    missing_issuer: str = ""
+    """The issuer's name, if its certificate is neither in the chain nor among the system's authorities."""
 
     @property
     def name(self) -> str:
@@ -59,143 +59,82 @@ class Certificates(msgspec.Struct, frozen=True, array_like=True):
     min_version: str = "1.2"
 
 
-class _Unusable(ValueError):
-    """A certificate or key cannot be used. The message says why, and what to do."""
-
-
 def read_certificates(settings: TlsSettings, known: Certificates | None = None) -> Certificates | None:
     """Load the certificates of `[tls]`; return None if there are none. Those in `known` are not validated again.
 
     Raises:
         ConfigError: with one line for each unusable certificate.
     """
-    if not settings.cert_file:
+    pairs = [("cert_file", CertificateSettings(settings.cert_file, settings.key_file))] if settings.cert_file else []
+    pairs += [("more", pair) for pair in settings.more]
+    if not pairs:
         return None
     shown: list[ServerCertificate] = []
     problems: list[str] = []
-    pairs = [CertificateSettings(settings.cert_file, settings.key_file), *settings.more]
-    for number, pair in enumerate(pairs):
+    for setting, pair in pairs:
         try:
             shown.append(_read_pair(pair, known.shown if known is not None else ()))
-        except _Unusable as error:
-            problems.append(f"tls.{'more' if number else 'cert_file'}: {error}")
+        except UnusableFile as error:
+            problems.append(f"tls.{setting}: {error}")
     if problems:
         raise ConfigError(*problems)
     return Certificates(tuple(shown), settings.min_version)
 
 
+def parse_certificate(key: bytes, chain: bytes) -> ServerCertificate:
+    """Return the certificate for a private key and a chain that are in memory.
+
+    Raises:
+        ValueError: they are damaged, or do not match.
+    """
+    return _describe(key_pair_of(key, chain, "the certificate or its key"))
+
+
 def doubts(certificates: Certificates | None, now: float) -> Iterator[str]:
-    """Yield a warning for each certificate that has expired or is not valid yet."""
+    """Yield a warning for each certificate that has expired, is not valid yet, or lacks its chain."""
     for shown in certificates.shown if certificates is not None else ():
         names = ", ".join(shown.names[:NAMES_SHOWN_MAX]) or "no name"
         if shown.until <= now:
             yield f"tls: the certificate for {names} expired on {_day(shown.until)}: clients refuse it; renew it"
         elif shown.since > now:
             yield f"tls: the certificate for {names} is not valid before {_day(shown.since)}; is the clock right?"
+        if shown.missing_issuer:
+            yield f"tls: the certificate for {names} {chain_advice(shown.missing_issuer)}"
 
 
 def _day(time_s: int) -> str:
     return dt.datetime.fromtimestamp(time_s, dt.UTC).strftime("%Y-%m-%d")
 
 
-def _read_pair(pair: CertificateSettings, known: Sequence[ServerCertificate]) -> ServerCertificate:
-    chain = _read(pair.cert_file)
-    if b"-----BEGIN CERTIFICATE-----" not in chain:
-        what = "is in DER" if chain.startswith(b"\x30") else "holds no certificate"
-        raise _Unusable(f"{pair.cert_file} {what}; expected the certificate with its chain, in PEM")
-    key = _read(pair.key_file) if pair.key_file else b""
-    if b"PRIVATE KEY-----" not in (key or chain):
-        missing = f"{pair.key_file} holds no private key in PEM" if key else f"{pair.cert_file} holds no private key"
-        raise _Unusable(missing + ("" if key else "; name its file as key_file"))
-    if b"ENCRYPTED" in (key or chain):
-        raise _Unusable(
-            f"{pair.key_file or pair.cert_file}: the key has a password, which the node cannot ask for; write it "
-            "without: `openssl pkey -in FILE -out NEW`"
-        )
-    pem = key + b"\n" + chain if key else chain
-    for each in known:
-        if each.pem == pem:
-            return each
-    try:
-        load_pem(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), pem)
-    except ssl.SSLError as error:
-        raise _Unusable(_advice(pair, error)) from None
-    return _describe(pair, pem, chain)
+def _read_pair(files: CertificateSettings, known: Sequence[ServerCertificate]) -> ServerCertificate:
+    pair = read_key_pair(files.cert_file, files.key_file)
+    pem = pair.pem
+    return next((each for each in known if each.pem == pem), None) or _describe(pair)
 
 
-def _read(path: str) -> bytes:
-    try:
-        with Path(path).open("rb") as file:
-            return file.read(FILE_BYTES_MAX)
-    except PermissionError:
-        advice = "may not be read by the user that the node runs as; give the file to its group, with chmod 640"
-    except (OSError, ValueError) as error:
-        advice = f"cannot be read: {error.strerror if isinstance(error, OSError) else error}"
-    raise _Unusable(f"{path} {advice}")
-
-
-def load_pem(context: ssl.SSLContext, pem: bytes) -> None:
-    """Load the certificate and key in `pem` into `context`. The `ssl` module itself can only load files.
+def _describe(pair: KeyPair) -> ServerCertificate:
+    """Validate a certificate with its key, and parse its fields.
 
     Raises:
-        ssl.SSLError: the certificate or key is unusable.
+        UnusableFile: they do not match, or cannot be used.
     """
-    with _file_of(pem) as path:
-        context.load_cert_chain(path, password="")  # without one OpenSSL would ask at the terminal
-
-
-@contextlib.contextmanager
-def _file_of(data: bytes) -> Iterator[str]:
-    """Yield the path of a temporary file that holds `data`; it stays in memory if the system supports that."""
-    if hasattr(os, "memfd_create") and os.path.isdir("/proc/self/fd"):
-        with open(os.memfd_create("smtpraft-tls"), "wb", buffering=0) as file:
-            file.write(data)
-            yield f"/proc/self/fd/{file.fileno()}"
-        return
-    with tempfile.NamedTemporaryFile() as named:
-        named.write(data)
-        named.flush()
-        yield named.name
-
-
-def _advice(pair: CertificateSettings, error: ssl.SSLError) -> str:
-    both = f"{pair.cert_file} and {pair.key_file}" if pair.key_file else pair.cert_file
-    match error.reason:
-        case "KEY_VALUES_MISMATCH":
-            return (
-                f"{both}: the key belongs to another certificate; name the two files that were made together, and in "
-                "cert_file the server's own certificate first"
-            )
-        case "EE_KEY_TOO_SMALL" | "CA_KEY_TOO_SMALL" | "CA_MD_TOO_WEAK":
-            return f"{both}: too weak for today's clients ({error.reason}); make a new one"
-    if not error.reason:  # OpenSSL gives no reason for invalid PEM content
-        return f"{both}: a key or certificate is damaged; copy the files again"
-    return f"{both} cannot be used: {reason_of(error)}"
-
-
-def _describe(pair: CertificateSettings, pem: bytes, chain: bytes) -> ServerCertificate:
     from cryptography import x509  # takes a tenth of a second, and a node without [tls] does not need it
 
-    from smtpraft.tls.certificate import names_of, public_key
-
+    pair.load_into(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))
+    der = pair.chain[0]
     try:
-        certificate = x509.load_pem_x509_certificate(chain[chain.index(b"-----BEGIN CERTIFICATE-----") :])
+        certificate = x509.load_der_x509_certificate(der)
         names = tuple(names_of(certificate))
+        issuer = (certificate.issuer.rfc4514_string() or "no name") if lacks_issuer(pair.chain) else ""
     except ValueError as error:
-        raise _Unusable(f"{pair.cert_file}: the certificate cannot be read: {error}") from None
-    der = ssl.PEM_cert_to_DER_cert(_first(chain))
+        raise UnusableFile(f"{pair.files}:", f"the certificate cannot be read: {error}") from None
     return ServerCertificate(
-        pem=pem,
+        pem=pair.pem,
         fingerprint=hashlib.sha256(der).hexdigest(),
         names=names,
         kind=type(certificate.public_key()).__name__.removesuffix("PublicKey").lstrip("_"),
         since=int(certificate.not_valid_before_utc.timestamp()),
         until=int(certificate.not_valid_after_utc.timestamp()),
         key_hash=hashlib.sha256(public_key(der)).hexdigest(),
+        missing_issuer=issuer[:ISSUER_CHARS_MAX],
     )
-
-
-def _first(chain: bytes) -> str:
-    begin = chain.index(b"-----BEGIN CERTIFICATE-----")
-    end = b"-----END CERTIFICATE-----"
-    return chain[begin : chain.index(end, begin) + len(end)].decode("ascii")

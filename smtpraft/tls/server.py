@@ -16,8 +16,9 @@ from functools import cache, partial
 from typing import Final, cast
 
 from smtpraft.cluster.network.turns import LoopBudget
+from smtpraft.keyfiles.pem import load_pem
 from smtpraft.tls.certificate import is_for
-from smtpraft.tls.certificates import Certificates, ServerCertificate, load_pem
+from smtpraft.tls.certificates import Certificates, ServerCertificate
 from smtpraft.tls.hello import is_partial_record, server_name
 from smtpraft.tls.layer import OLD_CIPHERS, TlsLayer, shared_buffer
 

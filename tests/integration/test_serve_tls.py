@@ -28,8 +28,10 @@ TEXT = b"Subject: x\r\n\r\nhello\r\n"
 
 
 @pytest.fixture
-def shop(tmp_path: Path) -> Shop:
-    return Shop(tmp_path)
+def shop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Shop:
+    made = Shop(tmp_path)
+    made.trusted(tmp_path, monkeypatch)
+    return made
 
 
 def settings_of(files: CertificateSettings) -> dict[str, str]:
@@ -74,7 +76,7 @@ def test_mail_comes_by_both_ways_and_a_renewal_is_seen_by_all(tmp_path: Path, sh
         assert metrics_of(admin_port)["smtpraft_certificate_failed"] == 1
         status, said = check_cert(tmp_path)
         assert (status, "node-1 cannot load its files: tls.cert_file:" in said) == (2, True), said
-        replace(files, other.files("localhost"))
+        replace(files, shop.files("localhost"))
         node.process.send_signal(signal.SIGHUP)
         until_blocking(lambda: metrics_of(admin_port)["smtpraft_certificate_failed"] == 0)
         status, said = check_cert(tmp_path)
@@ -173,7 +175,7 @@ def test_files_that_cannot_be_used_are_named_with_what_to_do(tmp_path: Path, sho
     assert mixed.startswith(f"tls.cert_file: {one.cert_file} and {other.key_file}: the key belongs to another")
     assert missing == f"tls.more: {gone} cannot be read: No such file or directory"
     assert without == f"tls.more: {one.cert_file} holds no private key; name its file as key_file"
-    assert "the key has a password" in password
+    assert "is encrypted with a password" in password
     assert f"{one.key_file} holds no certificate" in swapped
 
 

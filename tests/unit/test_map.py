@@ -14,7 +14,7 @@ import pytest
 PACKAGE: Final = Path(__file__).parents[2] / "smtpraft"
 FILES_MAX: Final = 25
 
-BOTTOM: Final = {"types", "errors", "versions", "mail", "compiled", "histogram"}
+BOTTOM: Final = {"types", "errors", "versions", "mail", "compiled", "histogram", "keyfiles"}
 LIBRARY: Final = {"consensus", "storage", "cluster", "fastlog", "config", *BOTTOM}
 
 # The packages that each top-level package may import. Every package must be listed here.
@@ -34,7 +34,7 @@ MAY_IMPORT: Final = {
         "dns",
         *LIBRARY,
     },
-    "client": set(),
+    "client": {"keyfiles"},
     "simulator": {"sandbox", "smtp", "delivery", "admin", "spool", "version", *LIBRARY},
     "smtp": {"filters", "history", "limits", "logins", "recipients", "tls", "dkim", "spool", "version", *LIBRARY},
     "delivery": {"sandbox", "tls", "dns", "spool", "version", *LIBRARY},
@@ -62,6 +62,7 @@ MAY_IMPORT: Final = {
     "version": {"compiled"},
     "compiled": set(),
     "histogram": set(),
+    "keyfiles": set(),
 }
 
 CLUSTER_LAYERS: Final = (

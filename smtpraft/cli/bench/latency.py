@@ -19,6 +19,8 @@ from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.output import as_json, print_json
 from smtpraft.cluster.base.addresses import split_address
 from smtpraft.config import ConfigError
+from smtpraft.keyfiles.files import UnusableFile
+from smtpraft.keyfiles.pem import client_context
 
 MESSAGES_MAX: Final = 5_000_000  # every wait is kept and sorted
 SMTPS_PORT: Final = 465
@@ -96,11 +98,9 @@ def _servers(arguments: Namespace) -> list[SmtpServerAccess]:
 
 def _tls_context(cacert: str | None) -> ssl.SSLContext:
     try:
-        return ssl.create_default_context(cafile=cacert)
-    except ssl.SSLError:
-        raise CommandError(Exit.DATA, f"--cacert {cacert}: it holds no certificate in PEM format") from None
-    except OSError as error:
-        raise CommandError(Exit.DATA, f"--cacert {cacert}: {error.strerror}") from None
+        return client_context(cacert or "")
+    except UnusableFile as error:
+        raise CommandError(Exit.DATA, f"--cacert {error}") from None
 
 
 def _check_writable(option: str, path: Path) -> None:

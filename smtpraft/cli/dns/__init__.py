@@ -1,6 +1,7 @@
 """`smtpraft dns`: lists the DNS records that the cluster needs, and checks the published ones against them.
 
 command    queries a running node and DNS, and prints the result
+survey     checks all records of a configuration
 nodes      finds the nodes' host names and source addresses, and compares their DKIM keys
 needed     checks the A, AAAA, PTR, MX, SPF, DKIM and DMARC records
 sources    compares the addresses that mail leaves from with the published ones

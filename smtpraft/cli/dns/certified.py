@@ -46,9 +46,13 @@ def certificates_of(client: ApiClient) -> dict[str, list[Certificate]]:
         except EndpointError:
             continue
         if answer.status == 200:
-            response: dict[str, Any] = answer.json()
-            return {str(node["id"]): [_read(fact) for fact in node["certificates"]] for node in response["nodes"]}
+            return certificates_in(answer.json())
     return {}
+
+
+def certificates_in(view: Mapping[str, Any]) -> dict[str, list[Certificate]]:
+    """Return the certificates of each node in an answer of `/v1/certificates`, which may be empty."""
+    return {str(node["id"]): [_read(fact) for fact in node["certificates"]] for node in view.get("nodes", ())}
 
 
 def _read(fact: Mapping[str, Any]) -> Certificate:

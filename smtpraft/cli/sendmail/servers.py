@@ -50,7 +50,7 @@ def find_servers(given: str, environ: Mapping[str, str]) -> tuple[list[Submissio
         return [_server(text) for text in named], hostname
     found: list[SubmissionServer] = []
     for node in nodes:
-        has_certificate = node.setting("tls.cert_file") != ""
+        has_certificate = node.has_certificate
         entries = node.items("smtp.listen")
         own = [
             _for_node(node, _server(local_node.dialled(_address(text))), [text])

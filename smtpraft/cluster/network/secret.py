@@ -11,6 +11,8 @@ from typing import Final
 
 from smtpraft.cluster.base.addresses import Peer, format_address, is_loopback
 from smtpraft.config import ConfigError
+from smtpraft.keyfiles.files import UnreadableFile, UnusableFile
+from smtpraft.keyfiles.secrets import read_shared_secret
 
 log = logging.getLogger("smtpraft.cluster.secret")
 
@@ -49,12 +51,12 @@ def read_secret(path: str) -> bytes:
         ConfigError: the file cannot be read, or what it holds is too short or too long.
     """
     try:
-        with Path(path).open("rb") as file:
-            mode = stat.S_IMODE(os.fstat(file.fileno()).st_mode)
-            data = file.read(SECRET_BYTES_MAX + 3)
-    except OSError as error:
-        raise ConfigError(f"cluster.secret_file: cannot read {path!r}: {error.strerror or error}") from None
-    secret = data[:-2] if data.endswith(b"\r\n") else data.removesuffix(b"\n")
+        secret = read_shared_secret(path).value
+        mode = stat.S_IMODE(os.stat(path).st_mode)
+    except UnreadableFile as error:
+        raise ConfigError(f"cluster.secret_file: cannot read {path!r}: {error.cause}") from None
+    except (UnusableFile, OSError) as error:
+        raise ConfigError(f"cluster.secret_file: {error}") from None
     if not SECRET_BYTES_MIN <= len(secret) <= SECRET_BYTES_MAX:
         size = "more" if len(secret) > SECRET_BYTES_MAX else str(len(secret))
         raise ConfigError(

@@ -8,19 +8,18 @@ from __future__ import annotations
 import logging
 from base64 import b64encode
 from collections.abc import Awaitable, Callable, Collection
-from pathlib import Path
 from typing import Final, NamedTuple
 
 from smtpraft.config import ConfigError
 from smtpraft.delivery.attempt import TEXT_CHARS_MAX, Answer, Concern, DestinationFailed, Reply, Verdict, deferred, gone
+from smtpraft.keyfiles import secrets
+from smtpraft.keyfiles.files import UnreadableFile, UnusableFile
 
 log = logging.getLogger(__name__)
 
 AUTH: Final = "AUTH"
 REFUSED_STATUS: Final = "4.7.8"  # RFC 4954 §6 has 5.7.8, but our configuration is at fault, not the mail
-PASSWORD_BYTES_MAX: Final = 4096
 LINE_BYTES_MAX: Final = 512  # RFC 4954 §4: the limit of a command with its initial response
-_BYTE_ORDER_MARK: Final = b"\xef\xbb\xbf"
 
 
 class Login(NamedTuple):
@@ -31,23 +30,17 @@ class Login(NamedTuple):
 
 
 def read_password(path: str) -> bytes:
-    """Return the password in the file at `path`, without a line end or a byte order mark.
+    """Return the password in the file at `path`.
 
     Raises:
         ConfigError: the file is unreadable or invalid. The message never quotes its content.
     """
     try:
-        with Path(path).open("rb") as file:
-            data = file.read(PASSWORD_BYTES_MAX + 6)
-    except OSError as error:
-        raise ConfigError(f"password_file: cannot read {path!r}: {error.strerror or error}") from None
-    password = data.removeprefix(_BYTE_ORDER_MARK)
-    password = password[:-2] if password.endswith(b"\r\n") else password.removesuffix(b"\n")
-    if not password:
-        raise ConfigError(f"password_file: {path!r} is empty")
-    if len(password) > PASSWORD_BYTES_MAX or any(byte in password for byte in b"\0\r\n"):
-        raise ConfigError(f"password_file: {path!r} must hold one line, the password")
-    return password
+        return secrets.read_password(path).value
+    except UnreadableFile as error:
+        raise ConfigError(f"password_file: cannot read {path!r}: {error.cause}") from None
+    except UnusableFile as error:
+        raise ConfigError(f"password_file: {path!r} {error.reason}") from None
 
 
 async def log_in(

@@ -19,9 +19,9 @@ import trustme
 
 from smtpraft.cluster.network.turns import PASS_S
 from smtpraft.config import ENGINES
+from smtpraft.keyfiles.pem import load_pem
 from smtpraft.smtp import COMPILED, server
 from smtpraft.tls import server as tls_server
-from smtpraft.tls.certificates import load_pem
 from smtpraft.tls.layer import OLD_CIPHERS
 from tests.integration.certificates import Shop
 from tests.integration.clock import HOUR_S, Clock

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from smtpraft.cli.dns import command
+from smtpraft.cli.dns import survey
 from smtpraft.cli.dns.certified import Certificate, check_submission_name, check_tlsa, common_name
 from smtpraft.cli.dns.needed import MailDomain, MailHost, RecordChecker
 from smtpraft.cli.dns.nodes import nodes_of
@@ -323,9 +323,9 @@ def test_a_domain_with_a_relay_of_its_own_needs_no_spf_for_the_nodes() -> None:
     ]
     smtp = SmtpSettings(local_domains=["example.org", "example.net"])
     config = Config(smtp=smtp, delivery=DeliverySettings(routes=routes))
-    wanted = list(command._wanted(config, {}, None))
+    wanted = list(survey.wanted_domains(config, {}, None))
     assert [domain.sends_mail for domain in wanted] == [True, False]
-    assert sum("leaves through a relay" in hint for hint in command._hints(config, wanted, {})) == 2
+    assert sum("leaves through a relay" in hint for hint in survey._hints(config, wanted, {})) == 2
 
 
 SHOWN = {node: [Certificate(("mx.test", "mail.example.org"), "aa" * 32, "bb" * 32)] for node in "ab"}

@@ -47,7 +47,8 @@ def test_every_command_names_a_function_with_the_right_parameters() -> None:
     for parser in leaves(build_parser()):
         if parser.prog != "smtpraft sendmail":  # it has its own parser
             function = resolve_name(f"smtpraft.{parser.get_default('command')}")
-            expected = ["client", "arguments"] if "--endpoints" in parser._option_string_actions else ["arguments"]
+            gets_client = "--endpoints" in parser._option_string_actions and not parser.get_default("makes_own_client")
+            expected = ["client", "arguments"] if gets_client else ["arguments"]
             assert list(inspect.signature(function).parameters) == expected, parser.prog
 
 
@@ -190,7 +191,7 @@ def test_a_certificate_that_cannot_be_used_is_named(
     assert capsys.readouterr().err == f"smtpraft: {option} {missing}: No such file or directory\n"
     if option != "--key":
         assert main([*at, option, str(empty)]) == 78
-        assert capsys.readouterr().err.startswith(f"smtpraft: {option} {empty}: cannot be used: ")
+        assert capsys.readouterr().err.startswith(f"smtpraft: {option} {empty} holds no certificate; it is empty")
 
 
 def test_setup_makes_what_is_missing_and_overwrites_nothing(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

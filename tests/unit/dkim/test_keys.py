@@ -54,7 +54,7 @@ def test_a_key_that_cannot_sign_is_refused_with_a_remedy(tmp_path: Path) -> None
         (b"", "holds no private key"),
         (b"-----BEGIN PRIVATE KEY-----\nAAAA\n-----END PRIVATE KEY-----\n", "holds no private key"),
         (WEAK, "holds no private key"),
-        (public, "is a public key"),
+        (public, "holds no private key; it is a public key"),
         (locked, "is encrypted with a password"),
         (other, "is neither an RSA nor an Ed25519 key"),
     ):

@@ -3,36 +3,28 @@
 quorum   the cluster can commit, and all members are up
 disk     free space and sync latency on every node
 queue    the number of waiting messages, and the age of the oldest
-cert     no SMTP or HTTPS certificate expires soon, and all nodes present the newest one
+cert     no SMTP or HTTPS certificate expires soon; every node presents the newest one, with its chain and its name
 """
 
 from __future__ import annotations
 
-import enum
 import socket
 import ssl
 import time
 from argparse import Namespace
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
+from smtpraft.cli.checks.certificates import DAY_S, ExpiryLimits, certificate_faults, name_of
+from smtpraft.cli.checks.findings import CheckLevel, warning, worst_level
 from smtpraft.client.api import PORT_MAX, ApiClient
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.output import print_json, printable
 
 Perf = dict[str, tuple[float, str]]
-Finding = tuple["CheckLevel", str, Perf]
+Finding = tuple[CheckLevel, str, Perf]
 
 CERT_TIMEOUT_S: Final = 5.0
-
-
-class CheckLevel(enum.IntEnum):
-    """The exit status of a check, as Nagios and compatible systems interpret it."""
-
-    OK = 0
-    WARNING = 1
-    CRITICAL = 2
-    UNKNOWN = 3
 
 
 def check(client: ApiClient, arguments: Namespace) -> int:
@@ -65,6 +57,13 @@ def _overview(client: ApiClient) -> dict[str, Any]:
 
 
 def _quorum(view: dict[str, Any], arguments: Namespace) -> Finding:
+    """Settings that differ are named, but keep the level: scripts wait for OK between the steps of a rolling change."""
+    level, text, perf = _majority(view)
+    differences = [f"warning: {difference['text']}" for difference in view.get("settings_differences", ())]
+    return level, "; ".join([text, *differences]), perf
+
+
+def _majority(view: dict[str, Any]) -> Finding:
     cluster, nodes = view["cluster"], view["nodes"]
     voters = len(cluster["voters"])
     up = sum(node["state"] == "up" and node["voter"] for node in nodes)
@@ -137,48 +136,41 @@ def _cert(client: ApiClient, arguments: Namespace) -> Finding:
     if answer.status != 200:
         raise CommandError(Exit.UNAVAILABLE, f"{answer.endpoint}: {answer.error()}")
     view: dict[str, Any] = answer.json()
-    level, text, perf = check_smtp_certificates(view["nodes"], time.time(), arguments)
+    level, text, perf = check_smtp_certificates(view["nodes"], time.time(), arguments, _hostnames(client))
     if all(endpoint.startswith("https://") for endpoint in client.endpoints):
         of_admin = _of_endpoints(client, arguments)
         return max(level, of_admin[0]), f"{text}; {of_admin[1]}", perf | of_admin[2]
     return level, text, perf
 
 
-def check_smtp_certificates(nodes: Sequence[dict[str, Any]], now: float, arguments: Namespace) -> Finding:
-    """Check the nodes' SMTP certificates for expiry, and that all use the newest for each set of names and key type."""
-    worst, perf = CheckLevel.OK, Perf()
-    texts: list[str] = []
+def _hostnames(client: ApiClient) -> dict[str, str]:
+    answer = client.request("GET", "/v1/identities")
+    view: dict[str, Any] = answer.json() if answer.status == 200 else {"nodes": ()}
+    return {node["id"]: node["hostname"] or "" for node in view["nodes"]}
 
-    def report(level: CheckLevel, text: str) -> None:
-        nonlocal worst
-        worst = max(worst, level)
-        texts.append(text)
 
-    newest: dict[tuple[str, str], dict[str, Any]] = {}
-    for shown in (shown for node in nodes for shown in node["certificates"]):
-        place = (shown["names_digest"], shown["key"])
-        newest[place] = max(newest.get(place, shown), shown, key=lambda each: int(each["since"]))
-    for node in nodes:
-        if not node["answers"]:
-            report(CheckLevel.WARNING, f"{node['id']} does not answer")
-            continue
-        if node["problem"]:
-            report(CheckLevel.CRITICAL, f"{node['id']} cannot load its files: {node['problem']}")
-        if newest and not node["certificates"]:
-            report(CheckLevel.CRITICAL, f"{node['id']} has no certificate")
-        for shown in node["certificates"]:
-            name = shown["names"][0] if shown["names"] else shown["fingerprint"][:16]
-            days = (shown["until"] - now) / 86_400
-            perf[f"{node['id']}_{name}_days"] = (round(days, 1), "")
-            if shown["since"] < newest[shown["names_digest"], shown["key"]]["since"]:
-                report(CheckLevel.CRITICAL, f"{node['id']} shows an older certificate for {name} than others")
-            if days < arguments.warning_days:
-                level = CheckLevel.CRITICAL if days < arguments.critical_days else CheckLevel.WARNING
-                left = f"for {days:.0f} more days" if days > 0 else "that has expired"
-                report(level, f"{node['id']} shows a certificate for {name} {left}")
-    if not newest and not texts:
+def check_smtp_certificates(
+    nodes: Sequence[dict[str, Any]], now: float, arguments: Namespace, hostnames: Mapping[str, str] | None = None
+) -> Finding:
+    """Check the nodes' SMTP certificates. `hostnames` are the names that they must be valid for, by node id."""
+    faults = certificate_faults(nodes, hostnames or {}, now, _limits(arguments))
+    found = [each for node in nodes for each in faults.get(node["id"], [warning(f"{node['id']} does not answer")])]
+    perf: Perf = {
+        f"{node['id']}_{name_of(shown)}_days": (round((shown["until"] - now) / DAY_S, 1), "")
+        for node in nodes
+        for shown in node["certificates"]
+    }
+    if not found and not perf:
         return CheckLevel.UNKNOWN, "no node has a certificate for mail clients: tls.cert_file is not set", perf
-    return worst, "; ".join(texts) or f"{len(nodes)} nodes have valid certificates", perf
+    return (
+        worst_level(found),
+        "; ".join(each.text for each in found) or f"{len(nodes)} nodes have valid certificates",
+        perf,
+    )
+
+
+def _limits(arguments: Namespace) -> ExpiryLimits:
+    return ExpiryLimits(arguments.warning_days, arguments.critical_days)
 
 
 def _of_endpoints(client: ApiClient, arguments: Namespace) -> Finding:
@@ -201,11 +193,9 @@ def _of_endpoints(client: ApiClient, arguments: Namespace) -> Finding:
         except OSError as error:
             worst, texts = max(worst, CheckLevel.UNKNOWN), [*texts, f"{endpoint}: {error}"]
             continue
-        days = (ssl.cert_time_to_seconds(str(certificate["notAfter"])) - time.time()) / 86_400
+        since, until = (ssl.cert_time_to_seconds(str(certificate[end])) for end in ("notBefore", "notAfter"))
+        days = (until - time.time()) / DAY_S
         perf[f"{host}_days"] = (round(days, 1), "")
         texts.append(f"{endpoint} for {days:.0f} more days")
-        if days < arguments.critical_days:
-            worst = max(worst, CheckLevel.CRITICAL)
-        elif days < arguments.warning_days:
-            worst = max(worst, CheckLevel.WARNING)
+        worst = max(worst, _limits(arguments).level(since, until, time.time()))
     return worst, "; ".join(texts), perf

@@ -1,0 +1,71 @@
+"""Checks a configuration file and the files that it names, for `config check` and `check setup`. No network is used."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+
+from smtpraft.admin.access import server_context
+from smtpraft.admin.token import read_token
+from smtpraft.cli.checks.unit import ServiceUnit
+from smtpraft.cluster.network.secret import read_secret
+from smtpraft.config import Config, ConfigError
+from smtpraft.dkim.keys import read_keys
+from smtpraft.node.preflight import source_problems
+from smtpraft.node.settings import Loaded, examine
+from smtpraft.tls.certificate import name_advice
+from smtpraft.tls.certificates import doubts, read_certificates
+
+
+@dataclass(slots=True)
+class ConfigReview:
+    """The errors and warnings for one configuration."""
+
+    loaded: Loaded
+    mistakes: list[str]
+    """Errors in the settings themselves. If there are any, `loaded.config` may hold invalid values."""
+    problems: list[str] = field(default_factory=list)
+    """Errors in the files and addresses that the settings name."""
+    warnings: list[str] = field(default_factory=list)
+    certificate_doubts: list[str] = field(default_factory=list)
+    """Warnings about the dates, chains and names of the certificates in `[tls]`."""
+    unit_doubts: list[str] = field(default_factory=list)
+    """Files that the node could not read under smtpraft@.service, if that is not installed."""
+
+
+def review(path: str | None) -> ConfigReview:
+    """Check the configuration file at `path` (None: `SMTPRAFT_CONFIG`, or no file) with the current environment."""
+    loaded, mistakes = examine(path, as_unit=True)
+    config, admin = loaded.config, loaded.config.admin
+    found = ConfigReview(loaded, mistakes, warnings=list(loaded.warnings))
+    steps: tuple[Callable[[], object], ...] = (
+        lambda: config.cluster.secret_file and read_secret(config.cluster.secret_file),
+        lambda: admin.token_file and read_token(admin.token_file),
+        lambda: admin.read_token_file and read_token(admin.read_token_file, "read_token_file"),
+        lambda: server_context(admin),
+        lambda: found.problems.extend(source_problems(config.delivery)),
+        lambda: found.warnings.extend(read_keys(config.dkim.keys)[1]),
+        lambda: found.certificate_doubts.extend(_certificate_doubts(config)),
+    )
+    for step in steps:
+        try:
+            step()
+        except ConfigError as error:
+            found.problems += error.problems
+    if loaded.path is not None and (unit := ServiceUnit.running(loaded.path)):
+        if unit.is_installed:
+            found.problems += unit.problems(config, loaded.path)
+        elif os.geteuid() == 0:  # another user is likely the node's own, as in a container
+            found.unit_doubts += unit.problems(config, loaded.path)
+    return found
+
+
+def _certificate_doubts(config: Config) -> Iterable[str]:
+    certificates = read_certificates(config.tls)
+    yield from doubts(certificates, time.time())
+    if certificates is not None and not config.acme.enabled:
+        names = [name for shown in certificates.shown for name in shown.names]
+        if advice := name_advice(names, config.smtp.hostname):
+            yield f"tls: {advice}"

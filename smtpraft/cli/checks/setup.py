@@ -1,0 +1,259 @@
+"""`smtpraft check setup`: says what keeps mail from flowing, one line for each finding, with the remedy.
+
+The node need not run. The checks run side by side, each within `LIMIT_S`. What cannot be checked is UNKNOWN, and what
+does not apply to the configuration has no line.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import time
+from argparse import Namespace
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from typing import Any, Final
+
+from smtpraft.cli.checks import members, ports, servers
+from smtpraft.cli.checks.certificates import ExpiryLimits, certificate_faults, time_left
+from smtpraft.cli.checks.findings import CheckFinding, CheckLevel, critical, ok, unknown, warning, worst_level
+from smtpraft.cli.checks.records import record_findings
+from smtpraft.cli.checks.settings import ConfigReview, review
+from smtpraft.cli.dns.certified import certificates_in
+from smtpraft.cli.dns.survey import DnsSurvey, survey
+from smtpraft.cli.endpoints import client_of
+from smtpraft.client.api import EndpointError
+from smtpraft.client.exits import CommandError
+from smtpraft.client.local_node import config_files, unit_variables
+from smtpraft.client.output import print_json, print_rows, printable
+from smtpraft.config import configured_filters
+from smtpraft.filters.probe import probe_filters
+from smtpraft.node.preflight import clock_problem, trust_warning
+
+LIMIT_S: Final = 45.0
+
+Findings = list[CheckFinding]
+
+
+def setup(arguments: Namespace) -> int:
+    """Run all checks, print the findings, and return the worst level as the exit status."""
+    logging.disable(logging.WARNING)  # the parts that are tried would log what the findings say
+    try:
+        by_topic = asyncio.run(_Checkup(arguments).run())
+    finally:
+        logging.disable(logging.NOTSET)
+    rows = [(finding.level.name, topic, finding.text) for topic, found in by_topic.items() for finding in found]
+    level = worst_level(finding for found in by_topic.values() for finding in found)
+    counts = Counter(row[0].lower() for row in rows)
+    summary = ", ".join(f"{counts[word]} {word}" for word in ("critical", "warning", "unknown", "ok") if counts[word])
+    if (arguments.format or arguments.write_out) == "json":
+        findings = [dict(zip(("status", "topic", "text"), row, strict=True)) for row in rows]
+        values = {each.name.lower(): counts[each.name.lower()] for each in CheckLevel}
+        print_json({"check": "setup", "status": level.name, "text": summary, "values": values, "findings": findings})
+        return int(level)
+    print(f"SMTPRAFT SETUP {level.name}: {summary}")
+    if arguments.write_out == "table":
+        print_rows(("STATUS", "TOPIC", "FINDING"), rows, "table")
+    else:
+        for status, topic, text in rows:
+            print(f"{status:<8}  {topic:<11}  {printable(text)}")
+    return int(level)
+
+
+class _NotChecked(Exception):
+    """A check lacks something that it needs. The message says what."""
+
+
+class _LocalApi:
+    """The answers of the node's admin API."""
+
+    def __init__(self, arguments: Namespace) -> None:
+        self._arguments = arguments
+        self.failure = ""
+        """Why a request failed, if one did."""
+        self.is_down = False
+        """True if no endpoint accepts a connection."""
+
+    def get(self, path: str) -> dict[str, Any]:
+        """Return the answer of the first endpoint that gives one, or {}. This call blocks."""
+        failures, is_down = [], True
+        try:
+            client = client_of(self._arguments)
+            for endpoint in client.endpoints:
+                try:
+                    answer = client.ask(endpoint, "GET", path)
+                except EndpointError as error:
+                    failures.append(str(error))
+                    is_down &= not error.sent
+                    continue
+                if answer.status == 200:
+                    return answer.json()
+                failures.append(f"{endpoint}: {answer.error()}")
+                is_down = False
+        except CommandError as error:
+            failures, is_down = list(error.lines), False
+        self.failure, self.is_down = "; ".join(failures), is_down
+        return {}
+
+
+class _Checkup:
+    """One run of all checks."""
+
+    def __init__(self, arguments: Namespace) -> None:
+        files = config_files(arguments.config, os.environ)
+        self._review: ConfigReview = review(files[0] if files else None)
+        self._other_files = files[1:]
+        self._config = self._review.loaded.config
+        self._is_configured = bool(files) or set(self._review.loaded.sources.values()) != {"default"}
+        self._to: str | None = arguments.to
+        self._api = _LocalApi(Namespace(**vars(arguments) | {"config": files[0] if files else None}))
+        self._answers: dict[str, asyncio.Task[dict[str, Any]]] = {}
+        self._survey: asyncio.Task[DnsSurvey] | None = None
+
+    async def run(self) -> dict[str, Findings]:
+        """Return the findings by topic."""
+        config = self._config
+        of_cluster = {
+            "cluster": self._cluster,
+            "settings": self._differences,
+            "clocks": self._clocks,
+            "certificate": self._certificates,
+        }
+        of_config: dict[str, Callable[[], Awaitable[Findings]]] = {
+            "dns": self._dns,
+            "ports": self._ports,
+            "delivery": self._delivery,
+            "logins": lambda: servers.login_findings(config),
+            "filters": self._filters,
+        }
+        if to := self._to:
+            of_config["outbound"] = lambda: servers.outbound_findings(config, to)
+        found = {"config": self._configuration()}
+        if self._review.mistakes or not self._is_configured:
+            found["config"].append(unknown(f"not checked without a valid configuration: {', '.join(of_config)}"))
+            of_config = {}
+        checks = of_cluster | of_config
+        return found | dict(zip(checks, await asyncio.gather(*map(_limited, checks.values())), strict=True))
+
+    def _configuration(self) -> Findings:
+        if not self._is_configured:
+            return [critical("there is no configuration here; run `smtpraft setup`, or name a node's file: -c FILE")]
+        found = self._review
+        is_stranger = os.geteuid() != 0 and bool(unit_variables(found.loaded.path))
+        findings = [
+            unknown(f"{text.partition(';')[0]}; run this check as root")
+            if is_stranger and "Permission denied" in text
+            else critical(text)
+            for text in (*found.mistakes, *found.problems)
+        ]
+        findings += map(warning, found.warnings)
+        if not findings:
+            others = f" (for {', '.join(self._other_files)}, use -c)" if self._other_files else ""
+            findings.append(ok(f"{found.loaded.path or 'the environment'} and the files that it names{others}"))
+        return findings
+
+    def _ask(self, path: str) -> Awaitable[dict[str, Any]]:
+        """Return the node's answer, or {}. Each route is requested once."""
+        if path not in self._answers:
+            self._answers[path] = asyncio.create_task(asyncio.to_thread(self._api.get, path), name=path)
+        return asyncio.shield(self._answers[path])
+
+    async def _needed(self, path: str) -> dict[str, Any]:
+        if answer := await self._ask(path):
+            return answer
+        raise _NotChecked("the node does not run" if self._api.is_down else self._api.failure)
+
+    async def _cluster(self) -> Findings:
+        if view := await self._ask("/v1/overview"):
+            return members.member_findings(view)
+        if not self._api.is_down:
+            return [unknown(f"not checked: {self._api.failure}; run this check as root, or with --token-file")]
+        path = self._review.loaded.path
+        unit = f"smtpraft@{self._config.node.id}"
+        start = f"`systemctl start {unit}`; `journalctl -u {unit}` says why it ended"
+        if not unit_variables(path):
+            start = f"`smtpraft serve{f' -c {path}' if path else ''}`"
+        return [critical(f"the node does not run ({self._api.failure}); start it with {start}")]
+
+    async def _differences(self) -> Findings:
+        return members.difference_findings(await self._needed("/v1/settings/comparison"))
+
+    async def _clocks(self) -> Findings:
+        if problem := clock_problem(time.time()):
+            return [critical(problem)]
+        return members.clock_findings(await self._needed("/v1/overview"), time.time())
+
+    async def _certificate_faults(self) -> dict[str, Findings]:
+        view, identities = await asyncio.gather(self._ask("/v1/certificates"), self._ask("/v1/identities"))
+        hostnames = {node["id"]: node["hostname"] or "" for node in identities.get("nodes", ())}
+        return certificate_faults(view.get("nodes", ()), hostnames, time.time(), ExpiryLimits())
+
+    async def _certificates(self) -> Findings:
+        faults = await self._certificate_faults()
+        nodes = (await self._ask("/v1/certificates")).get("nodes", ())
+        ends = [shown["until"] for node in nodes for shown in node["certificates"]]
+        if not ends and not self._config.has_certificate:
+            return []
+        found = [finding for findings in faults.values() for finding in findings]
+        if not faults.get(self._config.node.id):  # the files may be newer than what the node has loaded
+            found += map(warning, self._review.certificate_doubts)
+        if not nodes:
+            return [*found, unknown("the certificates in use were not checked: the node does not answer")]
+        if not ends:
+            return [*found, critical("the node runs without the certificate that its file names; restart it")]
+        if silent := [node["id"] for node in nodes if not node["answers"]]:
+            found.append(unknown(f"the certificate of {', '.join(silent)} was not checked: no answer"))
+        return found or [ok(f"chain and names are right on every node, {time_left(min(ends) - time.time())}")]
+
+    def _surveyed(self) -> Awaitable[DnsSurvey]:
+        async def run() -> DnsSurvey:
+            identities, view = await asyncio.gather(self._ask("/v1/identities"), self._ask("/v1/certificates"))
+            return await survey(self._config, identities, self._api.failure, certificates_in(view))
+
+        self._survey = self._survey or asyncio.create_task(run(), name="DNS survey")
+        return asyncio.shield(self._survey)
+
+    async def _dns(self) -> Findings:
+        found = record_findings(await self._surveyed())
+        return [finding for finding in found if finding.text not in self._review.problems]
+
+    async def _ports(self) -> Findings:
+        view = await self._ask("/v1/overview")
+        down = [node["id"] for node in view.get("nodes", ()) if node["state"] != "up"]
+        is_running = bool(view) or not self._api.is_down
+        local = await ports.listener_findings(self._config, is_running=is_running)
+        public = await ports.public_findings(
+            self._config,
+            await self._surveyed(),
+            down=down if is_running else [self._config.node.id],
+            unverified=[node for node, faults in (await self._certificate_faults()).items() if faults],
+        )
+        return [*local, *public]
+
+    async def _delivery(self) -> Findings:
+        found, view, no_trust = await asyncio.gather(
+            servers.route_findings(self._config),
+            self._ask("/v1/overview"),
+            asyncio.to_thread(trust_warning, self._config.delivery),
+        )
+        found += [warning(no_trust)] if no_trust else []
+        return [*found, *(members.destination_findings(view) if view else ())]
+
+    async def _filters(self) -> Findings:
+        filters = configured_filters(self._config.smtp)
+        if not filters:
+            return []
+        problems, warnings = await asyncio.to_thread(probe_filters, self._config)
+        found = [critical(f"{text}; start or mend that filter, or remove it from the setting") for text in problems]
+        return [*found, *map(warning, warnings)] or [ok(f"working: {', '.join(entry.use for _, entry in filters)}")]
+
+
+async def _limited(check: Callable[[], Awaitable[Findings]]) -> Findings:
+    try:
+        async with asyncio.timeout(LIMIT_S):
+            return await check()
+    except TimeoutError:
+        return [unknown(f"not checked: no result within {LIMIT_S:g} s")]
+    except (_NotChecked, OSError) as error:
+        return [unknown(f"not checked: {error}")]

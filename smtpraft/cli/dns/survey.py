@@ -1,0 +1,211 @@
+"""Compares all DNS records that a configuration needs with the published ones. It queries DNS, and prints nothing."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from smtpraft.cli.dns.certified import Certificate, check_submission_name, check_tlsa, common_name
+from smtpraft.cli.dns.needed import MailDomain, RecordChecker
+from smtpraft.cli.dns.nodes import Nodes, nodes_of
+from smtpraft.cli.dns.record import DnsRecord
+from smtpraft.cli.dns.sources import source_notes, source_problems
+from smtpraft.client.exits import CommandError, Exit
+from smtpraft.cluster.base.addresses import is_loopback
+from smtpraft.config import Config, ConfigError, parse_listener
+from smtpraft.delivery.routes import MX, Routes
+from smtpraft.delivery.smtp.source import internet_sources
+from smtpraft.dkim.keys import read_keys
+from smtpraft.dns.resolver import Resolver
+from smtpraft.mail.mailbox import canonical_domain
+from smtpraft.node.advice import is_public_hostname
+from smtpraft.node.signing import public_records
+from smtpraft.tls.certificate import client_facing_name
+
+
+@dataclass(frozen=True, slots=True)
+class DnsSurvey:
+    """The records that a cluster needs, each with its state, and what was learned on the way."""
+
+    records: list[DnsRecord]
+    nodes: Nodes
+    hints: list[str]
+    domains: list[MailDomain]
+    addresses: dict[str, list[str]]
+    """The public addresses of each node's host name. Empty if the nodes neither receive from nor send to others."""
+    unsigned: list[str]
+    """The domains whose mail the nodes send to the internet without a DKIM signature."""
+    is_closed: bool
+    """True if a public domain is local, but no listener can be reached from another machine."""
+
+
+async def survey(
+    config: Config,
+    identities: Mapping[str, Any],
+    why: str,
+    shown: Mapping[str, Sequence[Certificate]],
+    only: str | None = None,
+) -> DnsSurvey:
+    """Check the records of all domains, or those of the domain `only`, and the records of the nodes.
+
+    `identities` is the answer of `/v1/identities`; if it is empty, `why` is the reason. `shown` has each node's
+    certificates. The DKIM key files are read.
+
+    Raises:
+        CommandError: `only` is not a public domain name.
+    """
+    keys, problems = _keys(config, identities.get("records") or {})
+    sources = list(internet_sources(config.delivery)) if sends_mail(config) else None
+    nodes = nodes_of(config, identities, why, keys, sources)
+    nodes.problems += problems
+    for host in nodes.hosts:
+        nodes.problems += source_problems(host.sources, private=config.delivery.private_destinations)
+    wanted = list(wanted_domains(config, keys, only))
+    delivery = config.delivery
+    resolver = Resolver(delivery.nameservers, dnssec=delivery.dnssec)
+    needed = RecordChecker(resolver, private=delivery.private_destinations, nameless=nodes.nameless)
+    records, more = await _check_records(config, nodes, wanted, shown, needed)
+    signed = [canonical_domain(key.domain) for key in config.dkim.keys]
+    return DnsSurvey(
+        records,
+        nodes,
+        [*_hints(config, wanted, keys), *more],
+        wanted,
+        needed.addresses,
+        unsigned=[domain.name for domain in wanted if domain.sends_mail and not _is_within(domain.name, signed)],
+        is_closed=not _is_open(config) and any(map(is_public_hostname, config.smtp.local_domains)),
+    )
+
+
+def _is_within(domain: str, parents: Iterable[str]) -> bool:
+    return any(f".{domain}".endswith(f".{parent}") for parent in parents)
+
+
+def _keys(config: Config, reported: Mapping[str, str]) -> tuple[dict[str, str], list[str]]:
+    """Return the DKIM record of each configured key by DNS name, and the errors for unreadable keys.
+
+    Often only the node may read a key file. The record that the node `reported` is used then.
+    """
+    records: dict[str, str] = {}
+    problems: list[str] = []
+    for setting in config.dkim.keys:
+        name = f"{setting.selector}._domainkey.{canonical_domain(setting.domain)}"
+        try:
+            records |= public_records(read_keys([setting])[0])
+        except ConfigError as error:
+            if name in reported:
+                records[name] = reported[name]
+            else:
+                problems += error.problems
+    return records, problems
+
+
+def wanted_domains(config: Config, keys: Mapping[str, str], only: str | None) -> Iterator[MailDomain]:
+    """Yield the domains that need records, or just the domain `only`."""
+    local = [canonical_domain(domain) for domain in config.smtp.local_domains]
+    signed = [name.partition("._domainkey.")[2] for name in keys]
+    named = canonical_domain(only.removesuffix(".")) if only else ""
+    if named and not is_public_hostname(named):
+        raise CommandError(Exit.USAGE, f"{only} is not a public domain name such as example.org")
+    for domain in [named] if named else dict.fromkeys([*local, *signed]):
+        if is_public_hostname(domain):
+            yield MailDomain(
+                domain,
+                takes_mail=_is_open(config) and domain in local,
+                sends_mail=sends_mail(config) and not _has_own_relay(config, f"@{domain}"),
+                keys={name: text for name, text in keys.items() if name.endswith(f"._domainkey.{domain}")},
+            )
+
+
+def _is_open(config: Config) -> bool:
+    """True if an SMTP listener is reachable from other machines."""
+    return any(not is_loopback(parse_listener(text).address.host) for text in config.smtp.listen)
+
+
+def sends_mail(config: Config) -> bool:
+    return MX in Routes(config.delivery.routes).destinations
+
+
+def _has_own_relay(config: Config, sender: str) -> bool:
+    """True if a route by sender gives the outside mail of `sender`, an address or `@domain`, to a relay."""
+    routes, outside = Routes(config.delivery.routes), "postmaster@nowhere.invalid"
+    found = routes.find(outside, sender)
+    return found is not None and not found.mx and found != routes.find(outside)
+
+
+def _hints(config: Config, wanted: Sequence[MailDomain], keys: Mapping[str, str]) -> Iterator[str]:
+    """Yield hints about gaps in the configuration, as opposed to gaps in DNS."""
+    if not wanted:
+        yield "the configuration names no domain: set smtp.local_domains, or name one, as in `smtpraft dns example.org`"
+    if config.smtp.local_domains and not _is_open(config):
+        yield "smtp.listen has only loopback addresses: the node cannot receive outside mail, so no MX record is listed"
+    if wanted and not sends_mail(config):
+        yield (
+            "no route says `mx:`, so other servers relay your mail: ask their operator what to put into the "
+            "SPF record of your domain"
+        )
+    for sender in dict.fromkeys(route.sender for route in config.delivery.routes if route.sender not in ("", "<>")):
+        if _has_own_relay(config, sender if "@" in sender else f"@{sender}"):
+            yield f"mail from {sender} leaves through a relay: ask its operator what that domain's SPF record needs"
+    signed = {name.partition("._domainkey.")[2] for name in keys}
+    for domain in wanted:
+        if not _is_within(domain.name, signed):
+            yield f"mail of {domain.name} is not signed; to make a key, run `smtpraft dkim new {domain.name}`"
+
+
+async def _check_records(
+    config: Config,
+    nodes: Nodes,
+    wanted: Sequence[MailDomain],
+    shown: Mapping[str, Sequence[Certificate]],
+    needed: RecordChecker,
+) -> tuple[list[DnsRecord], list[str]]:
+    """Check all required records against DNS; return them, and further hints. `shown` has each node's certificates."""
+    sends = sends_mail(config)
+    if not sends and not any(domain.takes_mail for domain in wanted):
+        found = []
+    else:
+        found = await asyncio.gather(*(needed.check_host(host, sends_mail=sends) for host in nodes.hosts))
+    domains = {domain.name for domain in wanted}
+    greeted = [host for host in nodes.hosts if sends and host.name not in domains]
+    greetings, of_domains = await asyncio.gather(
+        asyncio.gather(*map(needed.check_helo_spf, greeted)), asyncio.gather(*map(needed.check_domain, wanted))
+    )
+    certified, hints = await _check_certificate_records(config, nodes, needed, shown) if needed.addresses else ([], [])
+    for host in nodes.hosts if sends else ():
+        hints += source_notes(host.name, needed.addresses[host.name], host.nodes, host.sources)
+    return [record for records in (*found, certified, greetings, *of_domains) for record in records], hints
+
+
+async def _check_certificate_records(
+    config: Config, nodes: Nodes, needed: RecordChecker, shown: Mapping[str, Sequence[Certificate]]
+) -> tuple[list[DnsRecord], list[str]]:
+    """Check the records that follow from the certificates; return them, and further hints."""
+    records: list[DnsRecord] = []
+    hints: list[str] = []
+    if _takes_logins(config) and len(nodes.hosts) > 1 and (shown or config.acme.enabled):
+        name = common_name(shown) or client_facing_name(config.acme_names if config.acme.enabled else (), "")
+        if name and name not in needed.addresses:
+            records += await check_submission_name(needed.dns, name, needed.addresses)
+        elif not name:
+            hints.append(
+                "no certificate has a name for all nodes, such as mail.example.org: users who have configured one "
+                "node cannot send while it is down"
+            )
+    for host in nodes.hosts:
+        found, could_be = await check_tlsa(needed.dns, host, shown)
+        records += found
+        if could_be:
+            hints.append(
+                f"the zone of {host.name} is signed: with a TLSA record, other servers insist on TLS (DANE). Renew "
+                f"certificates with the same key then. _25._tcp.{host.name}. IN TLSA "
+                + " and ".join(each.tlsa for node in host.nodes for each in shown[node])
+            )
+    return records, hints
+
+
+def _takes_logins(config: Config) -> bool:
+    roles = (parse_listener(text).role_with(has_certificate=config.has_certificate) for text in config.smtp.listen)
+    return any(role.takes_logins for role in roles)
