@@ -287,15 +287,22 @@ def _add_inspection(commands: _Commands, remote: _Parser, slow_remote: _Parser) 
         parser = _command(commands, name, f"cli.live_commands:{name}", text, slow_remote)
         parser.add_argument("id", metavar="ID", help="the queue id, or the one in the Received line")
 
-    check = commands.add_parser("check", help="for monitoring: exit 0 OK, 1 warning, 2 critical, 3 unknown")
+    check = commands.add_parser(
+        "check", help="check the set-up or the cluster: exit 0 OK, 1 warning, 2 critical, 3 unknown"
+    )
     checks = check.add_subparsers(metavar="WHAT", required=True)
     for name, text in (
         ("quorum", "check that the cluster can commit and all members are up"),
         ("disk", "check free space and sync latency on every node"),
         ("queue", "check the length and age of the queue"),
-        ("cert", "check the certificates of the nodes, or of HTTPS endpoints"),
+        ("cert", "check dates, chains and names of the nodes' SMTP certificates; with --endpoints, HTTPS ones"),
+        (
+            "setup",
+            "say what keeps mail from flowing, with the remedy: configuration, DNS, ports, certificates, servers",
+        ),
     ):
-        parser = _command(checks, name, "cli.checks:check", text, remote, what=name)
+        function = "cli.checks.setup:setup" if name == "setup" else "cli.checks:check"
+        parser = _command(checks, name, function, text, remote, what=name)
         parser.add_argument("--format", choices=("nagios", "json"), help="one line (nagios); json is also -w json")
         if name == "disk":
             parser.add_argument(
@@ -314,10 +321,12 @@ def _add_inspection(commands: _Commands, remote: _Parser, slow_remote: _Parser) 
                 "--critical-age", metavar="S", type=_positive, default=14_400, help="age of the oldest message (14400)"
             )
         elif name == "cert":
-            parser.add_argument(
-                "--warning-days", metavar="N", type=_positive, default=21, help="days until expiry (21)"
-            )
-            parser.add_argument("--critical-days", metavar="N", type=_positive, default=7, help="days until expiry (7)")
+            for level, default in (("warning", "21, or a quarter"), ("critical", "7, or a tenth")):
+                description = f"days until expiry ({default} of the lifetime if that is less)"
+                parser.add_argument(f"--{level}-days", metavar="N", type=_positive, help=description)
+        elif name == "setup":
+            parser.set_defaults(makes_own_client=True)  # a file that cannot be read is one of its findings
+            parser.add_argument("--to", metavar="DOMAIN", help="also connect to port 25 of this domain's mail servers")
 
     report = _command(
         commands, "report", "cli.report:report", "write an archive for a bug report, without secrets", remote
