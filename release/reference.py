@@ -108,6 +108,15 @@ def rows(section: str) -> Iterator[str]:
         yield f"| `{setting.key}` | `{default}` | {limits(setting)} | {reload} | {texts[setting.key]} |\n"
 
 
+def shared_table() -> str:
+    """Return the table of the settings that nodes compare."""
+    table = "| Section | Compared settings |\n|---|---|\n"
+    for section in SECTIONS:
+        if keys := [f"`{each.key}`" for each in SETTINGS.values() if each.section == section and each.shared]:
+            table += f"| `[{section}]` | {', '.join(keys)} |\n"
+    return table
+
+
 def rewritten(page: str) -> str:
     """Return `page` with its tables regenerated.
 
@@ -122,6 +131,9 @@ def rewritten(page: str) -> str:
             raise ValueError(f"{PAGE.name} has no table under '## [{section}]'")
         made = HEAD + "".join(rows(section))
         page = page[: table.start()] + made + page[table.end() :]
+    page, count = re.subn(r"(?m)^\| Section \| Compared settings \|\n(?:\|.*\n)+", lambda _: shared_table(), page)
+    if count != 1:
+        raise ValueError(f"{PAGE.name} must have one table of compared settings")
     return page
 
 

@@ -642,6 +642,11 @@ def configured_filters(smtp: SmtpSettings) -> list[tuple[FilterKind, FilterSetti
     ]
 
 
+def shown_zone(zone: str) -> str:
+    """Return the last three labels of a block list's zone. The labels before them may be a customer's key."""
+    return ".".join(zone.split(".")[-3:])
+
+
 def parse_milter(text: str) -> str | tuple[str, int]:
     """Return the path of a milter's socket, or its host and port. Postfix's and Sendmail's spellings are accepted.
 
