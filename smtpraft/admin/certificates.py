@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Annotated, Final, Protocol
 
 from aiohttp import web
-from msgspec import Struct
+from msgspec import Struct, structs
 
 from smtpraft.admin.routes import AccessRole, Handlers, get
 from smtpraft.admin.views import JsonObject, doc, from_member
@@ -40,6 +40,17 @@ class CertificateView(Struct):
     key_hash: Annotated[str, doc("SHA-256 of its public key: the data of a TLSA record 3 1 1.")]
     since: Annotated[int, doc("The start of its validity, in seconds since 1970.")]
     until: Annotated[int, doc("The end of its validity, in seconds since 1970.")]
+    missing_issuer: Annotated[str, doc("The issuer's name if the chain lacks its certificate; otherwise empty.")] = ""
+
+
+class AcmeView(Struct):
+    """The state of a node's ACME orders. They concern the first of its certificates."""
+
+    issued: Annotated[bool, doc("False while the node presents a self-signed certificate.")]
+    problem: Annotated[str, doc("Why the node cannot get or keep its certificate, and the remedy; empty if it can.")]
+    failures: Annotated[int, doc("Orders that have failed in a row.")]
+    next_attempt: Annotated[int, doc("The time of the next order or renewal, in seconds since 1970.")]
+    not_serving: Annotated[list[str], doc("The members that did not serve the challenges of the last order.")]
 
 
 class CertificateReport(Struct):
@@ -47,9 +58,10 @@ class CertificateReport(Struct):
 
     certificates: list[CertificateView]
     problem: Annotated[str, doc("The reason why the node cannot load the files of [tls]; empty if it can.")]
+    acme: Annotated[AcmeView | None, doc("null on a node without [acme].")] = None
 
 
-class MemberCertificatesView(CertificateReport):
+class MemberCertificatesView(CertificateReport, kw_only=True):
     """The certificates of one member."""
 
     id: str
@@ -89,5 +101,5 @@ class NodeCertificates(Handlers):
             if report is None:
                 nodes.append(MemberCertificatesView([], "", id=node, answers=False))
             else:
-                nodes.append(MemberCertificatesView(report.certificates, report.problem, id=node, answers=True))
+                nodes.append(MemberCertificatesView(**structs.asdict(report), id=node, answers=True))
         return CertificatesView(nodes)

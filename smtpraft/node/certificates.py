@@ -1,6 +1,6 @@
-"""The `[tls]` certificates of a running node.
+"""The certificates of a running node: the one that it orders by `[acme]`, then those in the files of `[tls]`.
 
-They are reloaded on SIGHUP, and also once a minute, because renewal tools often send no signal. If the files are
+The files are reloaded on SIGHUP, and also once a minute, because renewal tools often send no signal. If they are
 invalid, the node keeps its previous certificates and reports the problem in the log, the metrics and `smtpraft check
 cert`.
 """
@@ -11,18 +11,26 @@ import asyncio
 import hashlib
 import logging
 import time
-from collections.abc import Callable
-from typing import Final
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import TYPE_CHECKING, Final
 
-from smtpraft.config import ConfigError, TlsSettings
-from smtpraft.tls.certificate import client_facing_name
+from prometheus_client import Metric
+
+from smtpraft.admin.metrics import labelled
+from smtpraft.config import Config, ConfigError, TlsSettings
+from smtpraft.smtp.workers.environment import child_environment
+from smtpraft.tls.certificate import NAMES_REPORTED_MAX, client_facing_name
 from smtpraft.tls.certificates import Certificates, doubts, read_certificates
+
+if TYPE_CHECKING:
+    from smtpraft.acme.challenges import AskingNode
+    from smtpraft.acme.renewal import Renewal
 
 log = logging.getLogger(__name__)
 
 CHECK_INTERVAL_S: Final = 60.0
 FACTS_BYTES_MAX: Final = 8 * 1024  # responses between nodes must be small
-NAMES_MAX: Final = 10  # names reported per certificate
 PROBLEM_MAX: Final = 1000
 RETRY_S: Final = 5.0  # the certificate and its key are replaced one after the other
 
@@ -33,9 +41,30 @@ class ServerCertificates:
     def __init__(self, settings: TlsSettings, current: Certificates | None) -> None:
         self._settings = settings
         self._reading = asyncio.Lock()  # prevents a slow read from overwriting a newer result
-        self.current = current
+        self._from_files = current
+        self._renewal: Renewal | None = None
         self.problem = ""
         """The error from the last attempt to read the files, or "" if it succeeded."""
+
+    def prepare_acme(self, config: Config, node: AskingNode) -> None:
+        """Add the certificate of `[acme]`, if that is enabled. Blocks; call it before any listener is set up.
+
+        Raises:
+            ConfigError: the key or `acme.ca_file` cannot be used.
+        """
+        if config.acme.enabled:
+            from smtpraft.acme.process import run_order
+            from smtpraft.acme.renewal import Renewal
+
+            self._renewal = Renewal(config, node, partial(run_order, child_environment()))
+
+    @property
+    def current(self) -> Certificates | None:
+        """The certificates to present now, or None if the node offers no TLS."""
+        if self._renewal is None:
+            return self._from_files
+        more = self._from_files.shown if self._from_files is not None else ()
+        return Certificates((self._renewal.certificate, *more), self._settings.min_version)
 
     def client_facing_name(self, hostname: str) -> str:
         """Return the server name that users should enter in their mail clients. `hostname` is this node's own name."""
@@ -45,58 +74,94 @@ class ServerCertificates:
 
     def facts(self) -> dict[str, object]:
         """Return a size-limited summary of the certificates, for other nodes and the admin API."""
-        room = FACTS_BYTES_MAX - len(self.problem[:PROBLEM_MAX].encode())
+        acme = self._acme_facts()
+        room = FACTS_BYTES_MAX - len(self.problem[:PROBLEM_MAX].encode()) - len(repr(acme).encode())
         summaries = []
         for each in self.current.shown if self.current is not None else ():
             names = sorted({name.lower() for name in each.names})
             fact = {
-                "names": names[:NAMES_MAX],
+                "names": names[:NAMES_REPORTED_MAX],
                 "names_digest": hashlib.sha256("\n".join(names).encode()).hexdigest()[:16],
                 "key": each.kind,
                 "fingerprint": each.fingerprint,
                 "key_hash": each.key_hash,
                 "since": each.since,
                 "until": each.until,
+                "missing_issuer": each.missing_issuer,
             }
             room -= len(repr(fact).encode())
             if room < 0:
                 break
             summaries.append(fact)
-        return {"certificates": summaries, "problem": self.problem[:PROBLEM_MAX]}
+        return {"certificates": summaries, "problem": self.problem[:PROBLEM_MAX], "acme": acme}
 
-    async def reread(self, settings: TlsSettings) -> None:
-        """Load the files that `settings` names, on a thread, and make them current.
+    def _acme_facts(self) -> dict[str, object] | None:
+        if (renewal := self._renewal) is None:
+            return None
+        return {
+            "issued": renewal.is_issued,
+            "problem": renewal.problem[:PROBLEM_MAX],
+            "failures": renewal.failures,
+            "next_attempt": round(time.time() + renewal.wait_s),
+            "not_serving": renewal.not_serving,
+        }
+
+    def acme_metrics(self) -> Iterator[Metric]:
+        """Yield the state of the ACME orders. Without `[acme]` the metrics have no samples."""
+        issued, failed, wait_s, members, orders = (dict[str, float]() for _ in range(5))
+        if (renewal := self._renewal) is not None:
+            name = renewal.certificate.name
+            issued[name], failed[name], wait_s[name] = renewal.is_issued, renewal.problem != "", renewal.wait_s
+            members.update(dict.fromkeys(renewal.not_serving, 1))
+            orders.update(renewal.orders)
+        yield labelled("acme_issued", "1 once the node has its ACME certificate, 0 while self-signed.", "name", issued)
+        yield labelled("acme_failed", "1 if ACME has a problem; the log says which.", "name", failed)
+        yield labelled("acme_next_order_seconds", "Time until the next ACME order or renewal.", "name", wait_s)
+        yield labelled("acme_not_serving", "1 for a member that did not serve the last challenge.", "member", members)
+        yield labelled("acme_orders", "ACME orders, by result.", "result", orders, counts=True)
+
+    async def reread(self, config: Config) -> None:
+        """Load the files that `config` names, on a thread, and make them current.
 
         Raises:
             ConfigError: the files are invalid; the previous certificates stay in use.
         """
         async with self._reading:
-            self._install(settings, await asyncio.to_thread(self._read, settings))
+            found = await asyncio.to_thread(self._read, config.tls)
+            if self._renewal is not None:
+                self._renewal.configure(await asyncio.to_thread(self._renewal.read_settings, config))
+            self._install(config.tls, found)
 
     async def watch(self, changed: Callable[[], None]) -> None:
-        """Re-read the files periodically until cancelled. Calls `changed` when the certificates have changed."""
+        """Renew by ACME and re-read the files until cancelled. Calls `changed` when the certificates have changed."""
+        async with asyncio.TaskGroup() as tasks:
+            if self._renewal is not None:
+                tasks.create_task(self._renewal.run(changed), name="acme")
+            tasks.create_task(self._watch_files(changed), name="certificate-files")
+
+    async def _watch_files(self, changed: Callable[[], None]) -> None:
         while True:
             await asyncio.sleep(RETRY_S if self.problem else CHECK_INTERVAL_S)
             async with self._reading:
-                before, problem = self.current, self.problem
+                before, problem = self._from_files, self.problem
                 try:
                     self._install(self._settings, await asyncio.to_thread(self._read, self._settings))
                 except ConfigError:
                     if self.problem != problem:
                         log.error("still using the previous certificates: %s", self.problem)
-            if self.current != before:
+            if self._from_files != before:
                 changed()
 
     def _read(self, settings: TlsSettings) -> Certificates | None:
         try:
-            return read_certificates(settings, known=self.current)
+            return read_certificates(settings, known=self._from_files)
         except ConfigError as error:
             self.problem = "; ".join(error.problems)
             raise
 
     def _install(self, settings: TlsSettings, found: Certificates | None) -> None:
-        if found != self.current and found is not None:
+        if found != self._from_files and found is not None:
             log.info("certificates changed fingerprints=%s", ",".join(each.fingerprint[:16] for each in found.shown))
             for doubt in doubts(found, time.time()):
                 log.warning("%s", doubt)
-        self._settings, self.current, self.problem = settings, found, ""
+        self._settings, self._from_files, self.problem = settings, found, ""

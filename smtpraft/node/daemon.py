@@ -225,6 +225,7 @@ class Daemon:
         try:
             self._options = node_options(config, self._secret)
             self.node = Node(self._options, self.machine)
+            self._certificates.prepare_acme(config, self.node)
             self._view = view = ClusterView(self.node)
             self.machine.read_entry = self.node.read_entry_blocking
             self.machine.on_damage = self.node.damaged
@@ -442,6 +443,7 @@ class Daemon:
         yield from smtp_metrics(self.smtp.statistics)
         yield from limit_metrics(self.limits.deferred)
         yield from certificate_metrics(self._certificates.current, self._certificates.problem, time.time())
+        yield from self._certificates.acme_metrics()
         yield from worker_metrics(self.smtp.view() if isinstance(self.smtp, SmtpWorkers) else [])
         yield from delivery_metrics(self.delivery.metrics, self.delivery.destinations)
         yield from self.monitoring.metrics()
@@ -479,7 +481,7 @@ class Daemon:
         try:
             change, token, keys, warnings = await asyncio.to_thread(self._read_again)
             shown = self._certificates.current
-            await self._certificates.reread(change.merged.tls)
+            await self._certificates.reread(change.merged)
         except ConfigError as error:
             for problem in error.problems:
                 log.error("not reloaded: %s", problem)

@@ -21,6 +21,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
+from smtpraft.acme.listener import response_to
 from smtpraft.admin.headers import readable_fields
 from smtpraft.cli.sendmail.message import Author, compose
 from smtpraft.client.exits import CommandError
@@ -538,6 +539,13 @@ PARSERS: Final[dict[str, Parser]] = {
         (milter.OFFER[5:] + TEXT,),
         _each("\0", "a", " ", ",", "{a} "),
         (FilterFailed,),
+    ),
+    # ---- the port for ACME challenges ----
+    "acme-request": Parser(
+        lambda head: response_to(head, lambda token: ""),
+        8000,
+        _each("GET /.well-known/acme-challenge/… HTTP/1.1\r\n\r\n", "…"),
+        _each("a", "/", " ", "\r\n", "GET /"),
     ),
     # ---- the admin port ----
     "http": Parser(

@@ -48,6 +48,7 @@ def review(path: str | None) -> ConfigReview:
         lambda: found.problems.extend(source_problems(config.delivery)),
         lambda: found.warnings.extend(read_keys(config.dkim.keys)[1]),
         lambda: found.certificate_doubts.extend(_certificate_doubts(config)),
+        lambda: found.problems.extend(_acme_file_problems(config)),
     )
     for step in steps:
         try:
@@ -60,6 +61,14 @@ def review(path: str | None) -> ConfigReview:
         elif os.geteuid() == 0:  # another user is likely the node's own, as in a container
             found.unit_doubts += unit.problems(config, loaded.path)
     return found
+
+
+def _acme_file_problems(config: Config) -> list[str]:
+    if not config.acme.enabled:
+        return []
+    from smtpraft.acme.store import file_problems
+
+    return file_problems(config)
 
 
 def _certificate_doubts(config: Config) -> Iterable[str]:

@@ -1,0 +1,40 @@
+"""When a certificate is renewed, and when a failed order is repeated. No I/O.
+
+The waits keep a node within the limits of Let's Encrypt: five failed validations of a name in an hour, and five
+certificates for the same names in a week.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from smtpraft.acme.messages import FailureKind, OrderFailure
+from smtpraft.tls.certificates import ServerCertificate
+
+UNREACHABLE_FIRST_S: Final = 2
+UNREACHABLE_MAX_S: Final = 3600
+REFUSED_S: Final = 15 * 60
+UNUSABLE_S: Final = 36 * 3600
+RETRY_AFTER_MAX_S: Final = 24 * 3600
+WAITS_PER_LIFETIME: Final = 60  # leaves 20 attempts for the last third
+
+
+def renewal_time(certificate: ServerCertificate) -> float:
+    """Return the POSIX time at which a third of the certificate's lifetime is left."""
+    return certificate.until - (certificate.until - certificate.since) / 3
+
+
+def retry_wait_s(failure: OrderFailure, count: int, issued: ServerCertificate | None, now: float) -> float:
+    """Return the wait after the `count`th failure in a row. `issued` is the authority's certificate that is in use.
+
+    A private authority may issue certificates that last hours or minutes. The waits are then shorter, so that enough
+    attempts fit before the certificate expires.
+    """
+    if failure.kind is FailureKind.UNUSABLE:
+        return UNUSABLE_S
+    wait_s: float = REFUSED_S
+    if failure.kind is FailureKind.UNREACHABLE:
+        wait_s = min(UNREACHABLE_FIRST_S << min(count - 1, 16), UNREACHABLE_MAX_S)
+    if issued is not None and now < issued.until:
+        wait_s = min(wait_s, max(1.0, (issued.until - issued.since) / WAITS_PER_LIFETIME))
+    return max(wait_s, min(failure.retry_after_s, RETRY_AFTER_MAX_S))

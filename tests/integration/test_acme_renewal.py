@@ -1,0 +1,297 @@
+"""When a node orders, on virtual time. The authority here signs every request, unless the test makes it fail."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import datetime as dt
+import itertools
+import socket
+import subprocess
+import sys
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Final
+
+import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.serialization import Encoding
+from msgspec import structs
+
+from smtpraft.acme import challenges
+from smtpraft.acme.messages import ORDER_S, FailureKind, IssuedChain, OrderFailure, OrderRequest
+from smtpraft.acme.process import Serve
+from smtpraft.acme.renewal import Renewal
+from smtpraft.acme.store import new_key
+from smtpraft.cluster.network.member_facts import MemberFacts
+from smtpraft.cluster.network.rpc import Arguments, Declined
+from smtpraft.config import AcmeSettings, Config, ConfigError, NodeSettings, SmtpSettings, TlsSettings
+from smtpraft.node.certificates import ServerCertificates
+from smtpraft.types import NodeId
+
+from .certificates import Shop
+
+HOUR_S: Final = 3600
+DAY_S: Final = 24 * HOUR_S
+EPOCH_S: Final = 1_800_000_000
+DIRECTORY: Final = "https://authority.test/dir"
+
+virtual_time = pytest.mark.virtual_time
+
+
+def now() -> float:
+    return EPOCH_S + asyncio.get_running_loop().time()
+
+
+class Members:
+    """This node, and a second member whose answer the test sets."""
+
+    def __init__(self) -> None:
+        self.member_facts = MemberFacts(NodeId("a"))
+        self.other: object = True
+
+    async def ask_members(self, operation: str, arguments: Arguments, *, timeout_s: float) -> dict[NodeId, object]:
+        return {NodeId("a"): await self.member_facts.carry_out(operation, arguments), NodeId("b"): self.other}
+
+
+class Scene:
+    """One data directory, and the authority."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self.config = Config(
+            node=NodeSettings(data_dir=str(folder)),
+            smtp=SmtpSettings(hostname="mx1.example.org"),
+            acme=AcmeSettings(True, True, ["mail.example.org"], directory=DIRECTORY, listen=["127.0.0.1:0"]),
+        )
+        self.failure: OrderFailure | None = None
+        self.lifetime_s = 9 * DAY_S
+        self.behind_s = 0
+        self.ordered_at: list[float] = []
+        self.changes = 0
+
+    @property
+    def waits_s(self) -> list[int]:
+        return [round(later - earlier) for earlier, later in itertools.pairwise(self.ordered_at)]
+
+    def change(self, **acme: object) -> Config:
+        self.config = structs.replace(self.config, acme=structs.replace(self.config.acme, **acme))
+        return self.config
+
+    @contextlib.asynccontextmanager
+    async def running(self) -> AsyncIterator[Renewal]:
+        self.members = Members()
+        renewal = Renewal(self.config, self.members, self._order, now)
+        async with asyncio.TaskGroup() as tasks:
+            task = tasks.create_task(renewal.run(self._changed))
+            await asyncio.sleep(0.1)
+            yield renewal
+            task.cancel()
+
+    def _changed(self) -> None:
+        self.changes += 1
+
+    async def _order(self, request: OrderRequest, serve: Serve) -> IssuedChain | OrderFailure:
+        self.ordered_at.append(now())
+        await serve(["token.thumb"])
+        if self.failure is not None:
+            return self.failure
+        csr = x509.load_pem_x509_csr(request.csr)
+        issuer = x509.Name.from_rfc4514_string("CN=authority")
+        since = dt.datetime.fromtimestamp(now() - self.behind_s, dt.UTC)
+        until = since + dt.timedelta(seconds=self.lifetime_s)
+        builder = x509.CertificateBuilder(issuer, csr.subject, csr.public_key(), len(self.ordered_at), since, until)
+        builder = builder.add_extension(csr.extensions[0].value, critical=True)
+        signed = builder.sign(ec.generate_private_key(ec.SECP256R1()), hashes.SHA256())
+        return IssuedChain(signed.public_bytes(Encoding.PEM))
+
+
+@pytest.fixture
+def scene(tmp_path: Path) -> Scene:
+    return Scene(tmp_path)
+
+
+@virtual_time
+async def test_a_certificate_is_renewed_with_the_same_key_when_a_third_is_left(scene: Scene) -> None:
+    async with scene.running() as renewal:
+        first = renewal.certificate
+        await asyncio.sleep(13 * DAY_S)
+        assert scene.waits_s == [6 * DAY_S] * 2
+        assert scene.changes == renewal.orders["issued"] == 3
+        assert renewal.certificate.until > first.until
+        assert renewal.certificate.key_hash == first.key_hash
+    files = {path.name: path.stat().st_mode & 0o777 for path in (scene.folder / "acme").iterdir()}
+    assert files == {"account.key": 0o600, "tls.key": 0o600, "certificate.pem": 0o600}
+
+
+@virtual_time
+@pytest.mark.parametrize(
+    ("change", "orders"),
+    [({}, 1), ({"names": []}, 1), ({"names": ["smtp.example.org"]}, 2), ({"directory": "https://other.test/"}, 2)],
+)
+async def test_a_start_orders_only_if_the_stored_certificate_does_not_fit(
+    scene: Scene, change: dict[str, object], orders: int
+) -> None:
+    async with scene.running() as renewal:
+        stored = renewal.certificate
+    scene.change(**change)
+    scene.failure = OrderFailure(FailureKind.REFUSED, "no")
+    async with scene.running() as renewal:
+        assert len(scene.ordered_at) == orders
+        assert renewal.certificate == stored
+
+
+@virtual_time
+async def test_a_certificate_that_expired_while_the_node_was_down_is_not_presented(scene: Scene) -> None:
+    async with scene.running():
+        pass
+    await asyncio.sleep(scene.lifetime_s)
+    scene.failure = OrderFailure(FailureKind.REFUSED, "no")
+    async with scene.running() as renewal:
+        assert not renewal.is_issued
+
+
+@virtual_time
+@pytest.mark.parametrize("name", ["certificate.pem", "tls.key"])
+async def test_a_damaged_certificate_or_a_lost_key_leads_to_a_new_order(scene: Scene, name: str) -> None:
+    async with scene.running():
+        pass
+    path = scene.folder / "acme" / name
+    path.write_bytes(new_key() if name == "tls.key" else path.read_bytes()[:200])
+    async with scene.running() as renewal:
+        assert (len(scene.ordered_at), renewal.is_issued) == (2, True)
+
+
+@virtual_time
+@pytest.mark.parametrize(
+    ("failure", "waits_s"),
+    [
+        (OrderFailure(FailureKind.UNREACHABLE, "x"), [2**n for n in range(1, 12)] + [HOUR_S, HOUR_S]),
+        (OrderFailure(FailureKind.CHALLENGE, "x"), [900, 900, 900]),
+        (OrderFailure(FailureKind.REFUSED, "x"), [900, 900]),
+        (OrderFailure(FailureKind.REFUSED, "x", 5000), [5000, 5000]),
+        (OrderFailure(FailureKind.REFUSED, "x", 999_999_999), [DAY_S]),
+    ],
+)
+async def test_a_failed_order_is_repeated_on_schedule(scene: Scene, failure: OrderFailure, waits_s: list[int]) -> None:
+    scene.failure = failure
+    async with scene.running() as renewal:
+        interim = renewal.certificate
+        await asyncio.sleep(sum(waits_s))
+        assert scene.waits_s == waits_s
+        assert (renewal.is_issued, renewal.problem, renewal.failures) == (False, "x", len(waits_s) + 1)
+        scene.failure = None
+        await asyncio.sleep(renewal.wait_s + 1)
+        assert (renewal.is_issued, renewal.problem, renewal.failures) == (True, "", 0)
+        assert (renewal.certificate.key_hash, renewal.certificate.names) == (interim.key_hash, interim.names)
+
+
+@virtual_time
+async def test_a_short_lived_certificate_gets_twenty_attempts_before_it_ends(scene: Scene) -> None:
+    scene.lifetime_s = 600
+    async with scene.running():
+        scene.failure = OrderFailure(FailureKind.CHALLENGE, "x")
+        await asyncio.sleep(1501)
+        assert scene.waits_s == [400, *[10] * 20, 900]
+
+
+@virtual_time
+async def test_an_order_is_repeated_when_the_missing_member_is_back(scene: Scene) -> None:
+    async with scene.running() as renewal:
+        scene.failure, scene.members.other = OrderFailure(FailureKind.CHALLENGE, "x"), None
+        await asyncio.sleep(renewal.wait_s + 60)
+        assert len(scene.ordered_at) == 2
+        assert renewal.not_serving == ["b"]
+        assert "Not serving the challenge: b " in renewal.problem
+        scene.members.other = True
+        await asyncio.sleep(60)
+        assert len(scene.ordered_at) == 3
+        assert (renewal.not_serving, renewal.problem) == ([], "x")
+
+
+@virtual_time
+async def test_a_reload_repeats_a_failed_order_and_orders_a_new_name(scene: Scene) -> None:
+    scene.failure = OrderFailure(FailureKind.CHALLENGE, "x")
+    async with scene.running() as renewal:
+        scene.failure = None
+        for change, orders in (({}, 2), ({}, 2), ({"names": ["smtp.example.org"]}, 3)):
+            renewal.configure(renewal.read_settings(scene.change(**change)))
+            await asyncio.sleep(1)
+            assert len(scene.ordered_at) == orders
+        assert renewal.certificate.names == ("mx1.example.org", "smtp.example.org")
+
+
+@virtual_time
+async def test_a_wrong_clock_does_not_use_up_the_certificates_of_a_week(scene: Scene) -> None:
+    scene.behind_s = 7 * DAY_S
+    async with scene.running() as renewal:
+        renewal.configure(renewal.read_settings(scene.config))
+        await asyncio.sleep(7 * DAY_S)
+        assert len(scene.ordered_at) == 5
+        assert renewal.is_issued
+        assert "correct the clock" in renewal.problem
+
+
+@virtual_time
+async def test_a_certificate_that_cannot_be_stored_is_used_and_stored_later(scene: Scene) -> None:
+    obstacle = scene.folder / "acme/certificate.pem"
+    obstacle.mkdir(parents=True)
+    async with scene.running() as renewal:
+        await asyncio.sleep(5)
+        assert renewal.is_issued
+        assert "cannot be stored" in renewal.problem
+        obstacle.rmdir()
+        await asyncio.sleep(5)
+        assert (renewal.problem, len(scene.ordered_at)) == ("", 1)
+    assert sorted(path.name for path in obstacle.parent.iterdir()) == ["account.key", "certificate.pem", "tls.key"]
+
+
+@virtual_time
+async def test_nothing_is_ordered_until_the_port_is_free(scene: Scene) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as other:
+        scene.change(listen=[f"127.0.0.1:{other.getsockname()[1]}"])
+        async with scene.running() as renewal:
+            await asyncio.sleep(10)
+            assert scene.ordered_at == []
+            assert "Address already in use" in renewal.problem
+            other.close()
+            await asyncio.sleep(10)
+            assert (renewal.is_issued, renewal.problem) == (True, "")
+
+
+async def test_the_challenges_of_members_are_checked_limited_and_forgotten() -> None:
+    members, time_s = Members(), 0.0
+    pending = challenges.Challenges(members, lambda: True, lambda: time_s)
+    for wrong in (None, "a.b", [1], ["a"], ["a.b\r\n"], ["a.ü"], ["a" * 129 + ".b"], ["a.b"] * 26):
+        with pytest.raises(Declined):
+            await members.member_facts.carry_out(challenges.OPERATION, {"authorizations": wrong})
+    for number in range(challenges.TOKENS_MAX + 1):
+        assert await pending.share([f"{number}.thumb"]) == []
+    assert (pending.find("0"), pending.find("1")) == ("", "1.thumb")
+    time_s = ORDER_S
+    assert pending.find("1") == ""
+
+
+async def test_the_files_of_tls_more_follow_the_acme_certificate(scene: Scene) -> None:
+    shown = ServerCertificates(scene.config.tls, None)
+    shown.prepare_acme(scene.config, Members())
+    tls = TlsSettings(min_version="1.3", more=[Shop(scene.folder).files("other.example")])
+    await shown.reread(structs.replace(scene.config, tls=tls))
+    before = shown.current
+    assert before is not None
+    assert ([each.name for each in before.shown], before.min_version) == (["mx1.example.org", "other.example"], "1.3")
+    with pytest.raises(ConfigError, match=r"tls\.key_file"):
+        await shown.reread(structs.replace(scene.config, tls=TlsSettings(key_file=str(scene.folder / "missing"))))
+    assert shown.current == before
+
+
+@pytest.mark.nodes  # it costs the start of an interpreter
+def test_a_node_imports_nothing_of_acme_until_it_is_enabled_and_never_the_library() -> None:
+    code = """if True:
+        import sys, smtpraft.node.serve
+        assert "smtpraft.acme" not in sys.modules
+        import smtpraft.acme.renewal
+        assert not {"acme", "josepy", "requests"} & set(sys.modules)"""
+    subprocess.run([sys.executable, "-c", code], check=True)
