@@ -4,9 +4,10 @@ smtpraft, a node:
 
     /usr/bin/smtpraft                          Debian's python3, isolated, with what follows
     /usr/lib/smtpraft/                         smtpraft and all it needs: Debian has these too old, or not at all
-    /lib/systemd/system/smtpraft@.service      and .socket; nothing starts by itself: a node needs its settings first
-    /usr/share/doc/smtpraft/examples/          what `deploy/` has
-    /etc/smtpraft/                             empty: node-1.toml, secret, admin-token are the operator's
+    /lib/systemd/system/smtpraft@.service      with .socket and a drop-in; nothing starts before `setup --install`
+    /usr/share/doc/smtpraft/examples/          what `deploy/` has, a node's configuration included
+    /etc/smtpraft/                             empty: configuration, secret, admin-token and keys/ are the operator's
+    the group smtpraft-keys                    may read the node's keys
 
 smtpraft-sendmail, for a machine whose own programs send through it, instead of Postfix or Exim:
 
@@ -37,7 +38,7 @@ from typing import Final
 from release.wheels import DIST, ROOT, TOOLS, Wrong, run
 
 DEBIAN_PYTHON: Final = "/usr/bin/python3"
-UNITS: Final = ("smtpraft@.service", "smtpraft@.socket")
+UNITS: Final = ("smtpraft@.service", "smtpraft@.socket", "smtpraft@.service.d/keys.conf")
 NOT_NEEDED: Final = ("bin", "apsw/sqlite_extra_binaries", "aiosmtpd/docs", "aiosmtpd/tests", "aiosmtpd/qa")
 PROGRAM: Final = """\
 #!/usr/bin/python3 -I
@@ -66,7 +67,7 @@ Version: {version}
 Architecture: {architecture}
 Maintainer: The authors of smtpraft <smtpraft@localhost.localdomain>
 Installed-Size: {size_kib}
-Depends: python3 (>= {python}), python3 (<< {next_python}), libc6 (>= 2.28), ca-certificates
+Depends: python3 (>= {python}), python3 (<< {next_python}), libc6 (>= 2.28), ca-certificates, passwd
 Recommends: openssl
 Suggests: haproxy, prometheus
 Section: mail
@@ -116,6 +117,7 @@ POSTINST: Final = """\
 #!/bin/sh
 set -e
 if [ "$1" = configure ]; then
+    groupadd --force --system smtpraft-keys
     py3compile -p smtpraft /usr/lib/smtpraft || true
     if [ -d /run/systemd/system ]; then
         systemctl --system daemon-reload || true
@@ -242,8 +244,8 @@ def furnish(tree: Path, version: str, epoch: str) -> None:
     program.write_text(PROGRAM)
     program.chmod(0o755)
     units = tree / "lib/systemd/system"
-    units.mkdir(parents=True)
     for name in UNITS:
+        (units / name).parent.mkdir(parents=True, exist_ok=True)
         text = (ROOT / "deploy/systemd" / name).read_text("utf-8")
         (units / name).write_text(text.replace("/opt/smtpraft/bin/smtpraft", "/usr/bin/smtpraft"))
     (tree / "etc/smtpraft").mkdir(parents=True)

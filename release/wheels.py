@@ -251,8 +251,10 @@ def check_contents(wheel: Path) -> None:
     wanted = [] if "none-any" in wheel.name else library_names(abi3="-abi3-" in wheel.name)
     if libraries != wanted:
         raise Wrong(f"wheels: {wheel.name} has libraries {libraries}, wanted is one each of {wanted}")
-    if "smtpraft/py.typed" not in names:
-        raise Wrong(f"wheels: {wheel.name} lacks smtpraft/py.typed")
+    units = (f"cli/provision/systemd/smtpraft@.{name}" for name in ("service", "socket", "service.d/keys.conf"))
+    for name in ("py.typed", *units):
+        if f"smtpraft/{name}" not in names:
+            raise Wrong(f"wheels: {wheel.name} lacks smtpraft/{name}")
     for name in library_names():
         if f"{name}.pyi" not in names and f"{name}.py" not in names:
             raise Wrong(f"wheels: {wheel.name} lacks {name}.pyi")

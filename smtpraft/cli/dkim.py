@@ -9,11 +9,10 @@ from typing import Final
 
 from smtpraft.cli.configuration import as_toml
 from smtpraft.cli.dns.record import in_zone
-from smtpraft.cli.setup import write_private
+from smtpraft.cli.provision.keys import KEY_GROUP, new_dkim_key, share_with_unit, write_private
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.output import print_json
 from smtpraft.config import DkimKeySettings
-from smtpraft.dkim.keys import RSA_BITS, record_of
 from smtpraft.mail.mailbox import canonical_domain
 from smtpraft.node.settings import key_name_problems
 
@@ -28,7 +27,7 @@ def new(arguments: Namespace) -> int:
     setting = DkimKeySettings(domain, selector, os.path.abspath(path))
     if problems := list(key_name_problems(setting)):
         raise CommandError(Exit.USAGE, *problems)
-    pem, record = _make(ed25519=arguments.ed25519)
+    pem, record = new_dkim_key(ed25519=arguments.ed25519)
     try:
         if not arguments.out:
             FOLDER.mkdir(mode=0o755, exist_ok=True)
@@ -40,27 +39,17 @@ def new(arguments: Namespace) -> int:
     except OSError as error:
         advice = "; name a file in a directory of yours: --out FILE" if isinstance(error, PermissionError) else ""
         raise CommandError(Exit.CONFIG, f"{path}: {error.strerror}{advice}") from None
+    readers = f"this user and the group {KEY_GROUP}" if share_with_unit(path) else "this user"
     name = f"{selector}._domainkey.{domain}"
     keys = as_toml([{"domain": domain, "selector": selector, "key_file": setting.key_file}])
     if arguments.write_out == "json":
         print_json({"key_file": setting.key_file, "name": name, "type": "TXT", "value": record, "keys": keys})
         return Exit.OK
-    print(f"{path} has a new private key, which only this user may read.\n")
+    print(f"{path} has a new private key, which only {readers} may read.\n")
     print(f"1. Publish this record in the zone of {domain}:\n\n{in_zone(name, 'TXT', record)}\n")
-    print("2. Copy the file to every node. The user that the node runs as must be able to read it.\n")
+    print("2. Copy the file to every node. The user that the node runs as must be able to read it.")
+    print(f"   Under smtpraft@.service: chgrp {KEY_GROUP} FILE; chmod 640 FILE\n")
     print("3. Once the record is published, add the key to the configuration of every node:\n")
     print(f"[dkim]\nkeys = {keys}\n")
     print("4. Reload the nodes: systemctl reload, or SIGHUP.")
     return Exit.OK
-
-
-def _make(*, ed25519: bool) -> tuple[bytes, str]:
-    """Return a new private key, and the text of its DNS record."""
-    try:
-        from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-        from cryptography.hazmat.primitives.asymmetric.rsa import generate_private_key
-        from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
-    except ModuleNotFoundError as error:
-        raise CommandError(Exit.UNAVAILABLE, f"{error}: pip install cryptography") from None
-    key = Ed25519PrivateKey.generate() if ed25519 else generate_private_key(65_537, RSA_BITS)
-    return key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()), record_of(key)

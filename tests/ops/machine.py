@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import os
+import signal
 import subprocess
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Final
+from typing import Final, NoReturn
 
 import pytest
 
@@ -17,21 +18,95 @@ from .programs import needed
 BOOT: Final = Path(__file__).with_name("boot.sh")
 BOOT_S: Final = 60.0
 COMMAND_S: Final = 90.0
+# What outlasts a boot: the disk, the network namespace, and a cgroup that no other machine's systemd shares.
+_HARDWARE: Final = """\
+mount -t tmpfs tmpfs "$0/memory"
+cd "$0/memory"
+mkdir cgroups
+mount -t cgroup2 cgroup2 cgroups
+ln -s "$(mktemp -d cgroups/smtpraft-machine-XXXXXX)" cgroup
+chmod 755 cgroup/
+echo ready
+cat
+find "$(readlink cgroup)" -depth -type d -exec rmdir {} +
+"""
+_POWER: Final = """\
+find "$1/memory/cgroup/" -mindepth 1 -depth -type d -exec rmdir {} +
+echo $$ > "$1/memory/cgroup/cgroup.procs"
+exec unshare --pid --fork --kill-child --mount --uts --ipc --cgroup sh "$0" "$1"
+"""
 
 
 class Machine:
-    """One that has booted. `share` is /mnt in it."""
+    """A machine whose disk and addresses stay while it is switched off. `share` is /mnt in it."""
 
-    def __init__(self, first: int, share: Path) -> None:
-        self._first = first
-        self.share = share
+    def __init__(self, hardware: int, directory: Path) -> None:
+        self._hardware = hardware
+        self._directory = directory
+        self._process: subprocess.Popen[bytes] | None = None
+        self._first = 0  # the process id of its systemd, outside
+        self._port = ""
+        self.share = directory / "share"
+
+    @property
+    def is_on(self) -> bool:
+        """True if it has booted."""
+        return bool(self._first)
+
+    def switch_on(self) -> None:
+        """Boot; return when systemd has started all that is enabled."""
+        if self._port:
+            _ip([f"link set {self._port} up"])
+        inside = ["setpriv", "--pdeathsig", "KILL", "nsenter", "-t", str(self._hardware), "-m", "-n", "--"]
+        log = self._directory / "boot.log"
+        with log.open("wb") as file:
+            command = [*inside, "sh", "-ec", _POWER, str(BOOT), str(self._directory)]
+            self._process = process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=file, stderr=file)
+        deadline = time.monotonic() + BOOT_S
+        while time.monotonic() < deadline:
+            if process.poll() is not None:
+                _give_up(log.read_text())
+            for child in Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text().split():
+                with suppress(FileNotFoundError, ProcessLookupError):  # `find`, which has ended
+                    if Path(f"/proc/{child}/comm").read_text() == "systemd\n":
+                        self._first = int(child)
+            state = self.run("systemctl", "is-system-running", check=False).stdout if self._first else ""
+            if state.strip() in ("running", "degraded"):
+                return
+            time.sleep(0.2)
+        raise AssertionError(f"systemd did not boot within {BOOT_S} s: {log.read_text()}")
+
+    def switch_off(self) -> None:
+        """Cut the power: no process ends in order, and other machines get no packet from this one."""
+        if self._process is None:
+            return
+        if self._port:
+            _ip([f"link set {self._port} down"])
+        if self._first and self._process.poll() is None:
+            os.kill(self._first, signal.SIGKILL)  # `unshare` then ends after the machine's last process
+        else:
+            self._process.kill()
+        self._process.wait()
+        self._process, self._first = None, 0
+
+    def connect(self, bridge: str, addresses: Sequence[str]) -> None:
+        """Connect it to a bridge of this thread's network. `addresses` have the length of their prefix."""
+        self._port = f"port{self._hardware}"
+        _ip([f"link add {self._port} master {bridge} up type veth peer name wire netns {self._hardware}"])
+        own = [*(f"addr add {address} dev wire" for address in addresses), "link set wire up"]
+        _ip(own, "nsenter", "-t", str(self._hardware), "-n", "--")
+
+    def write(self, path: str, text: str) -> None:
+        """Create or replace a file in it."""
+        self.run("install", "-D", "-m", "644", "/dev/stdin", path, given=text)
 
     def run(self, *command: str, check: bool = True, given: str = "") -> subprocess.CompletedProcess[str]:
         """Run a command in it."""
+        assert self.is_on, "the machine is off"
         inside = ("nsenter", "-t", str(self._first), "-m", "-u", "-i", "-n", "-p", "-C", "--", "env", "-i")
-        path = "PATH=/usr/sbin:/usr/bin:/sbin:/bin"
+        environ = ("PATH=/usr/sbin:/usr/bin:/sbin:/bin", "HOME=/root")
         done = subprocess.run(
-            [*inside, path, *command], input=given, capture_output=True, text=True, check=False, timeout=COMMAND_S
+            [*inside, *environ, *command], input=given, capture_output=True, text=True, check=False, timeout=COMMAND_S
         )
         assert not check or done.returncode == 0, f"{command}: {done.returncode}\n{done.stdout}\n{done.stderr}"
         return done
@@ -56,37 +131,30 @@ class Machine:
 
 @contextmanager
 def machine(directory: Path) -> Iterator[Machine]:
-    """Boot one; end it and all that runs in it."""
+    """Boot one; end it and all that runs in it. `directory` exists and is empty."""
     if os.geteuid() != 0:
         pytest.skip("a machine of its own takes root")
     needed("systemctl", "systemd")
     for name in ("share", "memory"):
         (directory / name).mkdir()
-    unshare = [needed("unshare", "util-linux"), "--pid", "--fork", "--kill-child", "--mount", "--uts", "--ipc", "--net"]
-    with (directory / "boot.log").open("wb") as log:
-        process = subprocess.Popen(
-            [*unshare, "--cgroup", "sh", str(BOOT), str(directory)], stdin=subprocess.DEVNULL, stdout=log, stderr=log
-        )
-    try:
-        yield Machine(_booted(process, directory), directory / "share")
-    finally:
-        process.kill()
-        process.wait()
+    command = [needed("unshare", "util-linux"), "--mount", "--net", "--cgroup", "sh", "-ec", _HARDWARE, str(directory)]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT) as hardware:
+        assert hardware.stdout is not None
+        if (words := hardware.stdout.readline().decode()) != "ready\n":
+            _give_up(words)
+        made = Machine(hardware.pid, directory)
+        try:
+            made.switch_on()
+            yield made
+        finally:
+            made.switch_off()
 
 
-def _booted(process: subprocess.Popen[bytes], directory: Path) -> int:
-    """Return the id of its first process, as it is known here, once it has booted."""
-    deadline = time.monotonic() + BOOT_S
-    children = Path(f"/proc/{process.pid}/task/{process.pid}/children")
-    while time.monotonic() < deadline:
-        if process.poll() is not None:
-            words = (directory / "boot.log").read_text()
-            if "permitted" in words or "denied" in words:
-                pytest.skip(f"this machine lets no other boot in it: {words.splitlines()[-1]}")
-            raise AssertionError(words)
-        if found := children.read_text().split():
-            made = Machine(int(found[0]), directory / "share")
-            if made.run("systemctl", "is-system-running", check=False).stdout.strip() in ("running", "degraded"):
-                return int(found[0])
-        time.sleep(0.2)
-    raise AssertionError(f"systemd did not boot within {BOOT_S} s: {(directory / 'boot.log').read_text()}")
+def _give_up(words: str) -> NoReturn:
+    if "permitted" in words or "denied" in words:
+        pytest.skip(f"this machine lets no other boot in it: {words.splitlines()[-1]}")
+    raise AssertionError(words)
+
+
+def _ip(lines: Sequence[str], *prefix: str) -> None:
+    subprocess.run([*prefix, "ip", "-batch", "-"], input="\n".join(lines), check=True, text=True)
