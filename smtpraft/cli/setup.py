@@ -1,61 +1,288 @@
-"""`smtpraft setup [DIR]`: creates the cluster secret and the admin token where `smtpraft@.service` reads them."""
+"""`smtpraft setup`: reads the options, asks for what is missing, and prints the DNS records and the next steps.
+
+setup [DIR]                          the cluster secret and the admin token alone
+setup [DIR] --domain … --node …      a folder for each node of a new domain
+setup [DIR] --from-postfix DIR       the same, with the settings of a Postfix
+setup --install FOLDER               this machine becomes the node of that folder
+"""
 
 from __future__ import annotations
 
-import os
-import secrets
+import shlex
+import sys
 from argparse import Namespace
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar
 
+from smtpraft.cli.dns.needed import MailHost
+from smtpraft.cli.dns.planned import planned_records
+from smtpraft.cli.dns.record import DnsRecord, in_zone
+from smtpraft.cli.provision.domain import add_acme, plan_domain
+from smtpraft.cli.provision.folders import planned_config, write_folders
+from smtpraft.cli.provision.install import install
+from smtpraft.cli.provision.keys import SECRET_FILES, new_secret, write_private
+from smtpraft.cli.provision.options import (
+    check_nodes,
+    parse_domain,
+    parse_mailbox,
+    parse_node,
+    parse_setting,
+    parse_store,
+)
+from smtpraft.cli.provision.plan import ClusterPlan, PlannedNode
 from smtpraft.client.exits import CommandError, Exit
-from smtpraft.client.output import print_json
+from smtpraft.client.local_node import ETC
+from smtpraft.client.output import print_json, printable
+from smtpraft.cluster.base.addresses import is_loopback
+from smtpraft.config import Config
+from smtpraft.delivery.internet.reserved import is_reserved
+from smtpraft.delivery.routes import parse_destination
+from smtpraft.dkim.keys import load, record_of
 from smtpraft.node.values import shown
 
-FILES: Final = {"secret": "cluster.secret_file", "admin-token": "admin.token_file"}
+DIRECTORY: Final = "smtpraft-setup"
+ZONE_FILE: Final = "dns.zone"
+_DOMAIN_OPTIONS: Final = ("domain", "postmaster", "client_name", "acme")
+_PLAN_OPTIONS: Final = (*_DOMAIN_OPTIONS, "mailboxes", "node", "nat", "set", "from_postfix")
+
+_Value = TypeVar("_Value")
 
 
 def setup(arguments: Namespace) -> int:
-    """Create the missing files, readable only by this user. Existing files are not changed."""
-    directory = Path(arguments.directory or "/etc/smtpraft")
-    made: dict[str, bool] = {}
+    """Do what the options ask for. Without any, ask for a domain if this is a terminal."""
+    if arguments.install is not None:
+        _refuse_beside("install", ("directory", *_PLAN_OPTIONS), arguments)
+        return _install(Path(arguments.install), arguments.write_out)
+    if not any(_is_given(arguments, name) for name in _PLAN_OPTIONS):
+        if arguments.directory is None and _may_ask(arguments):
+            print(f"Enter a domain to set up a cluster for it, or nothing to make only the secret and token in {ETC}.")
+            arguments.domain = _ask("Mail domain", parse_domain, is_optional=True)
+        if not arguments.domain:
+            return _make_secrets(Path(arguments.directory or ETC), arguments.write_out)
+    settings = dict(_parsed("set", parse_setting, arguments.set))
+    if arguments.from_postfix is not None:
+        _refuse_beside("from_postfix", _DOMAIN_OPTIONS, arguments)
+        plan = _postfix_plan(arguments)
+    else:
+        plan = _domain_plan(arguments, has_certificate="tls.cert_file" in settings)
+    plan.settings |= settings
+    plan.comments |= dict.fromkeys(settings, "")
+    return _write(plan, Path(arguments.directory or DIRECTORY), arguments.write_out)
+
+
+def _make_secrets(directory: Path, style: str) -> int:
+    """Create the secret and the token if they are missing, readable only by this user."""
+    made = dict.fromkeys(SECRET_FILES, True)
     try:
         directory.mkdir(mode=0o755, parents=True, exist_ok=True)
-        for name in FILES:
-            made[name] = _make(directory / name)
+        for name in SECRET_FILES:
+            try:
+                write_private(directory / name, new_secret())
+            except FileExistsError:
+                made[name] = False
     except OSError as error:
         advice = "; name a directory of yours: smtpraft setup DIR" if isinstance(error, PermissionError) else ""
         raise CommandError(Exit.CONFIG, f"{error.filename or directory}: {error.strerror}{advice}") from None
-    if arguments.write_out == "json":
-        print_json({FILES[name]: {"file": str(directory / name), "made": new} for name, new in made.items()})
+    if style == "json":
+        print_json({SECRET_FILES[name]: {"file": str(directory / name), "made": new} for name, new in made.items()})
         return Exit.OK
     for name, new in made.items():
-        print(f"{FILES[name]} = {shown(str(directory / name))}  # {'created' if new else 'already exists, unchanged'}")
+        state = "created" if new else "already exists, unchanged"
+        print(f"{SECRET_FILES[name]} = {shown(str(directory / name))}  # {state}")
     print("Every node of the cluster needs the same two files. smtpraft@.service sets both; otherwise add these lines.")
     return Exit.OK
 
 
-def _make(path: Path) -> bool:
-    """Create a file with 32 random bytes in hexadecimal; return False if it already exists."""
+def _install(folder: Path, style: str) -> int:
+    config = install(folder)
+    node = config.node.id
+    others = [peer.partition("=")[0] for peer in config.cluster.peers]
+    if style == "json":
+        print_json({"node": node, "directory": str(ETC), "peers": others})
+        return Exit.OK
+    print(f"{node} runs, and starts at boot. Its files are in {ETC}; its log: journalctl -u smtpraft@{node}")
+    if others:
+        print(f"The cluster takes mail once {' and '.join(others)} have started too.")
+    print("Next: smtpraft check setup")
+    return Exit.OK
+
+
+# ---- options and questions ----
+
+
+def _domain_plan(arguments: Namespace, *, has_certificate: bool) -> ClusterPlan:
+    missing = [f"--{name}" for name in ("domain", "node", "mailboxes") if not getattr(arguments, name)]
+    if missing and not _may_ask(arguments):
+        raise CommandError(Exit.USAGE, f"{' and '.join(missing)} must be given too; `smtpraft setup --help` shows how")
+    domains = _parsed("domain", parse_domain, arguments.domain) or _ask("Mail domain", parse_domain)
+    nodes = _given_nodes(arguments, domains[0]) or _ask_nodes(domains[0], is_behind_nat=arguments.nat)
+    mailboxes = _parsed("mailboxes", parse_store, arguments.mailboxes)
+    mailboxes = mailboxes or _ask("Mail store, such as Dovecot at lmtp://10.0.0.9:24", parse_store)
+    plan = plan_domain(list(dict.fromkeys(domains)), nodes, mailboxes)
+    postmaster = _parsed("postmaster", parse_mailbox, [arguments.postmaster] if arguments.postmaster else [])
+    if missing and not postmaster:
+        postmaster = _ask(f"Who reads mail for postmaster (postmaster@{domains[0]})", parse_mailbox, is_optional=True)
+    if postmaster:
+        plan.settings["smtp.postmaster"] = postmaster[0]
+    stores = [parse_destination(url).host for url in mailboxes]
+    if has_certificate:
+        _refuse_beside("set tls.cert_file", ("acme", "client_name"), arguments)
+    else:
+        (name,) = _parsed("client_name", parse_domain, [arguments.client_name or f"mail.{domains[0]}"])
+        if name in stores or (len(nodes) > 1 and name in (node.hostname for node in nodes)):
+            message = f"{name} is one machine, so it cannot be the name of all nodes in mail programs"
+            raise CommandError(Exit.USAGE, f"{message}: choose another, as in --client-name smtp.{domains[0]}")
+        add_acme(plan, name, None if arguments.acme == "letsencrypt" else arguments.acme)
+    if len(nodes) > 1 and any(not host or is_loopback(host) for host in stores):
+        plan.report.append(
+            "Warning: each node delivers to the mail store on its own machine. Unless these stores share their mail, "
+            "every mailbox is scattered over the machines."
+        )
+    return plan
+
+
+def _postfix_plan(arguments: Namespace) -> ClusterPlan:
+    from smtpraft.cli.postfix.convert import plan_from_postfix
+
+    plan = plan_from_postfix(Path(arguments.from_postfix), _parsed("mailboxes", parse_store, arguments.mailboxes))
+    hostname = plan.nodes[0].hostname
+    domain = hostname.partition(".")[2] if hostname.count(".") > 1 else hostname
+    plan.nodes = _given_nodes(arguments, domain) or plan.nodes
+    return plan
+
+
+def _given_nodes(arguments: Namespace, domain: str) -> list[PlannedNode]:
+    nodes = _parsed("node", partial(parse_node, domain=domain, is_behind_nat=arguments.nat), arguments.node)
+    _parsed("node", lambda _: check_nodes(nodes), [""])
+    return nodes
+
+
+def _ask_nodes(domain: str, *, is_behind_nat: bool) -> list[PlannedNode]:
+    print("Enter each machine's public IP address and, after a comma, its private one if it has one.")
+    print("Three nodes survive the loss of one. An empty line ends the list.")
+    nodes: list[PlannedNode] = []
+
+    def next_node(text: str) -> PlannedNode:
+        node = parse_node(text if "=" in text else f"mx{len(nodes) + 1}={text}", domain, is_behind_nat=is_behind_nat)
+        check_nodes([*nodes, node])
+        return node
+
+    while answer := _ask(f"mx{len(nodes) + 1}.{domain}", next_node, is_optional=bool(nodes)):
+        nodes += answer
+    return nodes
+
+
+def _ask(question: str, parse: Callable[[str], _Value], *, is_optional: bool = False) -> list[_Value]:
+    """Ask until the answer is valid. Return a list with its value, which is empty if an optional answer is."""
+    while True:
+        try:
+            text = input(f"{question}: ").strip()
+        except EOFError:
+            print()
+            raise CommandError(Exit.USAGE, "no answer; nothing was written") from None
+        try:
+            if text or is_optional:
+                return [parse(text)] if text else []
+        except ValueError as error:
+            print(printable(str(error)))
+
+
+def _may_ask(arguments: Namespace) -> bool:
+    return arguments.write_out != "json" and all(stream and stream.isatty() for stream in (sys.stdin, sys.stdout))
+
+
+def _parsed(option: str, parse: Callable[[str], _Value], texts: Sequence[str] | None) -> list[_Value]:
     try:
-        write_private(path, secrets.token_hex(32).encode() + b"\n")
-    except FileExistsError:
-        return False
-    return True
+        return [parse(text) for text in texts or ()]
+    except ValueError as error:
+        raise CommandError(Exit.USAGE, f"{_spelled(option)}: {error}") from None
 
 
-def write_private(path: Path, content: bytes) -> None:
-    """Create a file that only this user can read, and sync it. A failed write leaves no file behind.
+def _refuse_beside(option: str, others: Sequence[str], arguments: Namespace) -> None:
+    if given := [_spelled(name) for name in others if _is_given(arguments, name)]:
+        raise CommandError(Exit.USAGE, f"{_spelled(option)} does not go with {', '.join(given)}")
 
-    Raises:
-        OSError: the file exists already, or cannot be written.
-    """
-    file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
-    try:
-        with open(file, "wb") as out:
-            out.write(content)
-            out.flush()
-            os.fsync(out.fileno())
-    except BaseException:
-        path.unlink()
-        raise
+
+def _is_given(arguments: Namespace, name: str) -> bool:
+    return getattr(arguments, name) not in (None, False)
+
+
+def _spelled(name: str) -> str:
+    """Return an attribute of the parsed arguments as the operator types it."""
+    return "DIR" if name == "directory" else f"--{name if ' ' in name else name.replace('_', '-')}"
+
+
+# ---- output ----
+
+
+def _write(plan: ClusterPlan, directory: Path, style: str) -> int:
+    """Write the folders and the zone file, and print what to do with them."""
+    config = planned_config(plan, plan.nodes[0])
+    records = _records(plan, config)
+    if records:
+        plan.attachments[ZONE_FILE] = _zone(records).encode()
+    write_folders(plan, directory)
+    notes = [*plan.report, *_warnings(plan)]
+    commands = [command.replace("{directory}", shlex.quote(str(directory))) for command in plan.commands]
+    if style == "json":
+        rows = [{"name": each.name, "type": each.type, "values": each.values} for each in records]
+        folders = {node.id: str(directory / node.id) for node in plan.nodes}
+        print_json({"folders": folders, "records": rows, "notes": notes, "commands": commands})
+        return Exit.OK
+    folders_text = ", ".join(str(directory / node.id) for node in plan.nodes)
+    lines = [f"Wrote {folders_text}. Keep these folders private: they hold secrets and keys.", ""]
+    lines += [*notes, ""] if notes else []
+    for number, (step, details) in enumerate(_steps(plan, config, directory, records, commands), 1):
+        lines += [f"{number}. {step}", "", *details, ""]
+    print("\n".join(map(printable, lines[:-1])))
+    return Exit.OK
+
+
+def _records(plan: ClusterPlan, config: Config) -> list[DnsRecord]:
+    """Return the DNS records of the plan, or none if the nodes' addresses are not known."""
+    if not all(node.public for node in plan.nodes):
+        return []
+    hosts = [MailHost(node.hostname, (node.id,), node.public) for node in plan.nodes]
+    keys = {
+        f"{key.selector}._domainkey.{key.domain}": record_of(load(plan.key_files[Path(key.key_file).name]))
+        for key in plan.dkim
+    }
+    return planned_records(config, hosts, keys)
+
+
+def _zone(records: Sequence[DnsRecord]) -> str:
+    """Return the records for the operator's own zones, as the lines of a zone file."""
+    own = [record for record in records if record.type != "PTR"]
+    return "".join(f"{in_zone(record.name, record.type, value)}\n" for record in own for value in record.values)
+
+
+def _warnings(plan: ClusterPlan) -> Iterator[str]:
+    if private := [address for node in plan.nodes for address in node.public if is_reserved(address)]:
+        yield f"Warning: the internet cannot reach {', '.join(private)}. A node's first address must be its public one."
+    if len(plan.nodes) < 3:
+        yield "Note: mail stops while a node is down. It takes three nodes to survive the loss of one."
+
+
+def _steps(
+    plan: ClusterPlan, config: Config, directory: Path, records: Sequence[DnsRecord], commands: Sequence[str]
+) -> Iterator[tuple[str, list[str]]]:
+    """Yield what the operator does next: a sentence, and the records or commands for it."""
+    if records:
+        advice = [
+            "; If the domain has mail already, keep its MX, SPF and DMARC records for now.",
+            "; On a running node, `smtpraft dns` says how to change them.",
+        ]
+        yield f"Publish these DNS records (also in {directory / ZONE_FILE}):", [*advice, *_zone(records).splitlines()]
+    if any(record.type == "PTR" for record in records):
+        pointers = [f"    {address}  {node.hostname}" for node in plan.nodes for address in node.public]
+        yield "At the provider of the addresses, set their reverse DNS (PTR):", pointers
+    first, *others = (node.id for node in plan.nodes)
+    command = "    smtpraft setup --install"
+    installs = [f"{command} {shlex.quote(str(directory / first))}    # on {first}"]
+    installs += [f"{command} {node}    # on {node}, after copying {directory / node} there" for node in others]
+    yield "Start each node on its machine, as root:", installs
+    if config.acme.enabled and config.auth.users == "cluster" and plan.domains:
+        commands = [*commands, f"smtpraft user add NAME@{plan.domains[0]}    # for each person who sends mail"]
+    yield "When all nodes run:", [f"    {command}" for command in (*commands, "smtpraft check setup")]

@@ -2,6 +2,7 @@
 
 command    queries a running node and DNS, and prints the result
 survey     checks all records of a configuration
+planned    lists the records of a cluster that does not run yet, for `smtpraft setup`
 nodes      finds the nodes' host names and source addresses, and compares their DKIM keys
 needed     checks the A, AAAA, PTR, MX, SPF, DKIM and DMARC records
 sources    compares the addresses that mail leaves from with the published ones

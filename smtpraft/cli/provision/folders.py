@@ -17,14 +17,14 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from smtpraft.cli.provision.keys import SECRET_FILES, new_secret, write_private
-from smtpraft.cli.provision.plan import KEYS, Plan, PlannedNode
+from smtpraft.cli.provision.plan import KEYS, ClusterPlan, PlannedNode
 from smtpraft.cli.provision.text import configuration_text
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.config import Config, ConfigError
 from smtpraft.node.settings import load
 
 
-def write_folders(plan: Plan, directory: Path) -> None:
+def write_folders(plan: ClusterPlan, directory: Path) -> None:
     """Write the nodes' folders and the attachments below `directory`. Only this user can read secrets and keys.
 
     Raises:
@@ -44,7 +44,7 @@ def write_folders(plan: Plan, directory: Path) -> None:
         (directory / node.id / f"{node.id}.toml").chmod(0o644)
 
 
-def planned_config(plan: Plan, node: PlannedNode) -> Config:
+def planned_config(plan: ClusterPlan, node: PlannedNode) -> Config:
     """Return the configuration that `node` would load from its file.
 
     Raises:

@@ -33,7 +33,7 @@ class PlannedNode:
 
 
 @dataclass(slots=True)
-class Plan:
+class ClusterPlan:
     """All that the nodes' folders are made from. The secret and the admin token are not part of it."""
 
     name: str

@@ -9,7 +9,7 @@ import msgspec
 
 from smtpraft.cli.configuration import as_toml
 from smtpraft.cli.provision.keys import SECRET_FILES
-from smtpraft.cli.provision.plan import Plan, PlannedNode
+from smtpraft.cli.provision.plan import ClusterPlan, PlannedNode
 from smtpraft.client.local_node import ETC, PORT_DEFAULT
 from smtpraft.client.output import printable
 from smtpraft.config import SECTIONS, SETTINGS, Address
@@ -27,7 +27,7 @@ _COMMENTS: Final = {
 }
 
 
-def configuration_text(plan: Plan, node: PlannedNode) -> str:
+def configuration_text(plan: ClusterPlan, node: PlannedNode) -> str:
     """Return the content of `node`'s configuration file."""
     settings, comments = _settings(plan, node), _COMMENTS | plan.comments
     lines = [
@@ -45,7 +45,7 @@ def configuration_text(plan: Plan, node: PlannedNode) -> str:
     return "\n".join(lines) + "\n"
 
 
-def _settings(plan: Plan, node: PlannedNode) -> dict[str, object]:
+def _settings(plan: ClusterPlan, node: PlannedNode) -> dict[str, object]:
     """Return the settings of `node` by name. Those that the unit sets are included, for a start without the unit."""
     settings: dict[str, object] = {
         "node.id": node.id,

@@ -1,0 +1,185 @@
+"""`smtpraft setup --install FOLDER`: makes this machine the node of a folder, under systemd.
+
+It checks first, and changes nothing if the folder is another machine's, a port is taken, or a file in /etc/smtpraft
+has other content. A second run with the same folder is harmless.
+"""
+
+from __future__ import annotations
+
+import errno
+import grp
+import os
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+from smtpraft.cli.provision.folders import create_all
+from smtpraft.cli.provision.keys import KEY_GROUP, SECRET_FILES, share_with_unit
+from smtpraft.cli.provision.plan import KEYS
+from smtpraft.client.exits import CommandError, Exit
+from smtpraft.client.local_node import ETC
+from smtpraft.config import Address, Config, ConfigError, parse_address, parse_listener
+from smtpraft.delivery.internet.reserved import ip_address_in
+from smtpraft.delivery.smtp.source import is_local
+from smtpraft.node.settings import load
+
+UNITS: Final = Path(__file__).with_name("systemd")
+UNIT_FILES: Final = ("smtpraft@.service", "smtpraft@.socket", "smtpraft@.service.d/keys.conf")
+UNIT_PROGRAM: Final = "/opt/smtpraft/bin/smtpraft"
+"""The path of the program in the units as they are shipped."""
+_UNIT_FOLDERS: Final = tuple(Path(root, "systemd/system") for root in ("/etc", "/lib", "/usr/lib"))
+_HIDDEN: Final = ("/home", "/root", "/run/user", "/tmp", "/var/tmp")  # noqa: S108  # ProtectHome=, PrivateTmp=
+_JOURNAL_LINES: Final = 10
+
+
+def install(folder: Path) -> Config:
+    """Install the node of `folder`, enable it and start it; return its configuration.
+
+    Raises:
+        CommandError: the node cannot be installed here, or did not start.
+    """
+    if os.geteuid() != 0:
+        raise CommandError(Exit.CONFIG, "--install writes to /etc and starts a service: run it as root")
+    file, files = _read_folder(folder)
+    try:
+        config = load(str(file), {}).config
+    except ConfigError as error:
+        raise CommandError(Exit.CONFIG, *error.problems) from None
+    if not Path("/run/systemd/system").is_dir():
+        raise CommandError(
+            Exit.UNAVAILABLE,
+            f"systemd does not run here: copy the content of {folder} to {ETC}, and run `smtpraft serve --config "
+            f"{ETC / file.name}`",
+        )
+    unit = f"smtpraft@{file.stem}"
+    problems = [*_address_problems(config), *_conflicts(files)]
+    if not problems and _run("systemctl", "is-active", unit, f"{unit}.socket", check=False).returncode != 0:
+        problems += _port_problems(config)
+    if problems:
+        raise CommandError(Exit.CONFIG, *problems, "nothing was changed")
+    _copy(files | _missing_units())
+    _run("systemctl", "daemon-reload")
+    _run("systemctl", "enable", unit)
+    _start(unit, ETC / file.name)
+    return config
+
+
+def _read_folder(folder: Path) -> tuple[Path, dict[Path, bytes]]:
+    """Return the configuration file in `folder`, and the content of the node's files by their installed paths."""
+    if not folder.is_dir():
+        raise CommandError(Exit.CONFIG, f"{folder} is not a folder: name one that `smtpraft setup` has written")
+    found = sorted(folder.glob("*.toml"))
+    if len(found) != 1:
+        inner = sorted(str(path.parent) for path in folder.glob("*/*.toml"))
+        advice = f"name one of {', '.join(inner)}" if inner else "it must have exactly one .toml file"
+        raise CommandError(Exit.CONFIG, f"{folder} is not the folder of one node: {advice}")
+    paths = [found[0], *(folder / name for name in SECRET_FILES), *sorted((folder / KEYS).rglob("*"))]
+    try:
+        return found[0], {ETC / path.relative_to(folder): path.read_bytes() for path in paths if not path.is_dir()}
+    except OSError as error:
+        raise CommandError(Exit.CONFIG, f"{error.filename}: {error.strerror}; copy the whole folder again") from None
+
+
+def _address_problems(config: Config) -> Iterator[str]:
+    """Yield an error if this machine lacks an address that the node needs."""
+    for host in (parse_address(config.cluster.listen).host, *config.delivery.source_address):
+        address = ip_address_in(host)
+        if address is not None and not address.is_unspecified and not is_local(host):
+            yield (
+                f"this machine does not have {host}, an address of {config.node.id}: install this folder on the "
+                "machine that has it. If a gateway (NAT) has the public addresses, make new folders with --nat"
+            )
+            return
+
+
+def _conflicts(files: dict[Path, bytes]) -> Iterator[str]:
+    for path, content in files.items():
+        if os.path.lexists(path) and not (path.is_file() and path.read_bytes() == content):
+            yield f"{path} exists with other content: move it away if no node uses it"
+
+
+def _port_problems(config: Config) -> Iterator[str]:
+    """Yield an error for each port on which another program listens."""
+    listeners = [parse_listener(text).address for text in (*config.smtp.listen, config.admin.listen)]
+    for port in dict.fromkeys(each.port for each in (*listeners, parse_address(config.cluster.listen)) if _taken(each)):
+        example = ", as in `systemctl disable --now postfix` or `exim4`" if port == 25 else ""
+        yield f"port {port} is in use; `ss -ltnp sport = :{port}` names the program. Stop it{example}"
+
+
+def _taken(address: Address) -> bool:
+    try:
+        family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
+        socket.create_server((address.host, address.port), family=family).close()
+    except OSError as error:
+        return error.errno == errno.EADDRINUSE  # the node reports any other error when it starts
+    return False
+
+
+def _missing_units() -> dict[Path, bytes]:
+    """Return the unit files that this machine lacks, by path. The Debian package has installed all of them."""
+    missing = [name for name in UNIT_FILES if not any((folder / name).exists() for folder in _UNIT_FOLDERS)]
+    texts = {name: (UNITS / name).read_text("utf-8") for name in missing}
+    return {
+        _UNIT_FOLDERS[0] / name: (text.replace(UNIT_PROGRAM, _program()) if UNIT_PROGRAM in text else text).encode()
+        for name, text in texts.items()
+    }
+
+
+def _program() -> str:
+    """Return the command that runs this installation of smtpraft, for `ExecStart=`."""
+    for path in (Path(__file__).resolve(), Path(sys.executable), Path(sys.executable).resolve()):
+        if hidden := next((folder for folder in _HIDDEN if path.is_relative_to(folder)), None):
+            raise CommandError(
+                Exit.CONFIG,
+                f"the service may not read {hidden}, where {path} is: install smtpraft with the system's Python in "
+                "/opt/smtpraft (python3 -m venv /opt/smtpraft), and run that",
+            )
+    script = Path(sys.executable).with_name("smtpraft")
+    return f'"{script}"' if script.exists() else f'"{sys.executable}" -m smtpraft'
+
+
+def _copy(files: dict[Path, bytes]) -> None:
+    """Create the files that are missing. Keys go to `KEY_GROUP`, secrets stay root's, and the rest is public."""
+    try:
+        grp.getgrnam(KEY_GROUP)
+    except KeyError:
+        _run("groupadd", "--system", KEY_GROUP)
+    new = {path: content for path, content in files.items() if not path.exists()}
+    folders = {path.parent for path in new if not path.parent.exists()}
+    create_all(new)
+    for path in (*folders, *new):
+        if path.is_relative_to(ETC / KEYS):
+            share_with_unit(path)
+        elif path.name not in SECRET_FILES:
+            path.chmod(0o755 if path in folders else 0o644)
+
+
+def _start(unit: str, file: Path) -> None:
+    since = f"--since=@{int(time.time())}"
+    if _run("systemctl", "start", unit, check=False).returncode == 0:
+        return
+    _run("journalctl", "--sync", check=False)
+    journal = _run("journalctl", "-q", "-o", "cat", "-n", str(_JOURNAL_LINES), since, "-u", unit, check=False)
+    raise CommandError(
+        Exit.FAILED,
+        f"{unit} is installed, but did not start:",
+        *(f"  {line}" for line in journal.stdout.splitlines()),
+        f"correct the cause, in {file} if it is a setting; then run `systemctl restart {unit}`",
+    )
+
+
+def _run(*command: str, check: bool = True) -> subprocess.CompletedProcess[str]:
+    path = os.pathsep.join([os.environ.get("PATH", os.defpath), "/usr/sbin", "/sbin"])  # `su` leaves these two out
+    try:
+        done = subprocess.run(
+            command, capture_output=True, text=True, errors="replace", env=os.environ | {"PATH": path}, check=False
+        )
+    except OSError as error:
+        raise CommandError(Exit.UNAVAILABLE, f"{command[0]}: {error.strerror}") from None
+    if check and done.returncode != 0:
+        raise CommandError(Exit.FAILED, f"`{' '.join(command)}` failed:", *done.stderr.splitlines())
+    return done
