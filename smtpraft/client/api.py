@@ -118,13 +118,13 @@ class ApiClient:
         Raises:
             CommandError: a certificate or key file cannot be used.
         """
-        from smtpraft.keyfiles.pem import client_context, read_key_pair  # most commands do not use HTTPS
+        from smtpraft.keyfiles.pem import client_context  # most commands do not use HTTPS
 
         cacert, cert, key = self.tls.cacert, self.tls.cert, self.tls.key
         try:
             context = client_context(cacert)
             if cert:
-                read_key_pair(cert, key).load_into(context)
+                _present(context, cert, key)
             elif key:
                 read_file(key)  # not used without a certificate, but a mistyped name is reported
         except UnusableFile as error:
@@ -438,6 +438,25 @@ def _expand(endpoint: str) -> str:
     if endpoint.startswith(("unix:", "http://", "https://")):
         return endpoint
     return f"unix:{endpoint}" if endpoint.startswith(("/", "./")) else dialled(endpoint.rstrip("/"))
+
+
+def _present(context: ssl.SSLContext, cert: str, key: str) -> None:
+    """Load a client certificate. On a terminal, OpenSSL asks for the password of an encrypted key.
+
+    Raises:
+        UnusableFile: the certificate or its key cannot be used.
+    """
+    from smtpraft.keyfiles.pem import EncryptedKey, read_key_pair
+
+    try:
+        read_key_pair(cert, key).load_into(context)
+    except EncryptedKey as error:
+        if sys.stdin is None or not sys.stdin.isatty():
+            raise
+        try:
+            context.load_cert_chain(cert, key or None)
+        except OSError:
+            raise UnusableFile(error.path, "cannot be used: the password is wrong, or it is another key") from None
 
 
 def tls_from(cacert: str | None, cert: str | None, key: str | None) -> Tls:

@@ -30,6 +30,10 @@ _FOUND_INSTEAD: Final = {
 }
 
 
+class EncryptedKey(UnusableFile):
+    """A private key is encrypted with a password."""
+
+
 @dataclass(frozen=True, slots=True)
 class KeyPair:
     """A private key with its certificate."""
@@ -70,7 +74,7 @@ class _File:
         """Return the first private key, in PEM. `advice` ends the error if there is none."""
         for block in self.blocks:
             if block.label == ENCRYPTED_KEY:
-                raise UnusableFile(
+                raise EncryptedKey(
                     self.path,
                     "is encrypted with a password, which smtpraft cannot ask for; write the key without it: "
                     "`openssl pkey -in FILE -out NEW`",
@@ -247,6 +251,6 @@ def _refusal(error: ssl.SSLError) -> str:
             return "the key belongs to another certificate; name the two files that were made together"
         case "EE_KEY_TOO_SMALL" | "CA_KEY_TOO_SMALL" | "CA_MD_TOO_WEAK":
             return f"too weak for today's clients ({error.reason}); make a new one"
-        case None:  # OpenSSL gives no reason for invalid content
-            return f"a key or certificate {_COPY_AGAIN}"
+    if not error.reason:  # OpenSSL gives no reason for invalid content
+        return f"a key or certificate {_COPY_AGAIN}"
     return f"OpenSSL refuses this certificate or key ({error.reason})"

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Final
 
 from smtpraft.keyfiles.der import fields_of
-from smtpraft.mail.mailbox import dns_name
+from smtpraft.mail.mailbox import canonical_domain
 
 if TYPE_CHECKING:
     from cryptography.x509 import Certificate
@@ -40,7 +40,7 @@ def name_advice(certified: Sequence[str], hostname: str) -> str:
 
     A name without a domain, such as the default `localhost`, needs none.
     """
-    if "." not in hostname or is_for(certified, [dns_name(hostname)]):
+    if "." not in hostname or is_for(certified, [canonical_domain(hostname)]):
         return ""
     return (
         f"the certificate is for {', '.join(certified[:NAMES_SHOWN_MAX]) or 'no name'}, not for {hostname} "

@@ -24,7 +24,7 @@ from smtpraft.delivery.smtp.session import STARTTLS, OutgoingSession, Server, Ti
 from smtpraft.delivery.smtp.source import is_local
 from smtpraft.delivery.tls.client import TlsClient
 from smtpraft.delivery.tls.demand import PLAIN, Check, TlsDemand, Use
-from smtpraft.mail.mailbox import canonical_domain, dns_name
+from smtpraft.mail.mailbox import canonical_domain
 
 TIMEOUTS: Final = Timeouts(connect_s=5.0, command_s=8.0)
 HTTP_PORT: Final = 80  # RFC 8555 §8.3: an authority asks no other port
@@ -86,7 +86,9 @@ async def public_findings(
             continue
         verifies = may_verify and not any(node in unverified for node in host.nodes)
         probes += [
-            _Probe(config, tls, host, address, service, verifies=verifies and service is verified).run()
+            _Probe(
+                config, tls, survey.addresses, host, address, service, verifies=verifies and service is verified
+            ).run()
             for address in addresses
             for service in services
         ]
@@ -118,6 +120,8 @@ class _Probe(NamedTuple):
 
     config: Config
     tls: TlsClient
+    names: Collection[str]
+    """The host names of all nodes. Behind a load balancer, any of them may answer."""
     host: MailHost
     address: str
     service: _Service
@@ -138,7 +142,7 @@ class _Probe(NamedTuple):
             session = await OutgoingSession.open(
                 server,
                 lmtp=False,
-                hostname=dns_name(self.config.smtp.hostname),
+                hostname=canonical_domain(self.config.smtp.hostname),
                 timeouts=TIMEOUTS,
                 tls=self.tls,
                 demand=self._demand(),
@@ -152,7 +156,7 @@ class _Probe(NamedTuple):
                 return warning(f"{about}: {why}; use the whole chain of an authority that your users' devices trust")
             return critical(f"{about}: {why}; check [tls] and smtp.listen there, and that no proxy filters SMTP")
         session.quit()
-        if canonical_domain(session.greeted_by) != self.host.name:
+        if canonical_domain(session.greeted_by) not in self.names:
             return critical(
                 f"{about}: the server there calls itself {session.greeted_by}; correct the address in DNS, or stop "
                 "the other mail server"

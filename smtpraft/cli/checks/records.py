@@ -11,12 +11,14 @@ from smtpraft.cli.dns.survey import DnsSurvey
 
 def record_findings(survey: DnsSurvey) -> list[CheckFinding]:
     """Return the findings about DNS, or none if the configuration needs no record."""
+    if not survey.records:
+        return []
     found = [*map(critical, survey.nodes.problems), *_records(survey), *map(unknown, survey.nodes.doubts)]
     found += [
         warning(f"mail of {domain} is not signed, and many receivers refuse it; run `smtpraft dkim new {domain}`")
         for domain in survey.unsigned
     ]
-    return found or ([ok(f"all {len(survey.records)} records are right")] if survey.records else [])
+    return found or [ok(f"all {len(survey.records)} records are right")]
 
 
 def _records(survey: DnsSurvey) -> Iterator[CheckFinding]:

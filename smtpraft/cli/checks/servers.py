@@ -29,7 +29,7 @@ from smtpraft.dns.resolver import Kind, Resolver
 from smtpraft.logins.dovecot_link import DovecotUnavailable, Place, open_link
 from smtpraft.logins.dovecot_servers import OFFERED
 from smtpraft.logins.node import parse_users
-from smtpraft.mail.mailbox import canonical_domain, dns_name
+from smtpraft.mail.mailbox import canonical_domain
 
 HOSTS_TRIED_MAX: Final = 3  # of another domain, with one address of each family
 
@@ -67,7 +67,7 @@ def _of_alternatives(successes: Sequence[str], faults: Sequence[str]) -> list[Ch
 async def _session_fault(config: Config, tls: TlsClient, server: Destination) -> str:
     servers = Servers(server, SourceAddresses(config.delivery.source_address))
     try:
-        session = await servers.connect(hostname=dns_name(config.smtp.hostname), timeouts=TIMEOUTS, tls=tls)
+        session = await servers.connect(hostname=canonical_domain(config.smtp.hostname), timeouts=TIMEOUTS, tls=tls)
     except DestinationFailed as error:
         kind = "the mail store" if server.transport is RouteKind.LMTP else "the relay"
         remedy = _REMEDIES.get(
@@ -152,7 +152,7 @@ async def _greet(config: Config, address: str) -> DestinationFailed | None:
         session = await OutgoingSession.open(
             Server(socket.AF_INET6 if ":" in address else socket.AF_INET, address, SMTP_PORT),
             lmtp=False,
-            hostname=dns_name(config.smtp.hostname),
+            hostname=canonical_domain(config.smtp.hostname),
             timeouts=TIMEOUTS,
             tls=TlsClient(offered=False),
             source=SourceAddresses(config.delivery.source_address),

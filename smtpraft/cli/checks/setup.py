@@ -89,7 +89,7 @@ class _LocalApi:
                     continue
                 if answer.status == 200:
                     return answer.json()
-                failures.append(f"{endpoint}: {answer.error()}")
+                failures.append(f"{endpoint}: {'it runs an older release' if answer.status == 404 else answer.error()}")
                 is_down = False
         except CommandError as error:
             failures, is_down = list(error.lines), False
@@ -255,5 +255,7 @@ async def _limited(check: Callable[[], Awaitable[Findings]]) -> Findings:
             return await check()
     except TimeoutError:
         return [unknown(f"not checked: no result within {LIMIT_S:g} s")]
-    except (_NotChecked, OSError) as error:
+    except _NotChecked as error:
         return [unknown(f"not checked: {error}")]
+    except Exception as error:  # the findings of the other checks are still wanted
+        return [unknown(f"not checked: {type(error).__name__}: {error}")]

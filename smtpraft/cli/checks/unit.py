@@ -23,6 +23,7 @@ UNIT: Final = "smtpraft@.service"
 _UNIT_FOLDERS: Final = ("lib", "usr/lib", "usr/local/lib", "run", "etc")  # in rising precedence
 _KEYS_DROP_IN: Final = "keys.conf"  # opens the files below _KEYS to the node before each start and reload
 _KEYS: Final = "etc/smtpraft/keys"
+_HANDED_OVER: Final = ("var/lib/smtpraft", "var/lib/private", "run/credentials")  # by systemd, to the node's user
 _HIDDEN: Final = {"ProtectHome": ("home", "root", "run/user"), "PrivateTmp": ("tmp", "var/tmp")}
 _SHOWS_FILES: Final = ("no", "false", "off", "0", "read-only")
 _CREDENTIALS: Final = ("cluster.secret_file", "admin.token_file")  # systemd reads these as root
@@ -54,8 +55,8 @@ class ServiceUnit:
     def problems(self, config: Config, config_file: str) -> Iterator[str]:
         """Yield a message for each file that the node needs and cannot read under this unit."""
         if self.is_installed and (why := self._obstacle(os.path.abspath(config_file))):
-            why = why.partition(";")[0]
-            yield f"a node under {UNIT} cannot read {config_file}: {why}; it holds no secret, so allow it: chmod o+rX"
+            remedy = f"chmod o+x {Path(config_file).parent}; chmod o+r {config_file}"
+            yield f"a node under {UNIT} cannot read {config_file}: {why.partition(';')[0]}; run `{remedy}`"
         for credential in self._values.get("LoadCredential", ()):
             source = credential.partition(":")[2]
             if source.startswith("/") and "%" not in source and _is_missing(self._root / source[1:]):
@@ -94,7 +95,7 @@ class ServiceUnit:
 
     def _may(self, path: Path, bit: int) -> bool:
         """True if the node's user has the permission `bit`, given as that of others, for `path` without links."""
-        own = [self._root / "var/lib/smtpraft", self._root / "var/lib/private"]  # systemd hands these to the user
+        own = [self._root / folder for folder in _HANDED_OVER]
         if self._uid == 0 or any(map(path.is_relative_to, own + [self._root / _KEYS] * self._opens_keys)):
             return True
         facts = path.stat()
@@ -117,7 +118,7 @@ class ServiceUnit:
         """Return the node's user id, or None for a dynamic user, and its group ids."""
         uid, gids = None, set()
         with contextlib.suppress(KeyError):
-            name = self._values["User"][-1]
+            name = self._values.get("User", ["smtpraft"])[-1]  # DynamicUser= takes a static user of that name
             user = pwd.getpwuid(int(name)) if name.isdecimal() else pwd.getpwnam(name)
             uid, gids = user.pw_uid, set(os.getgrouplist(user.pw_name, user.pw_gid))
         if self.is_installed and not self._values.keys() & {"User", "DynamicUser"}:

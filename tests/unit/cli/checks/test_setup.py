@@ -1,0 +1,128 @@
+"""`smtpraft check setup` without a running node, and its judgement of what the nodes report."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from smtpraft.cli import main
+from smtpraft.cli.checks import setup
+from smtpraft.cli.checks.findings import CheckLevel, critical, ok, unknown, warning, worst_level
+from smtpraft.cli.checks.members import clock_findings, destination_findings, difference_findings
+from smtpraft.cli.checks.servers import login_findings, route_findings
+from smtpraft.client import local_node
+from smtpraft.config import AuthSettings, Config, DeliverySettings, RouteSettings
+from tests.integration.certificates import Authority, context
+from tests.integration.sinks import Sink
+
+
+def findings(capsys: pytest.CaptureFixture[str], *options: str) -> tuple[int, list[str]]:
+    status = main(["check", "setup", "-w", "json", *options])
+    return status, [" ".join(row.values()) for row in json.loads(capsys.readouterr().out)["findings"]]
+
+
+def test_a_known_fault_outranks_what_is_unknown() -> None:
+    assert worst_level([unknown(""), warning(""), ok("")]) is CheckLevel.WARNING
+    assert worst_level([unknown(""), critical(""), warning("")]) is CheckLevel.CRITICAL
+    assert worst_level([ok(""), unknown("")]) is CheckLevel.UNKNOWN
+
+
+def test_a_file_that_is_not_toml_is_a_finding(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    (tmp_path / "node.toml").write_text("[smtp\n")
+    status, lines = findings(capsys, "-c", str(tmp_path / "node.toml"))
+    assert status == 2
+    assert lines[0].startswith(f"CRITICAL config {tmp_path}/node.toml:1: not TOML")
+    assert [line for line in lines[1:] if not line.startswith("UNKNOWN")] == []
+
+
+def test_a_machine_without_a_configuration_is_told_to_make_one(
+    nobody: str, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(local_node, "ETC", tmp_path)
+    assert main(["check", "setup", "--endpoints", nobody]) == 2
+    summary, first, *_ = capsys.readouterr().out.splitlines()
+    assert summary.startswith("SMTPRAFT SETUP CRITICAL: 2 critical, ")
+    assert first.startswith("CRITICAL  config       there is no configuration here; run `smtpraft setup`")
+
+
+async def test_a_stopped_node_is_checked_as_far_as_possible(
+    nobody: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    async with Sink(lmtp=True) as store, Sink() as other_server:
+        (tmp_path / "node.toml").write_text(
+            f'[admin]\nlisten = "{nobody}"\n[smtp]\nlisten = "127.0.0.1:{other_server.port}"\nmilters = "{nobody}"\n'
+            f'[delivery]\nroutes = "*={store.url}"\n[node]\ndata_dir = "{tmp_path}"\n'
+        )
+        status, lines = await asyncio.to_thread(findings, capsys, "-c", str(tmp_path / "node.toml"))
+    assert status == 2
+    for start in (
+        "CRITICAL cluster the node does not run",
+        "UNKNOWN clocks not checked: the node does not run",
+        f"CRITICAL ports a program already listens on 127.0.0.1:{other_server.port}",
+        f"OK delivery {store.url} answers",
+        f"CRITICAL filters smtp.milters: '{nobody}'",
+    ):
+        assert any(line.startswith(start) for line in lines), (start, lines)
+
+
+@pytest.mark.virtual_time
+async def test_a_check_that_hangs_is_unknown() -> None:
+    assert await setup._limited(asyncio.Future) == [unknown("not checked: no result within 45 s")]
+
+
+async def test_a_relay_is_tried_with_its_login(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    authority, password = Authority(), tmp_path / "password"
+    authority.trusted(tmp_path, monkeypatch)
+    async with Sink(tls=context(authority.issue("127.0.0.1")), passwords={"ann": "right"}) as relay:
+        config = Config(delivery=DeliverySettings([RouteSettings("*", relay.url, "ann", str(password))]))
+        password.write_text("right\n\n", "utf-16")
+        assert worst_level(await route_findings(config)) is CheckLevel.OK
+        password.write_text("wrong")
+        ((level, text),) = await route_findings(config)
+    assert (level, text.endswith("correct the route's user and password_file")) == (CheckLevel.CRITICAL, True), text
+    assert not relay.received
+
+
+async def test_a_server_that_has_a_stand_in_is_only_a_warning(nobody: str) -> None:
+    async with Sink(lmtp=True) as store:
+        config = Config(delivery=DeliverySettings([RouteSettings("*", [f"lmtp://{nobody}", store.url])]))
+        assert [finding.level for finding in await route_findings(config)] == [CheckLevel.WARNING, CheckLevel.OK]
+
+
+async def test_a_dovecot_that_does_not_answer_is_critical(nobody: str) -> None:
+    ((level, text),) = await login_findings(Config(auth=AuthSettings(f"dovecot:{nobody}")))
+    assert (level, "Connection refused; start it" in text) == (CheckLevel.CRITICAL, True)
+
+
+@pytest.mark.parametrize(
+    ("clocks", "level", "said"),
+    [
+        ((100, 101, 99), CheckLevel.OK, "the clocks of 3 nodes agree"),
+        ((400, 100, 100), CheckLevel.WARNING, "the clock of a is 300 s ahead of the others"),
+        ((100, 40), CheckLevel.WARNING, "the clock of b is 60 s behind the others"),
+        ((100, 100, None), CheckLevel.UNKNOWN, "the clock of c was not checked"),
+    ],
+)
+def test_the_clock_that_is_off_is_named(clocks: tuple[int | None, ...], level: CheckLevel, said: str) -> None:
+    nodes = [{"id": id} | ({"clock": clock} if clock else {}) for id, clock in zip("abc", clocks, strict=False)]
+    (finding,) = clock_findings({"nodes": nodes}, 100)
+    assert (finding.level, finding.text[: len(said)]) == (level, said)
+
+
+def test_a_node_whose_settings_are_not_known_is_not_called_equal() -> None:
+    nodes = [{"id": "a", "state": "current"}, {"id": "b", "state": "unknown"}]
+    assert worst_level(difference_findings({"nodes": nodes, "differences": []})) is CheckLevel.UNKNOWN
+
+
+def test_other_peoples_servers_are_reported_only_if_suspended() -> None:
+    def destination(name: str, down: str | None = None, suspended: str | None = None) -> dict[str, Any]:
+        return {"name": name, "down": down, "suspended": suspended, "waiting": 1}
+
+    rows = [destination("mx:a.example", "refused"), destination("mx:b.example", suspended=""), destination("lmtp://c")]
+    first, second = destination_findings({"destinations": [*rows, destination("lmtp://d", "refused")]})
+    assert first.text.endswith("`smtpraft queue resume mx:b.example`")
+    assert second.text.startswith("mail for lmtp://d waits")
