@@ -109,3 +109,18 @@ tests:
             exp_annotations:
               summary: "The queue has grown for half an hour"
               description: "More comes in than goes out. See smtpraft queue list and the destinations on the status page."
+
+  - name: a node with other domains, for longer than reloading all nodes takes
+    interval: 1m
+    input_series:
+      - {series: 'smtpraft_settings_differ{job="smtpraft", instance="a", member="c", setting="smtp.local_domains"}', values: "1x20"}
+      - {series: 'smtpraft_settings_differ{job="smtpraft", instance="b", member="c", setting="smtp.local_domains"}', values: "1x20"}
+    alert_rule_test:
+      - {eval_time: 5m, alertname: SmtpraftNodesDiffer}
+      - eval_time: 15m
+        alertname: SmtpraftNodesDiffer
+        exp_alerts:
+          - exp_labels: {severity: warning, job: smtpraft, member: c, setting: smtp.local_domains}
+            exp_annotations:
+              summary: "c differs from the other nodes in smtp.local_domains"
+              description: "Mail may be deferred. `smtpraft status` shows the difference; correct the file and reload."

@@ -178,6 +178,14 @@ groups:
           summary: "{{ $labels.instance }} cannot load its certificate"
           description: "Clients see the one of before. `smtpraft check cert` says why."
 
+      - alert: SmtpraftNodesDiffer
+        expr: max by (job, setting, member) (smtpraft_settings_differ) == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.member }} differs from the other nodes in {{ $labels.setting }}"
+          description: "Mail may be deferred. `smtpraft status` shows the difference; correct the file and reload."
+
       - alert: SmtpraftNotCompiled
         expr: smtpraft_build_info{compiled="no"} == 1
         labels: {severity: warning}

@@ -21,7 +21,7 @@ from smtpraft._version import __version__
 from smtpraft.admin.events.history import SLOT_S, SLOTS, ClusterHistory, History, Slot, quantile
 from smtpraft.admin.events.watch import Moment, Watch, epoch_of
 from smtpraft.admin.routes import AccessRole, Handlers, get
-from smtpraft.admin.views import QUEUE_STATES, DiskStateName, Time, doc, from_member
+from smtpraft.admin.views import QUEUE_STATES, DifferenceView, DiskStateName, Time, doc, from_member
 from smtpraft.cluster.base.status import NodeStatus
 from smtpraft.cluster.network.rpc import Arguments
 from smtpraft.types import NodeId, node_order
@@ -79,6 +79,7 @@ class NodeFacts(Struct, kw_only=True):
     clear_text_peers: Annotated[list[str], doc("Peers to which it has an unencrypted connection.")] | UnsetType = UNSET
     connections: Annotated[int, doc("Open SMTP connections.")]
     owned: Annotated[int, doc("Messages that it has to deliver.")]
+    clock: Annotated[float, doc("Its clock when it answered, in seconds since 1970.")] | UnsetType = UNSET
 
 
 class UpMemberView(NodeFacts, kw_only=True, tag_field="state", tag="up"):
@@ -177,6 +178,7 @@ class OverviewView(Struct):
     totals: dict[str, int]
     destinations: Annotated[list[DestinationView], doc("The suspended destinations, then the busiest.")]
     history: HistoryView
+    settings_differences: Annotated[list[DifferenceView], doc("The mail settings in which the members differ.")]
 
 
 class Overview(Handlers):
@@ -195,6 +197,7 @@ class Overview(Handlers):
         destinations: Callable[[], Sequence[Destination]],
         next_tries: Callable[[], Mapping[str, float]] = dict,
         suspended: Callable[[], Mapping[str, str]] = dict,
+        differences: Callable[[], Sequence[DifferenceView]] = list,
         connections: Callable[[], int],
         ack_bounds: Sequence[float],
         sync_bounds: Sequence[float],
@@ -208,6 +211,7 @@ class Overview(Handlers):
         self._destinations = destinations
         self._next_tries = next_tries
         self._suspended = suspended
+        self._differences = differences
         self._connections = connections
         self._ack_bounds = ack_bounds
         self._sync_bounds = sync_bounds
@@ -254,6 +258,7 @@ class Overview(Handlers):
             clear_text_peers=[peer.id for peer in status.peers if peer.encrypted is False],
             connections=self._connections(),
             owned=self._counts().get("owned", 0),
+            clock=round(time.time(), 3),
         )
         return msgspec.to_builtins(facts) | {
             "round_trips": {peer.id: peer.round_trip_ms for peer in status.peers if peer.round_trip_ms is not None},
@@ -333,6 +338,7 @@ class Overview(Handlers):
             },
             destinations=destinations,
             history=self._curves(self._cluster_history.total()),
+            settings_differences=list(self._differences()),
         )
 
     def _member_view(

@@ -32,7 +32,7 @@ from smtpraft.admin.routes import ANSWER_S, AccessRole, Endpoint, Route
 from smtpraft.admin.site import DescriptionHandlers
 from smtpraft.admin.status import ProbeHandlers, StatusHandlers, StatusNode
 from smtpraft.admin.token import read_token as read_token_file
-from smtpraft.admin.views import JsonObject
+from smtpraft.admin.views import DifferenceView, JsonObject
 from smtpraft.cluster.network.turns import LoopBudget
 from smtpraft.config import AdminSettings, ConfigError, parse_address
 from smtpraft.errors import NotReplicated, OutcomeUnknown, SmtpRaftError, Stopped
@@ -83,6 +83,7 @@ class Admin:
         token: bytes = b"",
         data_dir: str = "",
         log_level: LogLevel | None = None,
+        differences: Callable[[], Sequence[DifferenceView]] = list,
     ) -> None:
         address = parse_address(settings.listen)
         read_token = read_token_file(settings.read_token_file, "read_token_file") if settings.read_token_file else b""
@@ -106,6 +107,7 @@ class Admin:
             lane=lane,
             metrics=metrics,
             data_dir=data_dir,
+            differences=differences,
         )
         self._routes = [
             *ProbeHandlers(node, ready, draining=lambda: self.draining).routes(),

@@ -19,7 +19,7 @@ from smtpraft._version import __version__
 from smtpraft.admin.answers import ApiError, ErrorView
 from smtpraft.admin.metrics import CONTENT_TYPE, gauge, render
 from smtpraft.admin.routes import JSON, TEXT, AccessRole, Handlers, get
-from smtpraft.admin.views import QUEUE_STATES, DiskStateName, JsonObject, choices, doc
+from smtpraft.admin.views import QUEUE_STATES, DifferenceView, DiskStateName, JsonObject, choices, doc
 from smtpraft.cluster.base.status import NodeStatus, PeerStatus
 from smtpraft.cluster.snapshot.format import encode_file_header
 from smtpraft.cluster.snapshot.sender import Copy
@@ -203,6 +203,7 @@ class StatusView(Struct):
     draining: Annotated[bool, doc("True if the node is stopping.")]
     lane: Annotated[dict[str, int], doc("The messages `received`, and those of them on the fast path (`in_lane`).")]
     smtp_workers: Annotated[list[SmtpWorkerView], doc("Empty if the node's own process serves SMTP.")]
+    settings_differences: Annotated[list[DifferenceView], doc("The mail settings in which the members differ.")]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -222,6 +223,7 @@ class StatusHandlers(Handlers):
     lane: Callable[[], JsonObject]
     metrics: Sequence[Callable[[], Iterable[Metric]]]
     data_dir: str
+    differences: Callable[[], Sequence[DifferenceView]] = list
 
     @get("/v1/status", AccessRole.READ)
     async def get_status(self) -> StatusView:
@@ -263,6 +265,7 @@ class StatusHandlers(Handlers):
             draining=self.draining(),
             lane=self.lane(),
             smtp_workers=[SmtpWorkerView(**worker) for worker in self.workers()],
+            settings_differences=list(self.differences()),
         )
 
     @get("/metrics", AccessRole.READ, answers={200: TEXT})

@@ -44,6 +44,15 @@ Cursor = Annotated[str | None, doc("Send this as `after` to get the next page. n
 DiskStateName = Annotated[str, choices("ok", "slow", "full", "read-only")]
 
 
+class DifferenceView(Struct):
+    """A setting that must be equal on all nodes, and is not."""
+
+    setting: str
+    nodes: Annotated[list[str], doc("The nodes outside the largest group.")]
+    groups: Annotated[list[list[str]], doc("The nodes that have equal values, the largest group first.")]
+    text: Annotated[str, doc("The difference in one line, for people.")]
+
+
 # For speed, the JSON of these two is written by SQLite and `spool/listing.py`, and sent without being parsed.
 # tests/integration/test_admin_openapi.py checks that it has exactly these fields.
 

@@ -47,6 +47,7 @@ def status(client: ApiClient, arguments: Namespace) -> int:
         print_rows(headers, rows, arguments.write_out)
         _print_level_notice([facts for _, facts in found])
         _print_poison_notice([facts for _, facts in found])
+        _print_differences([facts for _, facts in found])
     for failure in failures:
         print(f"smtpraft: {printable(failure)}", file=sys.stderr)
     return Exit.UNAVAILABLE if failures else Exit.OK
@@ -72,6 +73,20 @@ def _print_poison_notice(found: list[Json]) -> None:
             advice = "`smtpraft queue list` shows why, `smtpraft queue release ID` tries again"
             print(f"smtpraft: messages held as poison: {count}; {advice}", file=sys.stderr)
             return
+
+
+def _print_differences(found: list[Json]) -> None:
+    """Print each setting in which the members differ, as the first node that reports it describes it."""
+    texts: dict[object, object] = {}
+    for facts in found:
+        differences = facts.get("settings_differences")
+        for difference in differences if isinstance(differences, list) else ():
+            if isinstance(difference, dict):
+                texts.setdefault(difference.get("setting"), difference.get("text"))
+    for text in texts.values():
+        print(f"smtpraft: {printable(str(text))}", file=sys.stderr)
+    if texts:
+        print("smtpraft: make these settings equal on all nodes, then run `smtpraft reload` there", file=sys.stderr)
 
 
 def _status_of(client: ApiClient, endpoint: str) -> Json | str:

@@ -143,6 +143,10 @@ class DestinationQueue:
             limit = min(limit, 1 + self.detours)
         return limit if self.pace is None else min(limit, self.pace.connections)
 
+    def use_pace(self, pace: Pace | None) -> None:
+        """Replace the destination's limits, and give up a turn that was reserved under the old ones."""
+        self.pace, self._turn_at = pace, None
+
     def reserve_turn(self, now: float) -> float:
         """Return when `pace` allows the next attempt. A later time is reserved, so queues that share it take turns."""
         if self._turn_at is None and self.pace is not None and self.pace.next_at > now:
@@ -337,11 +341,13 @@ class JobState(enum.Enum):
 class Item:
     """A message in memory."""
 
-    __slots__ = ("gone", "info", "jobs", "rehearsed", "unsure", "workers_lost")
+    __slots__ = ("gone", "info", "jobs", "rehearsed", "routing", "unsure", "workers_lost")
 
-    def __init__(self, info: MessageInfo) -> None:
+    def __init__(self, info: MessageInfo, routing: int = 0) -> None:
         self.info = info
         self.jobs: dict[DestinationQueue, Job] = {}
+        self.routing = routing
+        """The number of the routing table by which the recipients are grouped into `jobs`."""
         self.gone = False
         """True if this node no longer has to deliver the message. The item is kept only for running attempts."""
         self.unsure = False

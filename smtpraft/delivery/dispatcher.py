@@ -102,6 +102,13 @@ class Dispatcher:
             self._paced[queue] = self._loop.call_at(turn_at + 0.001, self._on_paced, queue)
         return True
 
+    def end_pauses(self) -> None:
+        """Wake the destinations that wait for their rate limit, because the limits have changed."""
+        paced, self._paced = self._paced, {}
+        for queue, timer in paced.items():
+            timer.cancel()
+            self.kick(queue)
+
     def _begin(self, queue: DestinationQueue) -> int | None:
         """Start or wake the workers that `queue` needs. Return how many started, or None if no attempt may begin."""
         now = self._loop.time()

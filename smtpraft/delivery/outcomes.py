@@ -123,7 +123,7 @@ class Concluder:
         is sent after `delay_notice_s`; 0 turns that off.
         """
         self._node = node
-        self._hostname = hostname
+        self.hostname = hostname
         self._retry = retry
         self._domains_retry = domains_retry or retry
         self._metrics = metrics
@@ -305,7 +305,7 @@ class Concluder:
             expires_ms=self._retry.expires_at_ms(self._counts_from_ms(info)),
             is_notification=not info.sender,
         )
-        return Notice(returned, recipients, self._hostname, now_ms, token)
+        return Notice(returned, recipients, self.hostname, now_ms, token)
 
     def _dead_letter(self, info: MessageInfo, recipients: Sequence[bounce.ReportedRecipient]) -> None:
         """Count and log the failures of a message whose sender cannot be notified."""

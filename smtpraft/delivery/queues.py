@@ -1,4 +1,4 @@
-"""Creates the queue of each destination from the settings, and drops the queues of idle domains.
+"""Creates the queue of each destination from the settings, and drops those of idle domains and removed routes.
 
 An `mx:` route has one destination per domain, and its own defaults, which suit other people's servers.
 """
@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Final
 
 from smtpraft.config import DeliverySettings
@@ -16,7 +17,7 @@ from smtpraft.delivery.destination import ALL_BYTES_MAX, PROBE_S_MIN, ByteBudget
 from smtpraft.delivery.interfaces import RecordStore
 from smtpraft.delivery.internet.sites import CONNECTIONS_INITIAL, CONNECTIONS_MAX, Sites
 from smtpraft.delivery.pace import Limits, Pace
-from smtpraft.delivery.routes import Destination, RouteKind, Routes
+from smtpraft.delivery.routes import DISCARD, NO_ROUTE, Destination, RouteKind, Routes
 from smtpraft.delivery.schedule import Schedule
 from smtpraft.delivery.smtp.client import SmtpConnection
 from smtpraft.delivery.smtp.network import Network
@@ -62,13 +63,15 @@ class DestinationQueues:
         self._rng = rng
         self._down_count = down_count
         self._open_session: OpenSession = SmtpConnection.open if network is None else network.open_session
+        self._nodes = nodes
         self._limits = Limits(settings.limits, nodes)
         self._relay_paces: dict[str, Pace] = {}
         self._domains: Domains | None = None
-        if any(destination.mx for destination in routes.destinations):
-            self._domains = Domains(
-                settings, is_us=is_us, rng=rng, now_ms=now_ms, nodes=nodes, records=records, network=network
-            )
+        self._make_domains = partial(
+            Domains, settings, is_us=is_us, rng=rng, now_ms=now_ms, nodes=nodes, records=records, network=network
+        )
+        self.prepare(routes)
+        self._removed: set[DestinationQueue] = set()
         self._forget_timer: asyncio.TimerHandle | None = None
         self._idle_domains: set[DestinationQueue] = set()
 
@@ -77,6 +80,26 @@ class DestinationQueues:
         self._loop = asyncio.get_running_loop()
         self._schedule = schedule
         if self._domains is not None:
+            self._forget_timer = self._loop.call_later(FORGET_EVERY_S, self._forget_domains)
+
+    def prepare(self, routes: Routes) -> None:
+        """Create what `routes` need. It has no effect on mail, so a reload may still be refused afterwards."""
+        if self._domains is None and routes.has_mx:
+            self._domains = self._make_domains()
+
+    def configure(self, settings: DeliverySettings, routes: Routes) -> None:
+        """Apply new limits, and routes that have been passed to `prepare`."""
+        self.routes = routes
+        self._limits = Limits(settings.limits, self._nodes)
+        self._relay_paces.clear()
+        self._removed.clear()
+        kept = {*routes.destinations, DISCARD, NO_ROUTE}
+        for destination, queue in self._schedule.queues.items():
+            queue.use_pace(self._pace(destination))
+            if not (routes.has_mx if destination.mx else destination in kept):
+                queue.outage = None
+                self._removed.add(queue)
+        if self._forget_timer is None:
             self._forget_timer = self._loop.call_later(FORGET_EVERY_S, self._forget_domains)
 
     def stop(self) -> None:
@@ -117,12 +140,15 @@ class DestinationQueues:
             budget=self.budget,
         )
         if destination.mx:
-            queue.pace = self._limits.pace(destination.host)
             queue.messages_per_connection = messages_per_connection(self._settings)
-        elif destination.transport is RouteKind.SMTP:
-            queue.pace = self._relay_pace(destination)
+        queue.pace = self._pace(destination)
         queue.suspended = str(destination) in self.suspended
         return queue
+
+    def _pace(self, destination: Destination) -> Pace | None:
+        if destination.mx:
+            return self._limits.pace(destination.host)
+        return self._relay_pace(destination) if destination.transport is RouteKind.SMTP else None
 
     def _relay_pace(self, destination: Destination) -> Pace | None:
         """Return the pace of the destination's first host that has a limit. All routes to that host share it."""
@@ -138,9 +164,11 @@ class DestinationQueues:
         """Drop the queues of domains that were idle for a minute or two: senders control how many domains there are."""
         self._forget_timer = self._loop.call_later(FORGET_EVERY_S, self._forget_domains)
         now, queues, noted = self._loop.time(), self._schedule.queues, self._schedule.backlog.count
-        idle = {q for q in queues.values() if q.destination.mx and q.is_idle and not noted(q) and not q.is_down(now)}
+        transient = (q for q in queues.values() if q.destination.mx or q in self._removed)
+        idle = {q for q in transient if q.is_idle and not noted(q) and not q.is_down(now)}
         for queue in idle & self._idle_domains:
             del queues[queue.destination]
+            self._removed.discard(queue)
         self._idle_domains = idle - self._idle_domains
 
 
@@ -173,6 +201,13 @@ class Domains:
         """Returns the servers of a domain."""
         self.close = internet.close
         """Stops the background renewal of policies."""
+
+
+def load_libraries(routes: Routes) -> None:
+    """Import what `Domains` needs, if `routes` need it. A running node calls this on a thread."""
+    if routes.has_mx:
+        import smtpraft.delivery.internet.servers
+        import smtpraft.delivery.tls.dane  # noqa: F401
 
 
 def connections(settings: DeliverySettings) -> tuple[int, int]:

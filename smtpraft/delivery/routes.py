@@ -10,10 +10,15 @@ Domains are compared as A-labels, ignoring case. A domain that matches no route 
 is deferred with an error in the log, not bounced. Mail for `bench.invalid` is always discarded.
 
 `to` may be a list of servers, which is one destination. A route with `sender` matches only that envelope sender's mail.
+
+If other members of the cluster have a domain or a route that this node lacks, `*` must not take that mail: see
+`with_members` and `must_wait`.
 """
 
 from __future__ import annotations
 
+import copy
+import os
 import re
 import sys
 from collections.abc import Iterable, Sequence
@@ -23,7 +28,7 @@ from functools import cached_property
 from typing import Final, NamedTuple
 from urllib.parse import quote, urlsplit
 
-from smtpraft.config import ConfigError, RouteSettings
+from smtpraft.config import ConfigError, DeliverySettings, RouteSettings
 from smtpraft.delivery.addresses import canonical_domain, split
 from smtpraft.delivery.smtp.login import Login
 from smtpraft.delivery.tls import fingerprints
@@ -279,6 +284,17 @@ def _sender_keys(sender: str) -> tuple[str, ...]:
     return (address, f"{local_part.partition('+')[0]}@{domain}", f"@{domain}") if at else ()
 
 
+class MemberRoutes(NamedTuple):
+    """What other members have in their settings, and this node has not. All names are canonical."""
+
+    domains: frozenset[str] = frozenset()
+    """Their local domains."""
+    domains_routed_otherwise: frozenset[str] = frozenset()
+    """Those of `domains` whose members have other routes than this node."""
+    patterns: frozenset[str] = frozenset()
+    """The `domain` settings of their routes, as `Routes.patterns` has them."""
+
+
 class _Row(NamedTuple):
     """A route's place in the configuration, and its destination."""
 
@@ -297,6 +313,11 @@ class _Table:
         """Add the route for a canonical `domain` setting."""
         self._rows[pattern] = row
         self._chars_max = max(self._chars_max, len(pattern))
+
+    @property
+    def patterns(self) -> Iterable[str]:
+        """The `domain` settings of the routes."""
+        return self._rows.keys()
 
     def get(self, pattern: str) -> _Row | None:
         """Return the route with exactly this `domain` setting."""
@@ -334,6 +355,10 @@ class Routes:
         self._found: dict[str | tuple[str, ...], Destination | None] = {}
         """The results of `find`, by domain, or by domain and the keys of `_by_sender` that matched."""
         self._found_bytes = 0
+        self._members = MemberRoutes()
+        self._routed_elsewhere = _Table()
+        self.has_gaps = False
+        """True if `must_wait` may be true for some address."""
         for route in settings:
             self._add(route)
         if not settings and default is not None:
@@ -358,6 +383,46 @@ class Routes:
             raise ConfigError(f"{what} comes after a route that takes all of its mail; move it before that route")
         table.add(pattern, row)
         self._rows.append(row)
+
+    def with_members(self, members: MemberRoutes) -> Routes:
+        """Return a copy that knows what the other members have. Their domains are never routed by `mx:` either."""
+        routes = copy.copy(self)
+        routes._local = self._local | members.domains
+        routes._found, routes._found_bytes = {}, 0
+        routes._members = members
+        routes._routed_elsewhere = _Table()
+        for pattern in members.patterns:
+            routes._routed_elsewhere.add(pattern, _Row(0, NO_ROUTE))
+        routes.has_gaps = bool(members.domains_routed_otherwise or members.patterns)
+        return routes
+
+    def must_wait(self, address: str, *, is_taken_over: bool) -> bool:
+        """True if another member knows where mail for `address` goes, and no route of this node names its domain.
+
+        That applies to a domain that only other members serve. For a message that another member has accepted
+        (`is_taken_over`), it also applies to a domain that only their routes name.
+        """
+        domain = canonical_domain(split(address)[1])
+        is_known = domain in self._members.domains_routed_otherwise or (
+            is_taken_over and bool(self._routed_elsewhere.naming(domain))
+        )
+        return is_known and domain != BENCH_DOMAIN and not self._general.naming(domain)
+
+    def is_known_elsewhere(self, address: str) -> bool:
+        """True if only other members serve the domain of `address`, or have a route that names it."""
+        return canonical_domain(split(address)[1]) in self._members.domains or self.must_wait(
+            address, is_taken_over=True
+        )
+
+    @property
+    def patterns(self) -> list[str]:
+        """The canonical `domain` settings of the routes that have no sender, except `*`."""
+        return [pattern for pattern in self._general.patterns if pattern != "*"]
+
+    @cached_property
+    def has_mx(self) -> bool:
+        """True if a route leads to `mx:`."""
+        return MX in self.destinations
 
     @cached_property
     def destinations(self) -> list[Destination]:
@@ -440,6 +505,32 @@ class Routes:
         if found is not MX:
             return found
         return None if domain in self._local or not domain else replace(MX, host=domain)
+
+
+def routes_of(settings: DeliverySettings, data_dir: str, local_domains: Iterable[str]) -> Routes:
+    """Return a node's routes. Without any in `settings`, all mail goes to Maildirs in `data_dir`.
+
+    Raises:
+        ConfigError: a route is invalid or unreachable.
+    """
+    mailboxes = os.path.join(os.path.abspath(data_dir), "mail", "{domain}", "{local_part}")
+    return Routes(settings.routes, default=Destination(RouteKind.MAILDIR, path=mailboxes), local_domains=local_domains)
+
+
+def described(route: RouteSettings) -> str:
+    """Return a valid route in one canonical line, for a comparison with other nodes.
+
+    The servers are sorted, because each node may prefer its nearest. The line has nothing of the password.
+    """
+    destination = _destination(route)
+    words = [_pattern(route)]
+    if route.sender:
+        words.append(f"from {_sender_key(route)}")
+    words.append(f"to {','.join(sorted(server.name for server in destination.servers))}")
+    if check := next(filter(None, (server.tls_check for server in destination.servers)), None):
+        pinned = sorted({digest.hex()[:16] for server in destination.servers for digest in server.fingerprints})
+        words.append(f"tls={','.join(pinned) or ('unchecked' if check is Check.NOTHING else 'required')}")
+    return " ".join(words)
 
 
 def _pattern(route: RouteSettings) -> str:

@@ -6,6 +6,9 @@ the replicated queue: `Backlog` tracks the messages that are not in it, and `beg
 Invariant: a reported job is not taken again until the replicated state shows its result, or the cluster has rejected
 that result. So a slow report never causes a duplicate.
 
+Invariant: after a change of routes, a message is regrouped only while none of its jobs is in progress. So a recipient
+is never in an attempt at its old destination and in one at its new destination.
+
 Only `_level_out`, which runs once in hundreds of messages, takes longer with more destinations.
 """
 
@@ -13,6 +16,7 @@ from __future__ import annotations
 
 import heapq
 import itertools
+from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
@@ -30,6 +34,7 @@ WAITING_STALE_MAX: Final = 1000
 KEPT_SHARE: Final = 8  # an eviction keeps the earliest 1/8 of the waiting jobs
 LEVEL_SHARE: Final = 64  # levelling frees 1/64 of the capacity at once, which takes some milliseconds
 PROMOTE_AT_ONCE: Final = 500
+REGROUP_AT_ONCE: Final = 250  # recipients
 SEARCH_PAUSE_MS: Final = 50  # the pause after a search that loaded nothing
 TIME_PAUSE_MS: Final = 250
 SEARCH_MESSAGES: Final = 256
@@ -52,11 +57,18 @@ class Schedule:
         loaded_max: int,
         make_queue: Callable[[Destination], DestinationQueue],
         revoke: Callable[[MessageId], None] = lambda message: None,
+        on_rerouted: Callable[[MessageId], None] = lambda message: None,
     ) -> None:
-        """`revoke` is called with a message whenever `Job.current` may have become false for its attempts."""
+        """`revoke` is called with a message whenever `Job.current` may have become false for its attempts.
+
+        `on_rerouted` is called with a message that waits for a retry and has got a new destination.
+        """
         self._revoke = revoke
+        self._on_rerouted = on_rerouted
         self._node = node
         self._routes = routes
+        self._routing = 0  # counts the changes of `_routes`
+        self._to_regroup: deque[Item] = deque()
         self._loaded_max = loaded_max
         self._make_queue = make_queue
         self._items: dict[MessageId, Item] = {}
@@ -148,7 +160,7 @@ class Schedule:
                 for queue in queues:
                     self._request_refill(queue)
                 return
-        item = self._items[info.id] = Item(info)
+        item = self._items[info.id] = Item(info, self._routing)
         self.loaded += len(info.recipients)
         if len(recipients) > 1:
             self._arrange(item, now_ms)
@@ -160,6 +172,8 @@ class Schedule:
 
     def _arrange(self, item: Item, now_ms: int) -> None:
         """Update the item's jobs to match its info, except those that are running or being reported."""
+        if item.routing != self._routing and not self._regroup(item, now_ms):
+            return
         found: dict[DestinationQueue, list[int]] = {}
         for recipient in item.info.open_recipients:
             found.setdefault(self._queue_of(item.info, recipient), []).append(recipient.ordinal)
@@ -171,13 +185,16 @@ class Schedule:
 
     def _follow(self, item: Item, before: Sequence[Recipient], now_ms: int) -> None:
         """Like `_arrange`, but only for the recipients that have changed; there may be thousands of others."""
+        if item.routing != self._routing:
+            self._arrange(item, now_ms)
+            return
         changed = [new for new, old in zip(item.info.recipients, before, strict=True) if new is not old and new != old]
         queues = {self._queue_of(item.info, recipient): None for recipient in changed}
         self._place_each(item, [item.jobs[queue] for queue in queues if queue in item.jobs], now_ms)
 
     def _place_each(self, item: Item, jobs: Sequence[Job], now_ms: int) -> None:
         for job in jobs:
-            if job.state in IN_PROGRESS and not (job.state in AWAITING_APPLY and job.recorded):
+            if job.state in IN_PROGRESS and not _is_applied(job):
                 continue
             due_ms = job.next_due_ms()
             if due_ms is None:
@@ -188,7 +205,11 @@ class Schedule:
             self._drop(item)
 
     def _queue_of(self, info: MessageInfo, recipient: Recipient) -> DestinationQueue:
-        destination = self._routes.find(recipient.address, info.sender_for(recipient)) or NO_ROUTE
+        routes = self._routes
+        if routes.has_gaps and routes.must_wait(recipient.address, is_taken_over=info.accepted_by != self._node):
+            destination = NO_ROUTE
+        else:
+            destination = routes.find(recipient.address, info.sender_for(recipient)) or NO_ROUTE
         queue = self.queues.get(destination)
         if queue is None:
             queue = self.queues[destination] = self._make_queue(destination)
@@ -209,6 +230,52 @@ class Schedule:
         job.state = JobState.READY
         job.queue.ready.append(job)
         self.woken[job.queue] = None
+
+    # --- A change of routes
+
+    def reroute(self, routes: Routes, now_ms: int) -> None:
+        """Begin attempts only by `routes` from now on. Then call `regroup_some` until it returns False."""
+        self._routes = routes
+        self._routing += 1
+        self._to_regroup = deque(self._items.values())
+        if self.backlog.noted or self._touched is not None:  # noted messages are filed under their old destinations
+            self._overtaken = True
+            self._needs_refill.clear()
+            self.backlog.forget(now_ms)
+
+    def regroup_some(self, now_ms: int) -> bool:
+        """Move some messages to their new destinations. Return whether more remain."""
+        left = REGROUP_AT_ONCE
+        while self._to_regroup and left > 0:
+            item = self._to_regroup.popleft()
+            left -= len(item.info.recipients)
+            if self._items.get(item.info.id) is item and not (item.gone or item.unsure or self._fits_routes(item)):
+                self._arrange(item, now_ms)
+        return bool(self._to_regroup)
+
+    def _fits_routes(self, item: Item) -> bool:
+        """True if each open recipient is in the job of its current destination."""
+        if item.routing != self._routing:
+            info = item.info
+            queues = {ordinal: queue for queue, job in item.jobs.items() for ordinal in job.ordinals}
+            if any(queues.get(each.ordinal) is not self._queue_of(info, each) for each in info.open_recipients):
+                return False
+            item.routing = self._routing
+        return True
+
+    def _regroup(self, item: Item, now_ms: int) -> bool:
+        """Drop the jobs of an item that does not fit the routes. Return False if it must wait for one in progress."""
+        if self._fits_routes(item):
+            return True
+        for job in list(item.jobs.values()):
+            if job.state not in IN_PROGRESS or _is_applied(job):
+                self._drop_job(job)
+        if item.jobs:
+            return False
+        item.routing = self._routing
+        if any(recipient.next_attempt_ms > now_ms for recipient in item.info.open_recipients):
+            self._on_rerouted(item.info.id)
+        return True
 
     # --- Time
 
@@ -241,7 +308,8 @@ class Schedule:
         """Return the next due job with its recipients set. The caller owns it until `reported` or `put_back`."""
         ready = queue.ready
         found = None
-        while ready and found is None:
+        moves_left = REGROUP_AT_ONCE
+        while ready and found is None and moves_left > 0:
             job = ready.popleft()
             if job.state is not JobState.READY:
                 continue
@@ -251,6 +319,10 @@ class Schedule:
             elif not job.recipients:
                 job.state = JobState.IDLE
                 self._arrange(job.item, now_ms)
+            elif job.item.routing != self._routing and not self._fits_routes(job.item):
+                moves_left -= len(job.item.info.recipients)
+                self._arrange(job.item, now_ms)
+                self.woken[queue] = None  # it may have jobs left when this call has given up
             else:
                 job.state = JobState.BUSY
                 job.epoch = job.item.info.epoch
@@ -263,7 +335,7 @@ class Schedule:
         """Take back a job whose attempt has no result; with `first`, at the front of its queue."""
         assert job.state is JobState.BUSY
         job.recipients = ()
-        if first and job.current:
+        if first and job.current and self._fits_routes(job.item):
             job.state = JobState.READY
             job.queue.ready.appendleft(job)
             return
@@ -275,7 +347,7 @@ class Schedule:
 
     def resume(self, job: Job, now_ms: int) -> None:
         """Give back a job whose attempt has not begun. It keeps its turn."""
-        if not job.current:
+        if not (job.current and self._fits_routes(job.item)):
             self.put_back(job, now_ms)
             return
         assert job.state is JobState.BUSY
@@ -626,6 +698,11 @@ class Schedule:
             self._drop(item)
         queue.ready.extend(reversed(kept))
         self.backlog.note_first(queue, sorted(numbers))
+
+
+def _is_applied(job: Job) -> bool:
+    """True if the job has been reported, and its message shows the result."""
+    return job.state in AWAITING_APPLY and job.recorded
 
 
 def _waits(entry: tuple[int, int, Job]) -> bool:

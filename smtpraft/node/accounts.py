@@ -10,6 +10,7 @@ from typing import Final
 from smtpraft.admin.people import PeopleHandlers, submission_of
 from smtpraft.admin.routes import Route
 from smtpraft.config import Config
+from smtpraft.delivery.routes import Routes
 from smtpraft.delivery.smtp.mailboxes import Mailboxes
 from smtpraft.limits.interface import Limits
 from smtpraft.logins.node import NodeLogins
@@ -33,8 +34,11 @@ class Accounts:
         limits: Limits,
         *,
         client_facing_name: Callable[[str], str],
+        is_known_elsewhere: Callable[[str], bool],
     ) -> None:
         """`client_facing_name` returns the server name for mail clients, given this node's hostname.
+
+        For `is_known_elsewhere`, see `ConfirmedBook`.
 
         Raises:
             ConfigError: `auth.users` is invalid, or a delivery route is.
@@ -47,7 +51,7 @@ class Accounts:
             local_domains=[*config.smtp.local_domains, config.smtp.hostname],
         )
         self.book = AddressBook(config, records=records, store=self._mailboxes, now_ms=client.now_ms)
-        self._recipients = ConfirmedBook(self.book, records)
+        self._recipients = ConfirmedBook(self.book, records, is_known_elsewhere=is_known_elsewhere)
         self.people = People(self.logins.logins, self._recipients, self.logins.bans.holds, limits=limits)
         self._banned: frozenset[str] = frozenset()
         self._banned_until = 0.0
@@ -86,9 +90,10 @@ class Accounts:
     def _bans_changed(self) -> None:
         self._banned_until = 0.0
 
-    def reload(self, config: Config) -> None:
-        """Apply new settings."""
+    def reload(self, config: Config, routes: Routes) -> None:
+        """Apply new settings. `routes` are those of `config`."""
         self._config = config
+        self._mailboxes.configure(routes, hostname=config.smtp.hostname)
         self.logins.reload(config)
         self.book.reload(config)
 

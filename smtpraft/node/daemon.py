@@ -1,7 +1,7 @@
-"""Builds the parts of a node, starts them in order, reconfigures them on SIGHUP, and drains them at the end.
+"""Builds the parts of a node, starts them in order, reconfigures them at a reload, and drains them at the end.
 
     start   Raft node (replays its log)  →  delivery  →  SMTP listens  →  admin listens  →  READY to the service manager
-    SIGHUP  the configuration is read again, and the reloadable settings take effect
+    reload  the files are read and checked  →  the other members are told  →  the reloadable settings take effect
     stop    /readyz returns 503  →  leadership is transferred  →  SMTP and delivery drain  →  Raft node stops  →  exit 0
 
 If a part fails, the whole process exits, and the service manager restarts it from the state on disk.
@@ -33,6 +33,7 @@ from smtpraft.admin.identities import Identities
 from smtpraft.admin.loglevel import LogLevel
 from smtpraft.admin.metrics import build_info, queue_metrics, raft_metrics
 from smtpraft.admin.server import Admin
+from smtpraft.admin.settings import ReloadView, SettingsHandlers
 from smtpraft.admin.views import QUEUE_STATES
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.cluster import NodeStatus
@@ -41,14 +42,17 @@ from smtpraft.cluster.operations.discovery import CannotJoin
 from smtpraft.cluster.replication.driver import JUDGE_S
 from smtpraft.config import Config, ConfigError, configured_filters
 from smtpraft.delivery.delivery import Delivery
+from smtpraft.delivery.routes import MemberRoutes
 from smtpraft.delivery.smtp.source import internet_sources
-from smtpraft.dkim.keys import DkimKey, read_keys
-from smtpraft.errors import Fatal, NewerFormat, Removed, SmtpRaftError
+from smtpraft.dkim.keys import DkimKey
+from smtpraft.errors import Fatal, NewerFormat, Removed, SmtpRaftError, Stopped
 from smtpraft.limits.node import NodeLimits
 from smtpraft.node import compiled_parts, garbage, logs, preflight, worker
 from smtpraft.node.accounts import Accounts
 from smtpraft.node.certificates import ServerCertificates
 from smtpraft.node.cluster_view import ClusterView
+from smtpraft.node.comparison.comparison import Comparison
+from smtpraft.node.comparison.profile import profile_of
 from smtpraft.node.metrics import (
     certificate_metrics,
     delivery_metrics,
@@ -64,13 +68,14 @@ from smtpraft.node.outgoing.network import WorkerNetwork
 from smtpraft.node.outgoing.permits import Permits
 from smtpraft.node.outgoing.service import OutgoingService
 from smtpraft.node.own_addresses import OwnAddresses
-from smtpraft.node.reload import Change, Reloads, compare
-from smtpraft.node.settings import node_options, read_secrets
+from smtpraft.node.reload import Prepared, Reloads, prepare
+from smtpraft.node.settings import node_options
 from smtpraft.node.shutdown import Shutdown
 from smtpraft.node.signing import DeliverySigner, public_records, signer_of
 from smtpraft.node.systemd import ServiceManager
 from smtpraft.sandbox import ForkServer, ProcessSandbox
 from smtpraft.smtp import Services, SmtpServer, SmtpWorkers, WorkersFailed
+from smtpraft.smtp.policy import MemberDomains
 from smtpraft.smtp.workers.frames import NodeState
 from smtpraft.smtp.workers.pool import NodeParts
 from smtpraft.spool.client import SpoolClient
@@ -87,6 +92,7 @@ log = logging.getLogger("smtpraft.cli.daemon")
 DRAIN_S: Final = 6.0
 LINGER_S: Final = 1.0  # if all nodes stop at once, the others need this one for a majority while they drain
 NODE_STOP_S: Final = 5.0
+ROUTING_SETTINGS: Final = frozenset({"delivery.routes", "delivery.limits", "smtp.local_domains", "smtp.hostname"})
 BIND_HINTS: Final = {
     errno.EADDRINUSE: "another process has it open: stop that process, or choose another address",
     errno.EADDRNOTAVAIL: "no network interface of this machine has that address",
@@ -104,7 +110,12 @@ class _LeaseHolder:
     def __init__(self, node: Node) -> None:
         self.node_id = node.id
         self.lease_valid = node.lease_valid
-        self.in_contact = node.in_contact
+        self.in_contact: Callable[[], bool] = lambda: False
+        self._node = node
+
+    def allow_attempts(self) -> None:
+        """Let delivery begin. Until the node knows the other members' routes, it might send their mail elsewhere."""
+        self.in_contact = self._node.in_contact
 
 
 class Daemon:
@@ -123,7 +134,7 @@ class Daemon:
         forks: ForkServer | None = None,
         reread: Callable[[], Config] | None = None,
     ) -> None:
-        """`sockets` are SMTP listeners inherited from systemd. `reread` loads the configuration again after SIGHUP."""
+        """`sockets` are SMTP listeners inherited from systemd. `reread` loads the configuration again for a reload."""
         self.config = config
         self._manager = manager
         self._sockets = sockets
@@ -131,7 +142,10 @@ class Daemon:
         self._certificates = ServerCertificates(config.tls, certificates)
         self._sandbox = ProcessSandbox(forks or ForkServer())
         self._reread = reread
-        self._reloads = Reloads()
+        self._reloads: Reloads[ReloadView | Exception] = Reloads()
+        self._member_domains = MemberDomains()
+        self._member_routes = MemberRoutes()
+        self._knows_members = False
         self._secret = secret
         self._token = token
         self._shutdown = Shutdown(lambda: self.config.smtp.drain_delay_s)
@@ -190,8 +204,9 @@ class Daemon:
                 tasks.create_task(self._view.watch_quorum(), name="quorum-watch"),
                 tasks.create_task(self._scrub_queue(), name="queue-scrub"),
                 tasks.create_task(self._watch_parts(), name="parts-watch"),
-                tasks.create_task(self._view.watch_status(self._report_status), name="status"),
+                tasks.create_task(self._view.watch_status(self._on_status), name="status"),
                 tasks.create_task(self.identities.keep(), name="identities"),
+                tasks.create_task(self.comparison.exchange.watch(), name="settings-watch"),
                 tasks.create_task(self._certificates.watch(self._configure_smtp), name="certificates"),
                 tasks.create_task(self._reloads.serve(self._reload), name="reload"),
                 tasks.create_task(garbage.collect_periodically(self._leads_others, self._hand_over), name="garbage"),
@@ -234,14 +249,20 @@ class Daemon:
             self.records = Records(self.node, self.machine, self.client, level=lambda: self.node.status().level)
             self.limits = NodeLimits(self.node, self.client.now_ms, partial(self._part_failed, "limits"))
             self.accounts = Accounts(
-                config, self.records, self.client, self.limits, client_facing_name=self._certificates.client_facing_name
+                config,
+                self.records,
+                self.client,
+                self.limits,
+                client_facing_name=self._certificates.client_facing_name,
+                is_known_elsewhere=lambda address: self.delivery.routes.is_known_elsewhere(address),
             )
+            self.comparison = Comparison(self.node, self._data_dir, self._follow_members)
             self.smtp: SmtpServer | SmtpWorkers = self._build_smtp()
             self.identities = Identities(
                 self.node,
                 hostname=lambda: self.config.smtp.hostname,
                 keys=lambda: public_records(self._keys),
-                sources=partial(internet_sources, config.delivery),
+                sources=lambda: internet_sources(self.config.delivery),
             )
             self.node.member_facts.answer(IDENTITY, self.identities.own)
             certificates = NodeCertificates(self.node, self._certificates.facts)
@@ -250,10 +271,11 @@ class Daemon:
             recipients = self.accounts.people.recipients
             assert recipients is not None
             notified = NoticeRecipients(recipients, self.accounts.book, level=lambda: self.node.status().level)
+            self._lease = _LeaseHolder(self.node)
             self.delivery = Delivery(
                 config.delivery,
                 client=self.client,
-                node=_LeaseHolder(self.node),
+                node=self._lease,
                 hostname=config.smtp.hostname,
                 data_dir=str(self._data_dir),
                 rng=random.Random(secrets.randbits(64)),
@@ -269,14 +291,23 @@ class Daemon:
                 signer=self._signer,
                 on_store_refusal=self.accounts.book.recheck,
                 network=self._network,
+                flush=self.client.flush,
             )
-            self.monitoring = Monitoring(self.node, self.client, self.smtp, self.delivery, str(self._data_dir))
+            self._own_routes = self.delivery.routes
+            self.monitoring = Monitoring(
+                self.node,
+                self.client,
+                self.smtp,
+                self.delivery,
+                str(self._data_dir),
+                lambda: self.comparison.differences,
+            )
             self.admin = Admin(
                 config.admin,
                 self.node,
                 self.client,
                 self.keys,
-                ready=lambda: self.smtp.is_listening and view.is_ready_for_balancer(),
+                ready=lambda: self.smtp.is_listening and self._knows_members and view.is_ready_for_balancer(),
                 digest=self.machine.digest_now,
                 workers=self.smtp.view if isinstance(self.smtp, SmtpWorkers) else list,
                 lane=lambda: lane_view(self.smtp.statistics),
@@ -288,10 +319,12 @@ class Daemon:
                     *self.identities.routes(),
                     *certificates.routes(),
                     *self.accounts.routes(),
+                    *SettingsHandlers(self._wait_reloaded, self.comparison.view).routes(),
                 ],
                 token=self._token,
                 data_dir=str(self._data_dir),
                 log_level=LogLevel(logs.level_now, logs.set_level),
+                differences=lambda: self.comparison.differences,
             )
         except ConfigError as error:
             raise CommandError(Exit.CONFIG, *error.problems) from None
@@ -316,7 +349,7 @@ class Daemon:
             return SmtpServer(settings, services, keys=self._keys, certificates=certificates, sockets=self._sockets)
         logs.share_stderr()
         permits = Permits(self.node.lease_expires_in_s, self.node.contact_expires_in_s)
-        self._network = WorkerNetwork(self.config.delivery, settings.hostname, permits, self._serve_outgoing)
+        self._network = WorkerNetwork(self.config.delivery, permits, self._serve_outgoing)
         command, environ = worker.command()
         parts = NodeParts(
             node=self.config.node.id,
@@ -358,6 +391,9 @@ class Daemon:
     async def _start(self, parts: contextlib.AsyncExitStack) -> None:
         config = self.config
         await self._run_preflight_checks()
+        own = await asyncio.to_thread(profile_of, config, self._own_routes, self._keys)
+        self._profile = own.profile
+        await self.comparison.exchange.load(own)
         self.client.attach(asyncio.get_running_loop())
         parts.push_async_callback(self._stop_node)
         async with _start_errors("cluster.listen", config.cluster.listen):
@@ -375,6 +411,8 @@ class Daemon:
         parts.callback(self._sandbox.close)
         parts.push_async_callback(self.delivery.close)
         await self.delivery.start()
+        parts.push_async_callback(self.comparison.exchange.close)
+        self.comparison.exchange.start()
         parts.push_async_callback(self.smtp.close)
         if self._network is not None:
             self.node.on_early_expiry(self._network.publish_deadlines)
@@ -430,7 +468,8 @@ class Daemon:
         if rate := self.config.cluster.scrub_bytes_per_s:
             await self.client.scrub(rate)
 
-    def _report_status(self, status: NodeStatus) -> None:
+    def _on_status(self, status: NodeStatus) -> None:
+        self.comparison.exchange.observe(status)
         leader = "leads" if status.leader_id == status.node_id else f"follows {status.leader_id or 'nobody yet'}"
         queued = self.client.counts()["messages"]
         self._manager.status(f"{leader}, term {status.term}, {queued} messages queued")
@@ -446,67 +485,109 @@ class Daemon:
         yield from self._certificates.acme_metrics()
         yield from worker_metrics(self.smtp.view() if isinstance(self.smtp, SmtpWorkers) else [])
         yield from delivery_metrics(self.delivery.metrics, self.delivery.destinations)
+        yield from self.comparison.metrics()
         yield from self.monitoring.metrics()
 
     # ---- reload ----
 
+    def _may_reload(self) -> bool:
+        return self._reread is not None and self._serving and not self._shutdown.requested.is_set()
+
     def _request_reload(self) -> None:
-        if self._reread is None or not self._serving or self._shutdown.requested.is_set():
+        if not self._may_reload():
             log.warning("signal=SIGHUP: nothing is reloaded while the node starts or stops")
             return
         self._manager.reloading()
         self._reloads.request()
 
-    def _read_again(self) -> tuple[Change, bytes, list[DkimKey], list[str]]:
-        """Read the configuration, the admin token and the DKIM keys with their warnings. Runs on a thread.
+    async def _wait_reloaded(self) -> ReloadView:
+        """Reload for the admin API; see `SettingsHandlers.reload`."""
+        if not self._may_reload():
+            raise Stopped("nothing is reloaded while the node starts or stops")
+        self._manager.reloading()
+        result = await self._reloads.wait_result()
+        if isinstance(result, Exception):
+            raise result
+        return result
 
-        Raises:
-            ConfigError: the configuration, or a file that it names, is invalid.
-        """
-        assert self._reread is not None
-        change = compare(self.config, self._reread())
-        _, token = read_secrets(change.merged)
-        keys, warnings = read_keys(change.merged.dkim.keys, known=self._keys)
-        return change, token, keys, warnings
-
-    async def _reload(self) -> None:
+    async def _reload(self) -> ReloadView | Exception:
+        """Read and check everything first, then reconfigure all parts within one pass of the event loop."""
         try:
-            await self._apply_settings()
-        except Exception:  # all nodes are often reloaded together: an unexpected error must not stop them all
-            log.exception("reload failed")
-            self._reloaded()
-
-    async def _apply_settings(self) -> None:
-        """Read all files first, then reconfigure all parts within one pass of the event loop."""
-        try:
-            change, token, keys, warnings = await asyncio.to_thread(self._read_again)
             shown = self._certificates.current
-            await self._certificates.reread(change.merged)
+            prepared = await self._prepare_reload()
+            # First, so that no member refuses a new domain once this node accepts it.
+            await self.comparison.exchange.publish(prepared.profile)
+            result = self._apply_reload(prepared, has_new_certificates=shown != self._certificates.current)
         except ConfigError as error:
             for problem in error.problems:
                 log.error("not reloaded: %s", problem)
             self._reloaded()
             self._manager.status("the settings cannot be used and were not reloaded; see the log")
-            return
-        self.config = change.merged
-        changed = list(change.live)
-        if keys != self._keys:
-            self._keys = keys
-            self._signer.use_keys(keys)
-            changed += {"dkim.keys"}.difference(changed)  # a key file changed, although the setting did not
-        is_changed = any(name.startswith(("smtp.", "dkim.")) for name in changed) or shown != self._certificates.current
-        if is_changed or configured_filters(self.config.smtp):  # a handler's code may have changed
-            self._configure_smtp()
-        self.accounts.reload(self.config)
-        self.limits.configure(self.config.smtp)
-        logs.configure(self.config.log.level, self.config.log.format, self._view.get_log_prefix)
-        self.admin.set_token(token)
-        log.info("reloaded changed=%s", ",".join(changed) or "nothing")
-        for warning in warnings:
+            return error
+        except Exception as error:  # all nodes are often reloaded together: an unexpected error must not stop them all
+            log.exception("reload failed")
+            self._reloaded()
+            return error
+        log.info("reloaded changed=%s", ",".join(result.changed) or "nothing")
+        for warning in result.warnings:
             log.warning("%s", warning)
-        if change.waiting:
-            log.warning("these settings wait for a restart: %s", ", ".join(change.waiting))
+        if result.needs_restart:
+            log.warning("these settings wait for a restart: %s", ", ".join(result.needs_restart))
         self._reloaded()
+        return result
+
+    async def _prepare_reload(self) -> Prepared:
+        """Do the steps of a reload that may fail.
+
+        Raises:
+            ConfigError: the configuration, or a file that it names, is invalid. Nothing has changed.
+        """
+        assert self._reread is not None
+        wanted = await asyncio.to_thread(self._reread)
+        prepared = await asyncio.to_thread(prepare, self.config, wanted, self._keys, self._data_dir)
+        self.delivery.prepare(prepared.routes)
+        await self._certificates.reread(prepared.change.merged)  # last, because it installs them
+        return prepared
+
+    def _apply_reload(self, prepared: Prepared, *, has_new_certificates: bool) -> ReloadView:
+        self.config = config = prepared.change.merged
+        changed = list(prepared.change.live)
+        if prepared.keys != self._keys:
+            self._keys = prepared.keys
+            self._signer.use_keys(prepared.keys)
+            changed += {"dkim.keys"}.difference(changed)  # a key file changed, although the setting did not
+        is_changed = has_new_certificates or any(name.startswith(("smtp.", "dkim.")) for name in changed)
+        if is_changed or configured_filters(config.smtp):  # a handler's code may have changed
+            self._configure_smtp()
+        self._signer.use_hostname(config.smtp.hostname)
+        self.delivery.use_hostname(config.smtp.hostname)
+        self._profile = prepared.profile.profile
+        if not ROUTING_SETTINGS.isdisjoint(changed):
+            self._own_routes = prepared.routes
+            self._member_routes = self.comparison.member_routes(self._profile)
+            self._configure_delivery()
+        self.accounts.reload(config, self._own_routes)
+        self.limits.configure(config.smtp)
+        logs.configure(config.log.level, config.log.format, self._view.get_log_prefix)
+        self.admin.set_token(prepared.token)
+        return ReloadView(changed, list(prepared.change.waiting), prepared.warnings)
+
+    def _follow_members(self) -> None:
+        """Apply what the other members have reported of their domains and routes."""
+        domains = self.comparison.member_domains()
+        if domains != self._member_domains:
+            self._member_domains = domains
+            self.smtp.use_member_domains(domains)
+        routes = self.comparison.member_routes(self._profile)
+        if routes != self._member_routes:
+            self._member_routes = routes
+            self._configure_delivery()
+        if domains.is_complete and not self._knows_members:
+            self._knows_members = True
+            self._lease.allow_attempts()
+
+    def _configure_delivery(self) -> None:
+        self.delivery.configure(self.config.delivery, self._own_routes.with_members(self._member_routes))
 
     def _reloaded(self) -> None:
         # `systemctl reload` waits for the last reload.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
 from prometheus_client import Metric
@@ -19,6 +19,7 @@ from smtpraft.admin.overview import Destination, Overview
 from smtpraft.admin.routes import Route
 from smtpraft.admin.site import StatusPages
 from smtpraft.admin.tracing import Tracing
+from smtpraft.admin.views import DifferenceView
 from smtpraft.cluster.node import Node
 from smtpraft.delivery.delivery import Delivery
 from smtpraft.smtp import SmtpServer, SmtpWorkers
@@ -35,7 +36,13 @@ class Monitoring:
     """Runs the monitoring tasks of a node. If one fails, the error is logged and mail is not affected."""
 
     def __init__(
-        self, node: Node, client: SpoolClient, smtp: SmtpServer | SmtpWorkers, delivery: Delivery, data_dir: str
+        self,
+        node: Node,
+        client: SpoolClient,
+        smtp: SmtpServer | SmtpWorkers,
+        delivery: Delivery,
+        data_dir: str,
+        differences: Callable[[], Sequence[DifferenceView]],
     ) -> None:
         self._node = node
         self._smtp = smtp
@@ -55,6 +62,7 @@ class Monitoring:
             destinations=self._destinations,
             next_tries=self._next_tries,
             suspended=lambda: {name: why.decode("utf-8", "replace") for name, why in delivery.suspended.items()},
+            differences=differences,
             connections=lambda: smtp.statistics.connections,
             ack_bounds=ACK_SECONDS_BOUNDS,
             sync_bounds=SYNC_BUCKETS_S,

@@ -1,6 +1,6 @@
-"""Reloading the configuration on SIGHUP: compares the old with the new settings, and runs one reload at a time.
+"""Reloading the configuration: reads and checks all that a reload needs, and runs one reload at a time.
 
-Settings marked `RELOADABLE` take effect, and changes to the others are logged as needing a restart. An invalid file
+Settings marked `RELOADABLE` take effect, and changes to the others are reported as needing a restart. An invalid file
 changes nothing. An open SMTP session keeps the settings that it started with.
 """
 
@@ -8,14 +8,26 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
+import os
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass
+from pathlib import Path
+from typing import Generic, TypeVar
 
 import msgspec
 
-from smtpraft.config import SETTINGS, Config
+from smtpraft.config import SETTINGS, Config, ConfigError, find_warnings, key_files
+from smtpraft.delivery.queues import load_libraries
+from smtpraft.delivery.routes import Routes, routes_of
+from smtpraft.dkim.keys import DkimKey, read_keys
+from smtpraft.errors import Stopped
+from smtpraft.node import advice, preflight
+from smtpraft.node.comparison.profile import Packed, profile_of
+from smtpraft.node.settings import broken_rules, read_secrets
 
 log = logging.getLogger("smtpraft.cli.reload")
+
+_Result = TypeVar("_Result")
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,11 +60,58 @@ def compare(running: Config, wanted: Config) -> Change:
     return Change(live, tuple(name for name in changed if name not in live), msgspec.convert(before, Config))
 
 
-class Reloads:
+@dataclass(frozen=True, slots=True)
+class Prepared:
+    """The checked input of a reload. Applying it cannot fail."""
+
+    change: Change
+    token: bytes
+    keys: list[DkimKey]
+    routes: Routes
+    profile: Packed
+    warnings: list[str]
+
+
+def prepare(running: Config, wanted: Config, keys: Sequence[DkimKey], data_dir: Path) -> Prepared:
+    """Read the files and build the tables for a reload to `wanted`. `keys` are those in use. Call it on a thread.
+
+    Raises:
+        ConfigError: a file is invalid, or a new value conflicts with a setting that keeps its old one.
+    """
+    change = compare(running, wanted)
+    config = change.merged
+    if change.waiting and (conflicts := broken_rules(config)):
+        remedy = f"only a restart changes {', '.join(change.waiting)}, which the other changes need: restart the node"
+        raise ConfigError(*conflicts, remedy)
+    _, token = read_secrets(config)
+    new_keys, warnings = read_keys(config.dkim.keys, known=keys)
+    routes = routes_of(config.delivery, str(data_dir), [*config.smtp.local_domains, config.smtp.hostname])
+    load_libraries(routes)
+    if change.live:
+        known = set(_warnings(running))
+        warnings += [warning for warning in _warnings(config) if warning not in known]
+    warnings += _credential_warnings(config)
+    return Prepared(change, token, new_keys, routes, profile_of(config, routes, new_keys), warnings)
+
+
+def _warnings(config: Config) -> list[str]:
+    return [*find_warnings(config), *advice.advise(config), *filter(None, [preflight.trust_warning(config.delivery)])]
+
+
+def _credential_warnings(config: Config) -> Iterator[str]:
+    """Yield a warning for each key that comes from systemd's `LoadCredential=`, because a reload cannot renew it."""
+    if directory := os.environ.get("CREDENTIALS_DIRECTORY"):
+        for path in (*key_files(config.tls), *(key.key_file for key in config.dkim.keys)):
+            if Path(path).is_relative_to(directory):
+                yield f"{path} is a copy that systemd made at the start; name the key's own file, so that it reloads"
+
+
+class Reloads(Generic[_Result]):
     """Runs reloads one after the other. All requests that arrive during one are served by a single next one."""
 
     def __init__(self) -> None:
         self._wanted = asyncio.Event()
+        self._waiting: list[asyncio.Future[_Result]] = []
 
     @property
     def is_wanted(self) -> bool:
@@ -63,9 +122,31 @@ class Reloads:
         """Request a reload that starts after this call."""
         self._wanted.set()
 
-    async def serve(self, reload: Callable[[], Awaitable[None]]) -> None:
+    async def wait_result(self) -> _Result:
+        """Request a reload, and return its result. Cancelling the call does not cancel the reload.
+
+        Raises:
+            Stopped: `serve` was cancelled first.
+        """
+        result: asyncio.Future[_Result] = asyncio.get_running_loop().create_future()
+        self._waiting.append(result)
+        self.request()
+        return await result
+
+    async def serve(self, reload: Callable[[], Awaitable[_Result]]) -> None:
         """Call `reload` whenever one is requested, until cancelled."""
-        while True:
-            await self._wanted.wait()
-            self._wanted.clear()
-            await reload()
+        try:
+            while True:
+                await self._wanted.wait()
+                self._wanted.clear()
+                count = len(self._waiting)
+                log.debug("reloading waiting_requests=%d", count)
+                result = await reload()
+                for waiter in self._waiting[:count]:
+                    if not waiter.done():
+                        waiter.set_result(result)
+                del self._waiting[:count]
+        finally:
+            for waiter in self._waiting:
+                if not waiter.done():
+                    waiter.set_exception(Stopped("the node is stopping"))

@@ -93,11 +93,17 @@ def examine(
     given.read_environment(environ)
     given.warnings += advice.stray_variables(environ, SETTINGS)
     config = msgspec.convert(given.tree, Config)
-    rules = [*find_problems(config), *_part_problems(config)]
-    problems = given.problems + [_with_source(rule, given.sources) for rule in rules if not given.blames(rule)]
+    problems = given.problems + [
+        _with_source(rule, given.sources) for rule in broken_rules(config) if not given.blames(rule)
+    ]
     if not problems:  # warnings about substituted defaults would be misleading
         given.warnings += [*find_warnings(config), *advice.advise(config)]
     return Loaded(config, path, given.sources, tuple(given.warnings)), problems
+
+
+def broken_rules(config: Config) -> list[str]:
+    """Return all errors in the values of `config`. The files that it names are not checked."""
+    return [*find_problems(config), *_part_problems(config)]
 
 
 def load_or_fail(path: str | None, override: Mapping[str, str] | None = None, *, as_unit: bool = False) -> Loaded:
@@ -266,7 +272,8 @@ def _part_problems(config: Config) -> Iterator[str]:
     yield from _member_problems(config)
     routes = config.delivery.routes
     wrong = [problem for route in routes for problem in _errors_of(Routes, [route])]
-    yield from (f"delivery.routes: {problem}" for problem in wrong or _errors_of(Routes, routes))
+    wrong = wrong or _errors_of(Routes, routes)  # each is valid, but one may hide another
+    yield from (f"delivery.routes: {problem}" for problem in wrong)
     if not wrong:
         yield from _bare_ports(config)
     yield from _listen_problems(config)

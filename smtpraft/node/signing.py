@@ -55,9 +55,13 @@ class DeliverySigner:
     def __init__(self, keys: Sequence[DkimKey], sandbox: Sandbox, *, hostname: str) -> None:
         """`hostname` is the domain in the `From:` of notifications."""
         self._sandbox = sandbox
-        self._domain = canonical_domain(hostname)
         self._thread: Executor | None = None
+        self.use_hostname(hostname)
         self.use_keys(keys)
+
+    def use_hostname(self, hostname: str) -> None:
+        """Sign notifications for the domain `hostname` from now on."""
+        self._domain = canonical_domain(hostname)
 
     def use_keys(self, keys: Sequence[DkimKey]) -> None:
         """Sign with `keys` from now on."""

@@ -6,6 +6,9 @@ A node's records may be stale: it has just started, is partitioned, or another n
     5yz                    only if the lookup still refuses after a linearizable read (a round trip to a majority, but
                            no log entry)
     4yz                    if no majority is reachable
+
+Its settings may be stale too. A 5yz becomes a 4yz if another member has a domain or a route that this node lacks for
+the address.
 """
 
 from __future__ import annotations
@@ -16,6 +19,7 @@ from collections.abc import Callable
 from typing import Final
 
 from smtpraft.errors import SmtpRaftError
+from smtpraft.mail.mailbox import split
 from smtpraft.recipients.lookup import AddressBook
 from smtpraft.recipients.result import RecipientAnswer
 from smtpraft.spool.recordclient import Records
@@ -29,8 +33,12 @@ UNCERTAIN: Final = RecipientAnswer("451 4.3.0 Error: the address cannot be looke
 class ConfirmedBook:
     """Implements `result.Recipients` on top of an `AddressBook`, and confirms its refusals with a majority."""
 
-    def __init__(self, book: AddressBook, records: Records) -> None:
+    def __init__(
+        self, book: AddressBook, records: Records, *, is_known_elsewhere: Callable[[str], bool] = lambda address: False
+    ) -> None:
+        """`is_known_elsewhere` is True for an address whose domain, or its route, only other members have."""
         self._book = book
+        self._is_known_elsewhere = is_known_elsewhere
         self._records = records
         self._waiting: list[Callable[[bool], None]] = []
         self._confirming: asyncio.Task[None] | None = None
@@ -48,10 +56,14 @@ class ConfirmedBook:
         """Look up a recipient, and confirm a permanent refusal before reporting it; see `result.Recipients`."""
 
         def confirmed(is_current: bool) -> None:
-            if is_current:
-                self._book.find(address, sender, found)
+            if is_current and self._is_served(address):
+                self._book.find(address, sender, looked_up_again)
             else:
                 found(UNCERTAIN)
+
+        def looked_up_again(what: RecipientAnswer) -> None:
+            is_doubtful = what.refusal.startswith("5") and self._is_known_elsewhere(address)
+            found(UNCERTAIN if is_doubtful else what)
 
         def looked_up(what: RecipientAnswer) -> None:
             if what.refusal.startswith("5"):
@@ -59,7 +71,9 @@ class ConfirmedBook:
             else:
                 found(what)
 
-        if self._records.has_caught_up:
+        if not self._is_served(address):
+            found(UNCERTAIN)
+        elif self._records.has_caught_up:
             self._book.find(address, sender, looked_up)
         else:
             self._confirm(confirmed)
@@ -69,9 +83,12 @@ class ConfirmedBook:
 
         def confirmed(is_current: bool) -> None:
             if is_current:
-                self._book.may_send_as(user, address, found)
+                self._book.may_send_as(user, address, looked_up_again)
             else:
                 found(None)
+
+        def looked_up_again(allowed: bool | None) -> None:
+            found(None if allowed is False and self._is_known_elsewhere(address) else allowed)
 
         def looked_up(allowed: bool | None) -> None:
             if allowed is False:
@@ -89,6 +106,11 @@ class ConfirmedBook:
         if self._confirming is not None:
             self._confirming.cancel()
         self._answer(self._waiting, is_current=False)
+
+    def _is_served(self, address: str) -> bool:
+        """False if a reload has removed the domain during the client's session. A bare `postmaster` has none."""
+        domain = split(address)[1]
+        return not domain or self._book.serves(domain)
 
     def _confirm(self, confirmed: Callable[[bool], None]) -> None:
         """Call `confirmed(True)` once the local records include every change committed before this call.

@@ -103,7 +103,7 @@ class AddressBook:
         self._postmaster = settings.postmaster
         self._home = settings.hostname
         self._recipients = settings.recipients
-        self._has_certificate = bool(config.tls.cert_file)
+        self._has_certificate = config.has_certificate
         self._forget_expansions()
 
     def serves(self, domain: str) -> bool:

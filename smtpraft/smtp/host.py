@@ -14,7 +14,7 @@ from smtpraft.dkim.keys import DkimKey
 from smtpraft.smtp.admission import ConnectionAdmission, Counts, OpenSession
 from smtpraft.smtp.handler import MailHandler
 from smtpraft.smtp.memory import MemoryBudget
-from smtpraft.smtp.policy import STRANGER, client_address
+from smtpraft.smtp.policy import STRANGER, ClusterDomains, MemberDomains, client_address
 from smtpraft.smtp.services import Services
 from smtpraft.smtp.signing import Signing
 from smtpraft.smtp.state import Client
@@ -47,6 +47,7 @@ class SessionHost:
         self.draining = False
         self.tls: TlsServer | None = None
         self._listeners = listeners
+        self._domains = ClusterDomains()
         self._next_trace = transaction_ids(services.instance)
         self._certificates: Certificates | None = None
         self._keys: list[DkimKey] = []
@@ -63,12 +64,24 @@ class SessionHost:
             self._keys = list(keys)
             self._signing = Signing(self.services.signer_of(keys), self.statistics) if keys else None
         self._renew_filter_process()
-        self.handler = MailHandler(
-            settings, self.services, self.statistics, self._signing, self._next_trace, self._filter_process
-        )
+        self._renew_handler()
         self.greeting = f"220 {settings.hostname} ESMTP smtpraft\r\n".encode()
         self.helo_reply = f"250 {settings.hostname}\r\n".encode()
         self._ehlo_replies: dict[tuple[bool, bool], bytes] = {}
+
+    def use_member_domains(self, members: MemberDomains) -> bool:
+        """Apply a change of the other members' domains. Return whether `handler` has been replaced."""
+        before, self._domains.members = self._domains.members, members
+        if (before.domains ^ members.domains) <= self._domains.own:
+            return False
+        self._renew_handler()  # its grants have cached verdicts on domains
+        return True
+
+    def _renew_handler(self) -> None:
+        self.handler = MailHandler(
+            self.settings, self.services, self.statistics, self._signing, self._next_trace, self._filter_process
+        )
+        self.handler.policy.join(self._domains)
 
     def start_filters(self) -> None:
         """Start the filter process, if the settings need one, so that the first message does not wait for it."""

@@ -5,6 +5,8 @@ own name, and to a bare `postmaster` (RFC 5321 §4.5.1).
 
 `RelayPolicy.rights_of` determines a client's rights once, when it connects. All other code looks at these rights, never
 at the client's address.
+
+A domain that only other members of the cluster serve is deferred, never refused: the sender then tries another node.
 """
 
 from __future__ import annotations
@@ -15,11 +17,17 @@ from collections.abc import Iterable
 from functools import lru_cache
 from typing import Final, NamedTuple
 
+import msgspec
+
 from smtpraft.mail.benchdomain import BENCH_DOMAIN
 from smtpraft.mail.hostdomain import host_domain
 from smtpraft.mail.mailbox import canonical_domain, unquoted
 
 IpAddress = ipaddress.IPv4Address | ipaddress.IPv6Address
+
+RELAYING_DENIED: Final = "550 5.7.1 Error: relaying denied"
+SERVED_ELSEWHERE: Final = "451 4.3.5 Error: this node is not set up for the domain yet, try again later"
+MEMBERS_UNKNOWN: Final = "451 4.3.0 Error: this node does not know all domains of its cluster yet, try again later"
 
 _IPV6_CLIENT_BITS: Final = 64  # a customer gets a whole /64, and can use any address in it
 _CLIENTS_CACHED: Final = 1024  # recent clients; most of them return, with a connection for each message
@@ -71,6 +79,22 @@ class Rights(NamedTuple):
 STRANGER: Final = Rights()
 
 
+class MemberDomains(msgspec.Struct, array_like=True, frozen=True):
+    """The local domains of the other members, as each of them last reported."""
+
+    domains: frozenset[str] = frozenset()
+    is_complete: bool = True
+    """False until a node that has started, or was cut off, has asked the others."""
+
+
+class ClusterDomains:
+    """The domains of the cluster as of now. All policies of a server share it, also those of older sessions."""
+
+    def __init__(self) -> None:
+        self.own: frozenset[str] = frozenset()
+        self.members = MemberDomains()
+
+
 class RelayPolicy:
     """The relay networks and local domains of one server."""
 
@@ -89,8 +113,14 @@ class RelayPolicy:
         )
         """The rights of authenticated users and of clients in the relay networks."""
         self._local_domains = frozenset(map(canonical_domain, (hostname, *local_domains))) - {BENCH_DOMAIN}
+        self._cluster = ClusterDomains()
         self.postmaster = postmaster or f"postmaster@{hostname}"
         """The address that receives mail for a bare `postmaster`."""
+
+    def join(self, cluster: ClusterDomains) -> None:
+        """Become the server's newest policy: publish the local domains in `cluster`, and consult it from now on."""
+        self._cluster = cluster
+        cluster.own = self._local_domains
 
     def rights_of(self, client: IpAddress | None) -> Rights:
         """Return the rights of a client with this IP address."""
@@ -98,8 +128,15 @@ class RelayPolicy:
 
     def refusal(self, rights: Rights, local_part: str, domain: str) -> str:
         """Return the refusal if a client with these rights may not send to the address, else ""."""
-        if not rights.relay and not self.is_local(domain):
-            return "550 5.7.1 Error: relaying denied"
+        name, cluster = canonical_domain(domain), self._cluster
+        if name not in self._local_domains:
+            # Also for clients that may relay: without the domain's aliases and route, their mail might bounce.
+            if name in cluster.members.domains and name not in cluster.own:
+                return SERVED_ELSEWHERE
+            if not rights.relay:
+                if name in cluster.own:
+                    return SERVED_ELSEWHERE  # added by a reload during this session
+                return RELAYING_DENIED if cluster.members.is_complete or name == BENCH_DOMAIN else MEMBERS_UNKNOWN
         if not rights.name_routes and names_route(local_part):
             return "550 5.7.1 Error: relaying denied: the local part names a route"
         return ""

@@ -29,7 +29,7 @@ from smtpraft.dkim.keys import DkimKey
 from smtpraft.smtp.admission import Counts, LocalCounts
 from smtpraft.smtp.fastpath import Front, FrontProtocol
 from smtpraft.smtp.host import SessionHost
-from smtpraft.smtp.policy import client_address
+from smtpraft.smtp.policy import MemberDomains, client_address
 from smtpraft.smtp.proxy import Peer, ProxyGate
 from smtpraft.smtp.services import Services
 from smtpraft.smtp.session import SessionProtocol
@@ -88,6 +88,11 @@ class SmtpServer:
         self._renew_front()
         if self.is_listening and not self.host.draining:
             self.host.start_filters()
+
+    def use_member_domains(self, domains: MemberDomains) -> None:
+        """Defer recipients in these domains, unless they are local here too."""
+        if self.host.use_member_domains(domains):
+            self._renew_front()
 
     def use_lane(self, lane: Lane, queue: SpoolClient) -> None:
         """Let the fast path propose messages through `lane` and announce their commits to `queue`.

@@ -94,7 +94,7 @@ class House:
 
         self._permits = Permits(lambda: LEASE_S * self.node.lease, lambda: LEASE_S * self.node.contact)
         self.node.on_change = self._permits.publish
-        self._network = WorkerNetwork(settings, "mx.example.org", self._permits, serve)
+        self._network = WorkerNetwork(settings, self._permits, serve)
         await self._network.take_over()
         return self._network
 

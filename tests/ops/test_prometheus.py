@@ -36,6 +36,7 @@ QUIET: Final = {
 
 
 WITH_CERTIFICATE: Final = {"smtpraft_certificate_expiry_seconds"}  # and these nodes have none
+WITH_DIFFERENCE: Final = {"smtpraft_settings_differ"}  # and these nodes are equal
 
 
 @contextlib.asynccontextmanager
@@ -165,7 +166,9 @@ async def test_every_query_of_dashboard_and_alerts_finds_something_in_a_live_clu
                 # What the rule compares must be there, or it could never fire.
                 for selector in re.findall(r"(?:smtpraft_\w+|up)(?:\{[^}]*\})?", expression):
                     name = selector.partition("{")[0]
-                    assert name in WITH_CERTIFICATE or query(address, name), f"{rule['alert']}: {name} is nowhere"
+                    assert name in WITH_CERTIFICATE | WITH_DIFFERENCE or query(address, name), (
+                        f"{rule['alert']}: {name} is nowhere"
+                    )
             assert query(address, 'ALERTS{alertstate="firing"}') == [], "a healthy cluster sets off no alarm"
 
             victim = await stage.cluster.leader()

@@ -50,7 +50,7 @@ const clock = (time) => new Date(time * 1000).toLocaleTimeString("en-GB");
 
 // ---- sections of the page ----
 function drawVerdict(view) {
-  const { cluster, nodes } = view;
+  const { cluster, nodes, settings_differences: differences = [] } = view;
   const up = cluster.up, all = nodes.length;
   const troubled = nodes.filter((node) => node.state === "up" && (node.disk !== "ok" || node.abstains || node.draining));
   let tone = "good", text = `Healthy: all ${all} nodes answer`;
@@ -58,6 +58,8 @@ function drawVerdict(view) {
   if (!cluster.has_quorum) { tone = "bad"; text = `No majority: ${up} of ${all} nodes answer, no mail is taken`; }
   else if (up < all) { tone = "warn"; text = `${all - up} of ${all} nodes ${all - up === 1 ? "is" : "are"} missing; mail is taken`; }
   else if (troubled.length) { tone = "warn"; text = `${troubled.map((node) => node.id).join(", ")} ${troubled.length === 1 ? "needs" : "need"} a look`; }
+  else if (differences.length) { tone = "warn"; text = "The nodes have different settings"; }
+  fill("differences", differences.map((difference) => el("p", { class: "leads" }, difference.text)));
   const heading = $("verdict");
   heading.className = tone;
   if (heading.textContent !== text) heading.textContent = text;  // so that screen readers announce only changes

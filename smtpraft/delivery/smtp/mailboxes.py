@@ -76,6 +76,13 @@ class Mailboxes:
         )
         self._servers: dict[Destination, _Server] = {}
 
+    def configure(self, routes: Routes, *, hostname: str) -> None:
+        """Apply a reload. Pending lookups are answered by the servers that they were put to."""
+        self._routes = routes
+        self._hostname = canonical_domain(hostname)
+        for server in self._servers.values():
+            server.hostname = self._hostname
+
     def route_kind(self, domain: str) -> str:
         """Return the kind of a domain's route: `lmtp`, `maildir`, `smtp`, `mx`, `discard`, or "" if it has no route.
 
@@ -91,13 +98,14 @@ class Mailboxes:
         return destination.transport.value
 
     def ask(self, address: str, answered: Answered) -> None:
-        """Ask whether `address`, whose domain's route is `lmtp`, `smtp` or `relay`, has a mailbox.
+        """Ask whether `address` has a mailbox. The result is `UNKNOWN` unless its route is `lmtp`, `smtp` or `relay`.
 
         `answered` is called once with the result, on the loop, possibly before this returns.
         """
         destination = self._routes.find(address)
-        assert destination is not None, address
-        assert destination.transport in (RouteKind.LMTP, RouteKind.SMTP), address
+        if destination is None or destination.mx or destination.transport not in (RouteKind.LMTP, RouteKind.SMTP):
+            answered(MailboxState.UNKNOWN)  # the route has changed during the lookup
+            return
         server = self._servers.get(destination)
         if server is None:
             server = self._servers[destination] = _Server(destination, self._hostname, self._settings)
@@ -113,7 +121,7 @@ class _Server:
 
     def __init__(self, destination: Destination, hostname: str, settings: DeliverySettings) -> None:
         self._destination = destination
-        self._hostname = hostname
+        self.hostname = hostname
         self._idle_s = settings.idle_timeout_s
         self._timeouts = Timeouts(min(settings.connect_timeout_s, ANSWER_S), settings.command_timeout_s)
         self._rules = _rules(destination.transport)
@@ -216,7 +224,7 @@ class _Server:
             if connection is None or not was_used:
                 self._leave()
                 connection = self._connection = await self._servers.connect(
-                    hostname=self._hostname, timeouts=self._timeouts, tls=self._tls, avoided=avoided
+                    hostname=self.hostname, timeouts=self._timeouts, tls=self._tls, avoided=avoided
                 )
             answers = await connection.verify(addresses)
             if connection.usable or not was_used:

@@ -20,6 +20,7 @@ import math
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from smtpraft.config import shown_zone
 from smtpraft.dns.resolver import Found, Kind, Resolver
 from smtpraft.filters.interface import PASSED, ClientFacts, Decision, FilterSession, MailFilter, Ruling
 from smtpraft.filters.senders.lookups import PENDING_MAX, TimedLookups, dns_wait_s
@@ -65,7 +66,7 @@ class Blocklists(MailFilter):
                 problem = f"does not list the test address {_ALWAYS_LISTED}; check its name"
             except _ListError as error:
                 problem = str(error)
-            return f"the block list {_shown(zone)} {problem}"
+            return f"the block list {shown_zone(zone)} {problem}"
 
         return list(filter(None, await asyncio.gather(*map(warning, self._zones))))
 
@@ -84,12 +85,12 @@ class Blocklists(MailFilter):
 
     async def _listing(self, dns: TimedLookups, address: str, zone: str) -> str:
         try:
-            return _shown(zone) if await _is_listed(dns, address, zone) else ""
+            return shown_zone(zone) if await _is_listed(dns, address, zone) else ""
         except _ListError as error:
             now = asyncio.get_running_loop().time()
             if now - self._warned_at.get(zone, -math.inf) >= WARN_EVERY_S:
                 self._warned_at[zone] = now
-                log.warning("a block list does not work, mail passes zone=%s reason=%r", _shown(zone), str(error))
+                log.warning("a block list does not work, mail passes zone=%s reason=%r", shown_zone(zone), str(error))
             return ""
 
 
@@ -132,7 +133,3 @@ def _entry(address: str, zone: str) -> str:
     if isinstance(parsed, ipaddress.IPv6Address):
         parsed = parsed.ipv4_mapped or parsed
     return f"{parsed.reverse_pointer.rsplit('.', 2)[0]}.{zone}"
-
-
-def _shown(zone: str) -> str:
-    return ".".join(zone.split(".")[-3:])

@@ -39,7 +39,6 @@ class Setup(_Frame, frozen=True):
     """What all sessions have in common."""
 
     settings: DeliverySettings
-    hostname: str
     node_pid: int
 
 
@@ -51,6 +50,7 @@ class Open(_Frame, frozen=True):
     lmtp: bool
     demand: TlsDemand
     login: Login | None
+    hostname: str
 
 
 class Transact(_Frame, frozen=True):

@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Final, TypeVar
 import msgspec
 
 from smtpraft.config import DeliverySettings
-from smtpraft.delivery.addresses import canonical_domain
 from smtpraft.delivery.attempt import CONNECT_STATUS, DestinationFailed, deferred
 from smtpraft.delivery.destination import DestinationQueue
 from smtpraft.delivery.smtp.client import SmtpConnection
@@ -49,12 +48,11 @@ class WorkerNetwork:
     def __init__(
         self,
         settings: DeliverySettings,
-        hostname: str,
         permits: Permits,
         serve_here: Callable[[socket.socket, int], Awaitable[object]],
     ) -> None:
         """`serve_here` starts the worker's end of a link in this process, given the link and the permits' `fd`."""
-        self._setup = calls.Setup(settings, canonical_domain(hostname), os.getpid())
+        self._setup = calls.Setup(settings, os.getpid())
         self._permits = permits
         self._serve_here = serve_here
         self._links: list[OutgoingLink] = []
@@ -118,12 +116,12 @@ class WorkerNetwork:
         login: Login | None = None,
         source: SourceAddresses,
     ) -> SmtpConnection:
-        """As `SmtpConnection.open`. The worker has its host name, timeouts and source addresses from `Setup`."""
+        """As `SmtpConnection.open`. The worker has its timeouts and source addresses from `Setup`."""
 
         async def open_in(link: OutgoingLink) -> SmtpConnection:
             connection = RemoteConnection(link, self._permits, server, lmtp=lmtp, timeouts=timeouts)
             try:
-                link.tell(calls.Open(connection.number, server, lmtp, demand, login))
+                link.tell(calls.Open(connection.number, server, lmtp, demand, login, hostname))
                 opened = _decode_opened(await link.wait_result(connection.number))
                 for result, count in opened.tls_results.items():
                     tls.results[result] += count

@@ -138,7 +138,7 @@ class OutgoingService(WorkerLink):
             connection = await SmtpConnection.open(
                 call.server,
                 lmtp=call.lmtp,
-                hostname=self._setup.hostname,
+                hostname=call.hostname,
                 timeouts=self._timeouts,
                 tls=self._tls,
                 demand=call.demand,

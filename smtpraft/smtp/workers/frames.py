@@ -11,6 +11,7 @@ layout is shown.
     ANSWERS   [[number, outcome, text], …]           END       number u64: that message is complete
     DRAIN     seconds, a float                       REQUEST   see `rpc`
     RESPONSE  see `rpc`                              REPORT    statistics; four times a second and before exiting
+    DOMAINS   `MemberDomains`, whenever it changes
 
 A worker numbers its messages. Each SUBMIT and each END is answered once, in any order. A message that fits in one log
 entry is sent as the finished command, so the node encodes nothing. A longer one is sent in parts, and short messages
@@ -37,6 +38,7 @@ from smtpraft import __version__
 from smtpraft.config import SmtpSettings
 from smtpraft.dkim.keys import DkimKey
 from smtpraft.errors import NotReplicated, OutcomeUnknown, Stopped
+from smtpraft.smtp.policy import MemberDomains
 from smtpraft.smtp.statistics import SmtpStatistics
 from smtpraft.spool.types import Envelope
 from smtpraft.tls.certificates import Certificates, ServerCertificate
@@ -60,6 +62,7 @@ class FrameKind(enum.IntEnum):
     DRAIN = 5
     RELEASE = 6
     RESPONSE = 7
+    DOMAINS = 15
     READY = 16
     SUBMIT = 17
     LONG = 18
@@ -136,6 +139,7 @@ class Begin(msgspec.Struct, array_like=True, frozen=True):
     nameservers: tuple[str, ...] = ()
     outgoing: tuple[int, int] | None = None
     """The file descriptors of the link for delivery and of its permits, if the worker delivers."""
+    member_domains: MemberDomains = msgspec.field(default_factory=MemberDomains)
 
 
 OTHER_RELEASE: Final = 76
@@ -155,6 +159,7 @@ encode: Final = msgspec.msgpack.Encoder().encode
 decode_begin: Final = msgspec.msgpack.Decoder(Begin).decode
 decode_state: Final = msgspec.msgpack.Decoder(NodeState).decode
 decode_settings: Final = msgspec.msgpack.Decoder(Configuration).decode
+decode_domains: Final = msgspec.msgpack.Decoder(MemberDomains).decode
 decode_answers: Final = msgspec.msgpack.Decoder(list[AnswerRow]).decode
 decode_envelope: Final = msgspec.msgpack.Decoder(Envelope).decode
 decode_drain: Final = msgspec.msgpack.Decoder(float).decode

@@ -32,6 +32,7 @@ from typing import Final, Protocol
 from smtpraft.config import SmtpSettings
 from smtpraft.dkim.keys import DkimKey
 from smtpraft.errors import SmtpRaftError
+from smtpraft.smtp.policy import MemberDomains
 from smtpraft.smtp.server import SmtpServer, listener_name
 from smtpraft.smtp.services import Services
 from smtpraft.smtp.statistics import SmtpStatistics
@@ -277,6 +278,7 @@ class SmtpWorkers:
         self.parts = parts
         self._keys = list(keys)
         self._certificates = certificates
+        self._member_domains = MemberDomains()
         self._sockets: Listeners = [(listener_name(listening), listening) for listening in sockets]
         self._slots: list[_Slot] = []
         self._supervisors: list[asyncio.Task[None]] = []
@@ -383,6 +385,13 @@ class SmtpWorkers:
         self._send_to_all(frame(FrameKind.SETTINGS, encode(Configuration(settings, self._keys, certificates))))
         for server in self._servers_here():
             server.configure(share(settings, settings.workers), self._keys, certificates)
+
+    def use_member_domains(self, domains: MemberDomains) -> None:
+        """Call `SmtpServer.use_member_domains` in all workers."""
+        self._member_domains = domains
+        self._send_to_all(frame(FrameKind.DOMAINS, encode(domains)))
+        for server in self._servers_here():
+            server.use_member_domains(domains)
 
     async def drain(self, timeout_s: float) -> None:
         """Make all workers drain, as `SmtpServer.drain` does, and exit."""
@@ -522,6 +531,7 @@ class SmtpWorkers:
             names=[name for name, _ in slot.listeners],
             counts=ConnectionCounts(counts.fd, settings.workers, counts.key, slot.number),
         )
+        server.use_member_domains(self._member_domains)
         await server.start()
         slot.server = server
         slot.listens = True
@@ -557,6 +567,7 @@ class SmtpWorkers:
             connection_counts_key=self._connection_counts.key,
             nameservers=self.services.nameservers,
             outgoing=outgoing_fds,
+            member_domains=self._member_domains,
         )
         link.send(frame(FrameKind.RELEASE, RELEASE.encode()))
         link.send(frame(FrameKind.BEGIN, encode(begin)))

@@ -20,6 +20,7 @@ import msgspec
 
 from smtpraft.config import SmtpSettings
 from smtpraft.errors import OutcomeUnknown, Stopped
+from smtpraft.smtp.policy import MemberDomains
 from smtpraft.smtp.server import SmtpServer
 from smtpraft.smtp.services import People, Services
 from smtpraft.smtp.signing import SignerOf, without_keys
@@ -36,6 +37,7 @@ from smtpraft.smtp.workers.frames import (
     FrameKind,
     NodeState,
     decode_answers,
+    decode_domains,
     decode_drain,
     decode_settings,
     decode_state,
@@ -67,11 +69,13 @@ class LinkToNode(WorkerLink):
         on_settings: Callable[[Configuration], None],
         on_drain: Callable[[float], None],
         on_lost: Callable[[], None],
+        on_domains: Callable[[MemberDomains], None] = lambda domains: None,
     ) -> None:
         super().__init__(loop)
         self.state = state
         self._on_state = on_state
         self._on_settings = on_settings
+        self._on_domains = on_domains
         self._on_drain = on_drain
         self._on_lost = on_lost
         self.people = NodePeople(self, lambda: self.state)
@@ -140,6 +144,8 @@ class LinkToNode(WorkerLink):
                 self._on_state(self.state)
             case FrameKind.SETTINGS:
                 self._on_settings(decode_settings(body))
+            case FrameKind.DOMAINS:
+                self._on_domains(decode_domains(body))
             case FrameKind.DRAIN:
                 self._on_drain(decode_drain(body))
             case _:
@@ -211,6 +217,7 @@ class Worker:
             on_settings=self._configure,
             on_drain=self._end,
             on_lost=self._lost,
+            on_domains=lambda domains: self._server.use_member_domains(domains),
         )
         listeners = [(name, socket.socket(fileno=fd)) for name, fd in begin.listeners]
         people = People(link.people, link.people, link.people.is_banned, is_remote=True, limits=link.people)
@@ -233,6 +240,7 @@ class Worker:
             names=[name for name, _ in listeners],
             counts=ConnectionCounts(begin.connection_counts, begin.workers, begin.connection_counts_key, begin.number),
         )
+        server.use_member_domains(begin.member_domains)
         if self._deliverer is not None:
             await self._deliverer.start()
         await loop.create_unix_connection(lambda: link, sock=self._socket)

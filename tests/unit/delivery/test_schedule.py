@@ -69,7 +69,7 @@ def schedule(loaded_max: int = 1000) -> Schedule:
 
 
 def take(plan: Schedule, now_ms: int = 0) -> Job | None:
-    for queue in plan.queues.values():
+    for queue in list(plan.queues.values()):
         job = plan.take(queue, now_ms)
         if job is not None:
             return job

@@ -74,7 +74,8 @@ class Site:
         self.own.start()
         settings = SmtpSettings(hostname="mx.example.org", local_domains=["example.org"], recipients="known")
         book = AddressBook(Config(smtp=settings), records=self.own, store=Store(""), now_ms=lambda: 0)
-        self.book = ConfirmedBook(book, self.own)
+        self.elsewhere: set[str] = set()
+        self.book = ConfirmedBook(book, self.own, is_known_elsewhere=self.elsewhere.__contains__)
 
     async def find(self, address: str) -> RecipientAnswer:
         found: asyncio.Future[RecipientAnswer] = asyncio.get_running_loop().create_future()
@@ -93,6 +94,16 @@ async def site(tmp_path: Path) -> AsyncIterator[Site]:
     yield site
     await site.client.close()
     site.bench.machine.close()
+
+
+async def test_no_refusal_is_permanent_while_the_settings_of_this_node_may_be_the_reason(site: Site) -> None:
+    await site.aliases.put(SALES, [ANNA])
+    site.elsewhere |= {"routed-elsewhere@example.org", "anna@served-elsewhere.example"}
+    assert await site.find("nobody@example.org") == UNKNOWN
+    assert await site.find("routed-elsewhere@example.org") == UNCERTAIN
+    assert await site.find("anna@removed-during-the-session.example") == UNCERTAIN
+    assert await site.may_send_as(ANNA, "anna@foreign.example") is False
+    assert await site.may_send_as(ANNA, "anna@served-elsewhere.example") is None
 
 
 async def test_a_node_that_has_just_started_knows_all_or_says_nothing(site: Site) -> None:

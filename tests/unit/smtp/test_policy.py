@@ -7,7 +7,16 @@ import email.utils
 
 import pytest
 
-from smtpraft.smtp.policy import STRANGER, RelayPolicy, address_literal, client_address, client_key, names_route
+from smtpraft.smtp.policy import (
+    STRANGER,
+    ClusterDomains,
+    MemberDomains,
+    RelayPolicy,
+    address_literal,
+    client_address,
+    client_key,
+    names_route,
+)
 from smtpraft.smtp.statistics import Histogram
 from smtpraft.smtp.trace import HEADER_BYTES_SCANNED, DateLine, count_received, received_line
 
@@ -176,3 +185,23 @@ def test_a_histogram_counts_by_upper_bound() -> None:
     assert histogram.counts == [2, 1, 2]
     assert histogram.count == 5
     assert histogram.sum == 8.5
+
+
+@pytest.mark.parametrize(
+    ("domain", "is_complete", "for_strangers", "for_users"),
+    [
+        ("example.net", True, "", ""),
+        ("Elsewhere.Example", True, "451", "451"),
+        ("foreign.example", True, "550", ""),
+        ("foreign.example", False, "451", ""),
+        ("bench.invalid", False, "550", ""),
+    ],
+)
+def test_only_a_domain_that_no_member_serves_is_refused_for_good(
+    domain: str, is_complete: bool, for_strangers: str, for_users: str
+) -> None:
+    cluster, ours = ClusterDomains(), policy()
+    cluster.members = MemberDomains(frozenset({"example.net", "elsewhere.example"}), is_complete)
+    ours.join(cluster)
+    assert ours.refusal(STRANGER, "ann", domain)[:3] == for_strangers
+    assert ours.refusal(ours.rights_of_users, "ann", domain)[:3] == for_users

@@ -1,0 +1,222 @@
+"""Three real nodes whose settings differ, and reloads of domains, routes and limits under load."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+import signal
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import pytest
+
+from smtpraft.cli.entry import main
+from smtpraft.client.api import ApiClient, Json
+from smtpraft.demo.nodes import DemoNode
+from tests.waiting import until
+
+from .cluster import PATIENT, WAIT_S, Cluster, Stage, log_of
+from .town import Line
+from .witness import Witness
+
+pytestmark = [pytest.mark.fault, pytest.mark.timeout(180), pytest.mark.parametrize("workers", [0, 1], indirect=True)]
+
+STRANGER, FRIEND = "127.0.7.1", "127.0.0.1"
+MANY = [f"customer-{number * 2654435761 % 2**32:x}.example" for number in range(4000)]
+
+
+def configure(node: DemoNode, domains: Sequence[str], routes: dict[str, str], more: str = "") -> None:
+    """Rewrite the mail settings in a node's file. `more` are further lines of `[delivery]`."""
+    file = node.directory / "smtpraft.toml"
+    text = re.sub(r"(?m)^(local_domains|relay_networks|routes|limits|retry_s|expire_s) = .*\n", "", file.read_text())
+    table = ", ".join(f'{{ domain = "{domain}", to = "{to}" }}' for domain, to in routes.items())
+    smtp = f'[smtp]\nrelay_networks = ["{FRIEND}"]\nlocal_domains = {json.dumps(domains)}\n'
+    delivery = f"[delivery]\nroutes = [{table}]\nretry_s = [3600]\n{more}\n"
+    file.write_text(text.replace("[smtp]\n", smtp).replace("[delivery]\n", delivery))
+
+
+async def reload(node: DemoNode) -> Json:
+    ask = ApiClient([], timeout_s=WAIT_S).ask
+    answer = await asyncio.to_thread(ask, f"127.0.0.1:{node.admin_port}", "POST", "/v1/reload", {})
+    assert answer.status == 200, answer.body
+    return answer.json()
+
+
+async def command(node: DemoNode, *words: str) -> int:
+    return await asyncio.to_thread(main, [*words, "--endpoints", f"127.0.0.1:{node.admin_port}"])
+
+
+async def offer(node: DemoNode, address: str, client: str = STRANGER) -> str:
+    """Return the code of the reply to RCPT."""
+    async with Line(client, node.smtp_port) as line:
+        assert (await line.say("MAIL FROM:<bob@far.example>")).startswith("250")
+        return (await line.say(f"RCPT TO:<{address}>"))[:3]
+
+
+async def answers(node: DemoNode, address: str, code: str, client: str = STRANGER) -> None:
+    """Wait for a reply that a worker gives only after the node's next frame."""
+
+    async def is_given() -> bool:
+        return await offer(node, address, client) == code
+
+    await until(is_given, f"{node.id} answers {code} for {address}")
+
+
+async def send(node: DemoNode, address: str) -> None:
+    async with Line(FRIEND, node.smtp_port) as line:
+        for text in ("MAIL FROM:<bob@far.example>", f"RCPT TO:<{address}>", "DATA"):
+            assert (await line.say(text))[0] in "23"
+        assert (await line.say("Subject: x\r\n\r\nhello\r\n.")).startswith("250")
+
+
+async def queue_has(cluster: Cluster, node: DemoNode, count: int, **fields: object) -> None:
+    async def is_true() -> bool:
+        found = await cluster.queue(node)
+        return len(found) == count and all(fields.items() <= message.items() for message in found)
+
+    await until(is_true, f"{count} messages with {fields}")
+
+
+@asynccontextmanager
+async def listening(witness: Witness) -> AsyncIterator[str]:
+    await witness.open()
+    try:
+        yield f"smtp://127.0.0.1:{witness.port}"
+    finally:
+        await witness.close()
+
+
+async def test_a_node_defers_the_domain_that_it_lacks_and_everyone_is_told(
+    directory: Path, workers: None, capsys: pytest.CaptureFixture[str]
+) -> None:
+    async with Stage(directory, settings=PATIENT, start=False, expected=["not reloaded"]) as stage:
+        cluster, everything = stage.cluster, {"*": "discard:"}
+        first, second, third = cluster.nodes
+        for node in cluster.nodes:
+            configure(node, ["example.org"], everything)
+        await cluster.start()
+        await answers(third, f"ann@{MANY[-1]}", "550")
+        assert await offer(third, f"ann@{MANY[-1]}", FRIEND) == "250"
+
+        async with Line(STRANGER, first.smtp_port) as older:
+            configure(first, ["example.org", *MANY], everything)
+            assert await reload(first) == {"changed": ["smtp.local_domains"], "needs_restart": [], "warnings": []}
+            await answers(first, f"ann@{MANY[-1]}", "250")
+            await older.say("MAIL FROM:<bob@far.example>")
+            assert (await older.say(f"RCPT TO:<ann@{MANY[-1]}>")).startswith("451"), "it has the old settings"
+        for node in (second, third):
+            await answers(node, f"ann@{MANY[-1]}", "451")
+            assert await offer(node, f"ann@{MANY[-1]}", FRIEND) == "451"
+            assert await offer(node, "ann@foreign.example") == "550"
+
+        assert await command(third, "status") == 0
+        assert re.search(
+            r"smtp.local_domains differs: node-1 has .* 3997 more, unlike node-2, node-3", capsys.readouterr().err
+        )
+        assert b'smtpraft_settings_differ{member="node-1",setting="smtp.local_domains"} 1' in await cluster.ask(
+            third, "/metrics"
+        )
+        assert json.loads(await cluster.ask(third, "/v1/overview"))["settings_differences"][0]["nodes"] == ["node-1"]
+        await cluster.wait_logged([third])
+        assert "nodes differ setting=smtp.local_domains nodes=node-1" in log_of(third)
+
+        # The only node that serves them is down, and the others have just started.
+        _, *outages = stage.kill(*cluster.nodes)
+        await asyncio.gather(*map(stage.restart, outages))
+        assert await offer(third, f"ann@{MANY[0]}") == "451"
+        await answers(third, "ann@foreign.example", "550")
+
+        configure(third, ["example.org", *MANY], {"*": "discard:", "late.example": "discard:"})
+        assert await command(third, "reload") == 78
+        assert "comes after '*'" in capsys.readouterr().err
+        assert await offer(third, f"ann@{MANY[0]}") == "451", "a refused file changes nothing"
+        for node in (second, third):
+            configure(node, ["example.org", *MANY], everything)
+        assert second.process is not None
+        second.process.send_signal(signal.SIGHUP)
+        await answers(second, f"ann@{MANY[0]}", "250")
+        configure(third, ["example.org", *MANY], everything, "expire_s = 432000\nidle_timeout_s = 7")
+        assert await command(third, "reload") == 0
+        printed = capsys.readouterr().out
+        assert "changed: smtp.local_domains\n" in printed
+        assert "needs a restart: delivery.idle_timeout_s\n" in printed
+        comparison = json.loads(await cluster.ask(third, "/v1/settings/comparison"))
+        assert [node["state"] for node in comparison["nodes"]] == ["last-known", "current", "current"]
+        assert comparison["differences"] == []
+
+
+async def test_mail_of_a_dead_node_waits_for_its_route(directory: Path, workers: None) -> None:
+    arrived: dict[str, list[str]] = {"store": [], "relay": []}
+    async with Stage(directory, start=False, expected=["no route for domain"]) as stage:
+        cluster = stage.cluster
+        first, *others = cluster.nodes
+        store, relay = (
+            Witness(port, lambda _, recipients, __, name=name: arrived[name].extend(recipients), stage.pid_of)  # type: ignore[misc]
+            for name, port in zip(arrived, cluster.spare_ports, strict=False)
+        )
+        async with listening(relay) as to_relay:
+            to_store = f"smtp://127.0.0.1:{store.port}"
+            whole = {"example.net": to_store, "partner.example": to_store, "*": to_relay}
+            configure(first, ["example.net"], whole)
+            for node in others:
+                configure(node, [], {"*": to_relay})
+            await cluster.start()
+            for address in ("ann@example.net", "ben@partner.example"):
+                await send(first, address)
+            stage.kill(first)
+
+            async def are_unrouted() -> bool:
+                replies = [str(message["last_reply"]) for message in await cluster.queue(others[0])]
+                return len(replies) == 2 and all("no route" in reply for reply in replies)
+
+            # They are taken over with an hour to wait, if the dead node had tried them.
+            await until(lambda: _is_taken_over(cluster, others[0], first))
+            assert await command(others[0], "queue", "flush") == 0
+            await until(are_unrouted, "both wait")
+            async with listening(store):
+                for node in others:
+                    configure(node, ["example.net"], whole)
+                    await reload(node)
+                await queue_has(cluster, others[0], 0)
+    assert {name: sorted(found) for name, found in arrived.items()} == {
+        "store": ["ann@example.net", "ben@partner.example"],
+        "relay": [],
+    }
+
+
+async def _is_taken_over(cluster: Cluster, node: DemoNode, dead: DemoNode) -> bool:
+    owners = await cluster.owners(node)
+    return owners.total() == 2 and dead.id not in owners
+
+
+async def test_reloads_under_load_lose_and_repeat_nothing(directory: Path, workers: None) -> None:
+    async with Stage(directory, settings=PATIENT, start=False, expected=["no route for domain"]) as stage:
+        cluster = stage.cluster
+        other = Witness(cluster.spare_ports[0], stage.journal.arrived_from, stage.pid_of)
+        to_first, to_nobody = (f"smtp://127.0.0.1:{port}" for port in (stage.witness.port, cluster.spare_ports[1]))
+        for node in cluster.nodes:
+            configure(node, [], {"*": to_first})
+        await cluster.start()
+        async with listening(other) as to_other, stage.load() as load:
+            slow = 'limits = [{ domain = "127.0.0.1", messages_per_minute = 1 }]'
+            steps = [
+                ({"demo.example": to_other, "*": "mx:"}, ""),
+                ({"*": to_nobody}, ""),
+                ({"*": to_first}, ""),
+                ({"other.example": to_first}, ""),
+                ({"*": to_other}, slow),
+                ({"*": to_other}, ""),
+            ]
+            for routes, more in steps:
+                for node in cluster.nodes:
+                    configure(node, ["demo.example"], routes, more)
+                    await reload(node)
+                    await load.wait_acknowledged(10)
+            await load.finish()
+            await stage.settle()  # no retry is due for an hour: the reloads alone have moved the mail on
+        assert other.dots.total() > 0
+        assert stage.witness.dots.total() > 0
+        assert other.dots.total() + stage.witness.dots.total() == stage.journal.acknowledged
+        stage.check_mail()
