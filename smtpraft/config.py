@@ -346,7 +346,7 @@ class LimitSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class DeliverySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """`[delivery]`: delivering mail."""
 
-    routes: Annotated[list[RouteSettings], SHARED] = []
+    routes: Annotated[list[RouteSettings], RELOADABLE, SHARED] = []
     """Where mail goes ([Routes](#routes)). Empty: into Maildirs in the data directory, `mail/DOMAIN/LOCAL_PART`."""
     retry_s: list[float] = msgspec.field(default_factory=lambda: [60.0, 300.0, 900.0, 1800.0, 3600.0])
     """Waits after the first, second, … failed attempt. The last one repeats."""
@@ -386,7 +386,7 @@ class DeliverySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     private_destinations: Annotated[bool, SHARED] = False
     """Let `mx:` routes lead to private and loopback addresses too. With `false` such mail stays in the queue: anybody
     can point an MX record into your network."""
-    limits: Annotated[list[LimitSettings], SHARED] = []
+    limits: Annotated[list[LimitSettings], RELOADABLE, SHARED] = []
     """Limits on connections and messages per minute for relays and the domains of `mx:` routes ([Limits](#limits))."""
 
 

@@ -49,6 +49,7 @@ def build_parser() -> _Parser:
     status = _command(commands, "status", "cli.status:status", "show the state of the nodes", remote)
     status.add_argument("--cluster", action="store_true", help="include members that are not among the endpoints")
     _command(commands, "health", "cli.status:health", "check that the nodes can commit", remote)
+    _command(commands, "reload", "cli.reload:reload", "make running nodes read their settings again", slow_remote)
 
     leader = _group(commands, "leader", "change the leader")
     transfer = _command(
