@@ -52,7 +52,10 @@ class Accounts:
         )
         self.book = AddressBook(config, records=records, store=self._mailboxes, now_ms=client.now_ms)
         self._recipients = ConfirmedBook(self.book, records, is_known_elsewhere=is_known_elsewhere)
-        self.people = People(self.logins.logins, self._recipients, self.logins.bans.holds, limits=limits)
+        # The book reports every change of the records, and so also those of passwords.
+        self.people = People(
+            self.logins.logins, self._recipients, self.logins.bans.holds, limits=limits, subscribe=self.book.subscribe
+        )
         self._banned: frozenset[str] = frozenset()
         self._banned_until = 0.0
         self._listing: asyncio.Future[frozenset[str]] | None = None

@@ -356,6 +356,7 @@ class Daemon:
             loop_name=self.config.node.loop,
             submit_encoded=self.client.submit_encoded,
             state=self._state_for_workers,
+            polling=self.node.polling,
             command=command,
             environ=environ,
             on_failure=partial(self._part_failed, "SMTP workers"),

@@ -72,7 +72,8 @@ def main(arguments: Sequence[str]) -> int:
     except (OSError, FrameError):
         return Exit.UNAVAILABLE  # the node exited before it sent the configuration
     line.setblocking(False)
-    for fd in (line.fileno(), begin.connection_counts, *(fd for _, fd in begin.listeners), *(begin.outgoing or ())):
+    shared = (begin.connection_counts, begin.generation, *(fd for _, fd in begin.listeners), *(begin.outgoing or ()))
+    for fd in (line.fileno(), *shared):
         os.set_inheritable(fd, False)  # the sandbox's processes must not keep a link open after this one has ended
     deliverer = None if begin.outgoing is None else _Deliverer(*begin.outgoing, begin.configuration)
     threading.Thread(target=_end_with_node, args=(line.fileno(),), name="node-watch", daemon=True).start()

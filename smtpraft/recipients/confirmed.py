@@ -52,6 +52,10 @@ class ConfirmedBook:
         """True if the node has caught up and `address` needs no lookup; see `result.Recipients`."""
         return self._records.has_caught_up and self._book.is_plain_mailbox(address)
 
+    def is_own_address(self, user: str, address: str) -> bool:
+        """True if the node has caught up and its records alone let `user` send as `address`."""
+        return self._records.has_caught_up and self._book.is_own_address(user, address)
+
     def find(self, address: str, sender: str, found: Callable[[RecipientAnswer], None]) -> None:
         """Look up a recipient, and confirm a permanent refusal before reporting it; see `result.Recipients`."""
 

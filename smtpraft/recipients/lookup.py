@@ -77,7 +77,8 @@ class AddressBook:
         """`now_ms` returns cluster time, because nodes must agree on the date in SRS addresses. `clock` ages caches."""
         self._records = records
         self._store = store
-        self._mailboxes = KnownMailboxes(store, clock=clock)
+        self._subscribers: list[Callable[[], None]] = []
+        self._mailboxes = KnownMailboxes(store, clock=clock, on_gone=self._notify)
         self._now_ms = now_ms
         self._key = ClusterKey(records)
         self._users = records.of(Space.USERS)
@@ -105,6 +106,15 @@ class AddressBook:
         self._recipients = settings.recipients
         self._has_certificate = config.has_certificate
         self._forget_expansions()
+        self._notify()
+
+    def subscribe(self, changed: Callable[[], None]) -> None:
+        """Call `changed` after each reload, each change of the records, and when a known mailbox is gone."""
+        self._subscribers.append(changed)
+
+    def _notify(self) -> None:
+        for changed in self._subscribers:
+            changed()
 
     def serves(self, domain: str) -> bool:
         """True if `domain` is a local domain."""
@@ -114,6 +124,7 @@ class AddressBook:
         if space in (Space.USERS, Space.ALIASES):
             self._domains_by_space.pop(space, None)
             self._forget_expansions()
+        self._notify()
 
     def _forget_expansions(self) -> None:
         self._reached.clear()
@@ -557,20 +568,25 @@ class AddressBook:
 
     # --- Send-as permissions
 
-    def may_send_as(self, user: str, address: str, found: Callable[[bool | None], None]) -> None:
-        """Check whether `user` may send as `address`; see `result.Recipients`. Anyone may use the null reverse-path."""
+    def is_own_address(self, user: str, address: str) -> bool:
+        """True for the user's name, a grant, an alias that reaches the user, and the null reverse-path."""
         key, name = canonical_address(address), canonical_address(user)
         domain = key.rpartition("@")[2]
         owner = self._named(key) or without_tag(key)  # `ann+shop@` is Ann's unless it is an account or alias itself
         if not address or name in (key, owner) or not {key, owner, f"@{domain}"}.isdisjoint(self.grants.of(name)):
+            return True
+        other = self._named(key)
+        return other is not None and self.serves(domain) and self._leads_to(other, name)
+
+    def may_send_as(self, user: str, address: str, found: Callable[[bool | None], None]) -> None:
+        """Check whether `user` may send as `address`; see `result.Recipients`."""
+        if self.is_own_address(user, address):
             found(True)
             return
-        if not self.serves(domain):
+        key, name = canonical_address(address), canonical_address(user)
+        domain = key.rpartition("@")[2]
+        if not self.serves(domain) or self._named(key) is not None:
             found(False)
-            return
-        other = self._named(key)
-        if other is not None:
-            found(self._leads_to(other, name))
             return
         if self._is_alias_domain(domain):
             if (target := self._target_address(address)) is None:

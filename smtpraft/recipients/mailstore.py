@@ -39,8 +39,16 @@ class MailStore(Protocol):
 class KnownMailboxes:
     """A cache of which addresses the routes' servers have a mailbox for."""
 
-    def __init__(self, store: MailStore, *, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(
+        self,
+        store: MailStore,
+        *,
+        clock: Callable[[], float] = time.monotonic,
+        on_gone: Callable[[], None] = lambda: None,
+    ) -> None:
+        """`on_gone` is called when the store has refused a mailbox that was cached as existing."""
         self._store = store
+        self._on_gone = on_gone
         self._clock = clock
         self._yes = _Answers(YES_BYTES_MAX)
         self._no = _Answers(NO_BYTES_MAX)
@@ -76,12 +84,15 @@ class KnownMailboxes:
     def _remember(self, key: str, address: str, state: MailboxState) -> None:
         if state is MailboxState.UNKNOWN:
             return
+        existed = key in self._yes
         self._yes.discard(key)
         self._no.discard(address)
         if state is MailboxState.EXISTS:
             self._yes.add(key, state, self._clock())
         else:
             self._no.add(address, state, self._clock())
+            if existed:
+                self._on_gone()
 
 
 def ask_all(

@@ -52,6 +52,9 @@ class Recipients(Protocol):
         It does no I/O and has no side effects.
         """
 
+    def is_own_address(self, user: str, address: str) -> bool:
+        """True if `may_send_as` would answer True at once, without the mail store. False also if in doubt."""
+
     def find(self, address: str, sender: str, found: Callable[[RecipientAnswer], None]) -> None:
         """Look up an address in a local domain, for mail from `sender` ("" for the null reverse-path).
 

@@ -56,7 +56,7 @@ class LoginCheck(Filter):
     def allows_fast_path(self, grant: Grant) -> bool:
         grant.sender_checks.append(self._is_valid_now)
         grant.message_checks.append(self._is_valid_now)
-        return not self.services.people.is_remote
+        return True
 
     def _is_valid_now(self, client: Client, _: object) -> bool:
         logins = self.services.people.logins
@@ -83,7 +83,7 @@ class SenderCheck(Filter):
 
     def allows_fast_path(self, grant: Grant) -> bool:
         grant.sender_checks.append(self._is_allowed_now)
-        return not self.services.people.is_remote
+        return True
 
     def _is_allowed_now(self, client: Client, sender: str) -> bool:
         recipients = self.services.people.recipients

@@ -4,7 +4,7 @@ The fast path has no policy of its own. It answers a client only under a `Grant`
 grant's terms to the Python session, which alone refuses.
 
 Only verdicts that follow from the settings are stored. For those that follow from accounts, aliases or mailboxes, the
-grant has a function, which the fast path calls each time: so no verdict outlives its grounds.
+grant has a function, which the fast path calls each time. In a worker it answers from `workers.verdicts`.
 """
 
 from __future__ import annotations

@@ -26,10 +26,11 @@ class People:
     """Looks up addresses in the local domains. If None, all of them are accepted."""
     is_banned: Callable[[str], bool] = lambda client: False
     """True if logins from this IP address are banned."""
-    is_remote: bool = False
-    """True if each lookup is a request to another process, so that none is answered at once."""
     limits: Limits | None = None
     """The greylist and the counts of recipients. Needed if a setting uses them."""
+    subscribe: Callable[[Callable[[], None]], None] | None = None
+    """Registers a function to call whenever `is_valid`, `is_plain_mailbox` or `is_own_address` may have turned false.
+    If None, workers cache none of these verdicts."""
 
 
 @dataclass(frozen=True, slots=True)

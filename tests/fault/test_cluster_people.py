@@ -157,7 +157,12 @@ async def test_changes_at_one_node_reach_an_open_session_in_a_worker_of_another(
             assert (await line.log_in(ann))[:3] == "235"
             assert await send_as_sales() == "550"
             await town.change(first, "users/grant", name=ann, address=sales)
-            assert await send_as_sales() == "250"
+            assert [await send_as_sales(), await send_as_sales()] == ["250", "250"]
+
+            async def took_the_fast_path() -> bool:
+                return await town.stage.cluster.metric(third, "smtpraft_messages_in_lane_total") > 0
+
+            await until(took_the_fast_path, "the worker reports a user's message on the fast path")
             await change("users/revoke", address=sales)
             assert await send_as_sales() == "550"
             await change("users/password", password="another password")

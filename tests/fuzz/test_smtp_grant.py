@@ -5,8 +5,6 @@ from __future__ import annotations
 import pytest
 
 from smtpraft.cluster.commands import lane
-from smtpraft.smtp import People, Services
-from smtpraft.smtp.server import SmtpServer
 from tests.unit.smtp.peer import codes
 from tests.unit.smtp.people import ANN
 
@@ -116,12 +114,3 @@ async def test_delivery_learns_the_user_at_the_commit() -> None:
     for packet in message():
         await side.hear(packet)
     assert announced[1].info().auth == ANN
-
-
-async def test_a_worker_does_not_ask_its_node_twice() -> None:
-    side = await greeted(**USER)
-    client = side.session.session
-    for is_remote in (False, True):
-        people = People(Directory(), Directory(), is_remote=is_remote)
-        server = SmtpServer(side.server.settings, Services(submit=print, ready=bool, people=people))
-        assert (server.host.handler.chain_for(client).grant is None) == is_remote

@@ -36,6 +36,7 @@ from smtpraft.smtp.workers.frames import (
     encode,
     frame,
 )
+from smtpraft.smtp.workers.verdicts import Generation
 from smtpraft.spool import commands
 from tests.fault.ports import PortBlock
 from tests.waiting import LIMIT_S, until_blocking
@@ -451,12 +452,13 @@ class Node:
         self.line, theirs = socket.socketpair()
         self.line.settimeout(20)
         connection_counts = ConnectionCounts.create(1)
+        generation = Generation.create()
         self.log_path = directory / "worker.log"
         with self.log_path.open("wb") as log, theirs:
             self.process = subprocess.Popen(
                 [sys.executable, *(("-c", STUCK) if stuck else ("-m", "smtpraft.node.worker")), str(theirs.fileno())],
                 stderr=log,
-                pass_fds=[theirs.fileno(), connection_counts.fd, self.listening.fileno()],
+                pass_fds=[theirs.fileno(), connection_counts.fd, generation.fd, self.listening.fileno()],
             )
         begin = Begin(
             number=0,
@@ -468,11 +470,13 @@ class Node:
             listeners=[("smtp", self.listening.fileno())],
             connection_counts=connection_counts.fd,
             connection_counts_key=connection_counts.key,
+            generation=generation.fd,
         )
         self.line.sendall(frame(FrameKind.RELEASE, RELEASE.encode()))
         self.say(FrameKind.BEGIN, begin)
         self.hear(FrameKind.READY)
         os.close(connection_counts.fd)
+        os.close(generation.fd)
 
     def say(self, kind: FrameKind, body: object) -> None:
         self.line.sendall(frame(kind, encode(body)))

@@ -9,7 +9,7 @@ import os
 import random
 import socket
 import sys
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -86,6 +86,22 @@ class Played:
         self._process.close()
 
 
+@contextlib.contextmanager
+def polling(poll: Callable[[], None]) -> Iterator[None]:
+    """Stands in for `Node.polling`."""
+
+    async def run() -> None:
+        while True:
+            await asyncio.sleep(0.005)
+            poll()
+
+    task = asyncio.create_task(run())
+    try:
+        yield
+    finally:
+        task.cancel()
+
+
 class Stage:
     """A node's workers, and what they are told to commit."""
 
@@ -110,6 +126,7 @@ class Stage:
                 loop_name="asyncio",
                 submit_encoded=self._submit_encoded,
                 state=self._state,
+                polling=polling,
                 command=[sys.executable, "-S", "-c", HAND_ON, self.path],
                 environ=os.environ,
                 on_failure=self.failures.append,
@@ -159,14 +176,12 @@ class Stage:
 
 
 @pytest.fixture
-async def stage_of(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Callable[..., Stage]]:
+async def stage_of(tmp_path: Path) -> AsyncIterator[Callable[..., Stage]]:
     stages: list[Stage] = []
 
     def make(**settings: Any) -> Stage:
         stages.append(Stage(tmp_path, **settings))
         return stages[-1]
-
-    monkeypatch.setattr(workers, "STATE_S", 0.005)
 
     yield make
     for stage in stages:

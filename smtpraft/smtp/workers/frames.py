@@ -10,7 +10,7 @@ layout is shown.
     SETTINGS  `Configuration`                        PART      number u64 | content of the message begun with LONG
     ANSWERS   [[number, outcome, text], …]           END       number u64: that message is complete
     DRAIN     seconds, a float                       REQUEST   see `rpc`
-    RESPONSE  see `rpc`                              REPORT    statistics; four times a second and before exiting
+    RESPONSE  see `rpc`                              REPORT    statistics; also the worker's heartbeat
     DOMAINS   `MemberDomains`, whenever it changes
 
 A worker numbers its messages. Each SUBMIT and each END is answered once, in any order. A message that fits in one log
@@ -136,6 +136,8 @@ class Begin(msgspec.Struct, array_like=True, frozen=True):
     connection_counts: int
     """The file descriptor of the shared `ConnectionCounts`."""
     connection_counts_key: bytes
+    generation: int
+    """The file descriptor of the shared `Generation`."""
     nameservers: tuple[str, ...] = ()
     outgoing: tuple[int, int] | None = None
     """The file descriptors of the link for delivery and of its permits, if the worker delivers."""

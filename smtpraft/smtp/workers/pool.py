@@ -57,6 +57,7 @@ from smtpraft.smtp.workers.frames import (
 from smtpraft.smtp.workers.link import WorkerLink
 from smtpraft.smtp.workers.listeners import Listeners, close_listeners, open_listeners
 from smtpraft.smtp.workers.rpc import Responder
+from smtpraft.smtp.workers.verdicts import Generation
 from smtpraft.smtp.workers.worker import share
 from smtpraft.spool.client import SubmissionCall
 from smtpraft.spool.types import Envelope, MessageId
@@ -66,8 +67,7 @@ log = logging.getLogger("smtpraft.smtp.workers")
 
 START_S: Final = 30.0  # for all workers to listen; they normally need less than a second
 END_S: Final = 2.0  # a worker that has not exited this long after its link closed is killed
-STATE_S: Final = 0.05
-SILENT_S: Final = 30.0  # a worker reports four times a second, so after this long its loop is stuck
+SILENT_S: Final = 30.0  # a worker reports every few seconds, so after this long its loop is stuck
 RESTART_DELAY_S_MIN: Final = 0.1
 RESTART_DELAY_S_MAX: Final = 5.0
 FAILURES_MAX: Final = 3  # consecutive starts in which the worker never listened
@@ -106,6 +106,8 @@ class NodeParts:
     submit_encoded: SubmitEncoded
     state: Callable[[], NodeState]
     """Returns the node's current state. It is polled, so it must be fast."""
+    polling: Callable[[Callable[[], None]], contextlib.AbstractContextManager[None]]
+    """Calls a function several times a second while the context lasts, with no timer of its own: `Node.polling`."""
     command: Sequence[str]
     """The command line of a worker. The file descriptor of its link is appended."""
     environ: Mapping[str, str]
@@ -282,7 +284,7 @@ class SmtpWorkers:
         self._sockets: Listeners = [(listener_name(listening), listening) for listening in sockets]
         self._slots: list[_Slot] = []
         self._supervisors: list[asyncio.Task[None]] = []
-        self._state_task: asyncio.Task[None] | None = None
+        self._polling = contextlib.ExitStack()
         self._listeners: list[Listeners] = []
         self._stopping = False
         self._merged: SmtpStatistics | None = None
@@ -356,11 +358,15 @@ class SmtpWorkers:
         self._listeners = found
         self._addresses = [listening.getsockname()[:2] for _, listening in found[0]]
         self._connection_counts = ConnectionCounts.create(count)
+        self._generation = Generation.create()
+        if self.services.people.subscribe is not None:
+            self.services.people.subscribe(self._people_changed)
         self._sent_state = self.parts.state()
         self._slots = [_Slot(number, listeners) for number, listeners in enumerate(found)]
         for slot in self._slots:
             self._supervisors.append(self._begin_task(self._supervise(slot), f"smtp-worker-{slot.number}"))
-        self._state_task = self._begin_task(self._watch(), "smtp-workers-state")
+        self._polled_at = monotonic()
+        self._polling.enter_context(self.parts.polling(self._poll))
         try:
             async with asyncio.timeout(START_S):
                 await self._all_listen
@@ -413,10 +419,10 @@ class SmtpWorkers:
             await server.close()
         if self._supervisors:
             await asyncio.wait(self._supervisors, timeout=2 * END_S)  # they kill workers that do not exit
-        tasks = [*self._supervisors, *([self._state_task] if self._state_task else [])]
-        for task in tasks:
+        self._polling.close()
+        for task in self._supervisors:
             task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await asyncio.gather(*self._supervisors, return_exceptions=True)
 
     # Called by the links.
 
@@ -565,6 +571,7 @@ class SmtpWorkers:
             listeners=[(name, listening.fileno()) for name, listening in slot.listeners],
             connection_counts=self._connection_counts.fd,
             connection_counts_key=self._connection_counts.key,
+            generation=self._generation.fd,
             nameservers=self.services.nameservers,
             outgoing=outgoing_fds,
             member_domains=self._member_domains,
@@ -585,6 +592,7 @@ class SmtpWorkers:
                     pass_fds=[
                         theirs.fileno(),
                         self._connection_counts.fd,
+                        self._generation.fd,
                         *more_fds,
                         *(listening.fileno() for _, listening in slot.listeners),
                     ],
@@ -608,27 +616,38 @@ class SmtpWorkers:
             await asyncio.sleep(0.01)
         return f"signal {-status}" if status < 0 else f"exit {status}"
 
-    async def _watch(self) -> None:
+    def _poll(self) -> None:
         """Send changes of the node's state to the workers, and kill any worker that is stuck."""
+        try:
+            self._send_state()
+            self._end_stuck_workers()
+        except Exception as error:  # `polling` allows none
+            self.parts.on_failure(error)
+
+    def _people_changed(self) -> None:
+        self._generation.advance()
+        self._send_state()  # with the first user or alias, recipients need a lookup
+
+    def _send_state(self) -> None:
+        state = self.parts.state()
+        if state != self._sent_state:
+            self._sent_state = state
+            self._send_to_all(frame(FrameKind.STATE, encode(state)))
+
+    def _end_stuck_workers(self) -> None:
         now = monotonic()
-        while True:
-            await asyncio.sleep(STATE_S)
-            state = self.parts.state()
-            if state != self._sent_state:
-                self._sent_state = state
-                self._send_to_all(frame(FrameKind.STATE, encode(state)))
-            before, now = now, monotonic()
-            was_asleep = now - before > SILENT_S / 2  # this process was paused, so reports may be unread
-            for slot in self._slots:
-                link = slot.link
-                if link is None or link.lost:
-                    continue
-                if link.exited_unnoticed():
-                    link.abort()
-                elif link.silent_s(now, was_asleep=was_asleep) > SILENT_S:
-                    log.error("worker=%d is silent for %.0f s: it is killed", slot.number, SILENT_S)
-                    link.process.kill()
-                    link.abort()
+        was_asleep = now - self._polled_at > SILENT_S / 2  # this process was paused, so reports may be unread
+        self._polled_at = now
+        for slot in self._slots:
+            link = slot.link
+            if link is None or link.lost:
+                continue
+            if link.exited_unnoticed():
+                link.abort()
+            elif link.silent_s(now, was_asleep=was_asleep) > SILENT_S:
+                log.error("worker=%d is silent for %.0f s: it is killed", slot.number, SILENT_S)
+                link.process.kill()
+                link.abort()
 
     def _send_to_all(self, data: bytes) -> None:
         for slot in self._slots:

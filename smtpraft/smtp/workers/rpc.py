@@ -1,8 +1,10 @@
-"""Lookups that a worker makes in its node: logins, recipients and limits. The worker caches none of the results.
+"""Lookups that a worker makes in its node: logins, recipients and limits.
 
 `NodePeople` is the client, which a worker's sessions call. `Responder` is the server, in the node.
 
-    REQUEST    number u64 | request       RESPONSE    number u64 | result
+    REQUEST    number u64 | request       RESPONSE    number u64 | may_cache u8 | result
+
+`may_cache` marks a favourable verdict that holds until the node advances the generation (`verdicts`).
 
 A SASL exchange (`logins.conversation`) runs in the node, and is identified by the number of its first request.
 """
@@ -10,8 +12,9 @@ A SASL exchange (`logins.conversation`) runs in the node, and is identified by t
 from __future__ import annotations
 
 import logging
+import struct
 from collections.abc import Callable
-from typing import Any, Final, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 import msgspec
 
@@ -20,6 +23,7 @@ from smtpraft.logins.conversation import Conversation, LoginResult, Step
 from smtpraft.recipients.result import RecipientAnswer
 from smtpraft.smtp.services import People
 from smtpraft.smtp.workers.frames import NUMBER, FrameKind, NodeState, encode, frame
+from smtpraft.smtp.workers.verdicts import VerdictCache
 
 log = logging.getLogger("smtpraft.smtp.workers.questions")
 
@@ -88,6 +92,8 @@ class GiveBack(msgspec.Struct, array_like=True, frozen=True, tag=8):
 
 Request = SaslResponse | SaslAbort | Find | MaySendAs | IsValid | MayPass | TakeRecipient | GiveBack
 
+_RESPONSE: Final = struct.Struct(">Q?")
+
 _decode_request: Final = msgspec.msgpack.Decoder(Request).decode
 _decode_step: Final = msgspec.msgpack.Decoder(Step).decode
 _decode_found: Final = msgspec.msgpack.Decoder(RecipientAnswer).decode
@@ -128,7 +134,8 @@ class Responder:
 
         def answer(result: Any) -> None:
             if not self._link.lost:
-                self._link.send(frame(FrameKind.RESPONSE, NUMBER.pack(number) + encode(result)))
+                head = _RESPONSE.pack(number, self._may_cache(request, result))
+                self._link.send(frame(FrameKind.RESPONSE, head + encode(result)))
                 self._link.flush()
 
         match request:
@@ -140,7 +147,7 @@ class Responder:
             case Find(address=address, sender=sender):
                 recipients = self._people.recipients
                 if recipients is None:
-                    answer(RecipientAnswer(addresses=(address,)))
+                    answer(_unchanged(address))
                 else:
                     recipients.find(address, sender, answer)
             case MaySendAs(user=user, address=address):
@@ -157,6 +164,20 @@ class Responder:
                     logins.is_valid(user, credential, answer)
             case MayPass() | TakeRecipient() | GiveBack():
                 self._ask_limits(request, answer)
+
+    def _may_cache(self, request: Request, result: object) -> bool:
+        recipients = self._people.recipients
+        if self._people.subscribe is None or recipients is None:
+            return False
+        match request:
+            case Find():
+                return result == _unchanged(request.address) and recipients.is_plain_mailbox(request.address)
+            case MaySendAs():
+                return result is True and recipients.is_own_address(request.user, request.address)
+            case IsValid():
+                return result is True
+            case _:
+                return False
 
     def _ask_limits(self, request: MayPass | TakeRecipient | GiveBack, answer: Callable[[Any], None]) -> None:
         limits = self._people.limits
@@ -215,15 +236,26 @@ class _RemoteConversation:
             self._people.ask(SaslAbort(self._number), _decode_step, None, GONE_STEP)
 
 
-class NodePeople:
-    """Implements `Logins`, `Recipients` and `Limits` in a worker by sending requests to the node."""
+class _Pending(NamedTuple):
+    """A request that waits for its response; see `NodePeople.ask`."""
 
-    def __init__(self, link: Sender, state: Callable[[], NodeState]) -> None:
+    request: Request
+    decode: Callable[[Any], Any]
+    done: Callable[[Any], None]
+    gone: object
+    generation: int
+
+
+class NodePeople:
+    """Implements `Logins`, `Recipients` and `Limits` in a worker, from cached verdicts or by requests to the node."""
+
+    def __init__(self, link: Sender, state: Callable[[], NodeState], verdicts: VerdictCache) -> None:
         """`state` returns the latest state that the node has sent."""
         self._link = link
         self._state = state
+        self._verdicts = verdicts
         self._last = 0
-        self._waiting: dict[int, tuple[Callable[[Any], Any], Callable[[Any], None], Any]] = {}
+        self._waiting: dict[int, _Pending] = {}
 
     @property
     def mechanisms(self) -> tuple[str, ...]:
@@ -250,20 +282,33 @@ class NodePeople:
         return _RemoteConversation(self, mechanism, client)
 
     def is_plain_mailbox(self, address: str) -> bool:
-        """Always False: a worker cannot tell without a request to the node."""
-        return False
+        """True if the node has said so in its response to a `find`, and that still holds."""
+        return address in self._verdicts
+
+    def is_own_address(self, user: str, address: str) -> bool:
+        """True if the node has said so in its response to a `may_send_as`, and that still holds."""
+        return MaySendAs(user, address) in self._verdicts
 
     def find(self, address: str, sender: str, found: Callable[[RecipientAnswer], None]) -> None:
         """Call `Recipients.find` in the node."""
-        self.ask(Find(address, sender), _decode_found, found, GONE_FOUND)
+        if self.is_plain_mailbox(address):
+            found(_unchanged(address))
+        else:
+            self.ask(Find(address, sender), _decode_found, found, GONE_FOUND)
 
     def may_send_as(self, user: str, address: str, found: Callable[[bool | None], None]) -> None:
         """Call `Recipients.may_send_as` in the node."""
-        self.ask(MaySendAs(user, address), _decode_verdict, found, None)
+        self._ask_unless_cached(MaySendAs(user, address), found)
 
     def is_valid(self, user: str, credential: bytes, found: Callable[[bool | None], None]) -> None:
         """Call `Logins.is_valid` in the node."""
-        self.ask(IsValid(user, credential), _decode_verdict, found, None)
+        self._ask_unless_cached(IsValid(user, credential), found)
+
+    def _ask_unless_cached(self, request: MaySendAs | IsValid, found: Callable[[bool | None], None]) -> None:
+        if request in self._verdicts:
+            found(True)
+        else:
+            self.ask(request, _decode_verdict, found, None)
 
     def may_pass(
         self, network: str, sender: str, recipient: str, delay_s: float, done: Callable[[bool | None], None]
@@ -289,7 +334,7 @@ class NodePeople:
             return
         self._last = number = self._last + 1
         if done is not None:
-            self._waiting[number] = (decode, done, gone)
+            self._waiting[number] = _Pending(request, decode, done, gone, self._verdicts.generation.current)
         self._link.send(frame(FrameKind.REQUEST, NUMBER.pack(number) + encode(request)))
         self._link.flush()  # a client is waiting
 
@@ -299,12 +344,18 @@ class NodePeople:
         Raises:
             KeyError, ValueError: the body is not a valid response to a pending request.
         """
-        (number,) = NUMBER.unpack_from(body)
-        decode, done, _ = self._waiting.pop(number)
-        done(decode(body[NUMBER.size :]))
+        number, may_cache = _RESPONSE.unpack_from(body)
+        request, decode, done, _, generation = self._waiting.pop(number)
+        if may_cache:  # a mailbox is plain for every sender
+            self._verdicts.add(request.address if isinstance(request, Find) else request, generation)
+        done(decode(body[_RESPONSE.size :]))
 
     def link_lost(self) -> None:
         """Fail all pending requests, because the link to the node is lost."""
         waiting, self._waiting = self._waiting, {}
-        for _, done, gone in waiting.values():
-            done(gone)
+        for pending in waiting.values():
+            pending.done(pending.gone)
+
+
+def _unchanged(address: str) -> RecipientAnswer:
+    return RecipientAnswer(addresses=(address,))

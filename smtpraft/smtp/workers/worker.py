@@ -48,12 +48,14 @@ from smtpraft.smtp.workers.frames import (
 )
 from smtpraft.smtp.workers.link import WorkerLink
 from smtpraft.smtp.workers.rpc import NodePeople
+from smtpraft.smtp.workers.verdicts import Generation, VerdictCache
 from smtpraft.spool.client import Submission, encode_message
 from smtpraft.spool.types import MessageId
 
 log = logging.getLogger("smtpraft.smtp.worker")
 
 REPORT_S: Final = 0.25
+HEARTBEAT_S: Final = 5.0  # well below `pool.SILENT_S`
 GOODBYE_S: Final = 1.0  # for sending 421 to the clients after the link to the node is lost
 
 
@@ -64,6 +66,7 @@ class LinkToNode(WorkerLink):
         self,
         loop: asyncio.AbstractEventLoop,
         state: NodeState,
+        verdicts: VerdictCache,
         *,
         on_state: Callable[[NodeState], None],
         on_settings: Callable[[Configuration], None],
@@ -78,7 +81,7 @@ class LinkToNode(WorkerLink):
         self._on_domains = on_domains
         self._on_drain = on_drain
         self._on_lost = on_lost
-        self.people = NodePeople(self, lambda: self.state)
+        self.people = NodePeople(self, lambda: self.state, verdicts)
         self._last_number = 0
         self._waiting: dict[int, Submission] = {}
         self._long: deque[bytes] = deque()
@@ -213,6 +216,7 @@ class Worker:
         link = LinkToNode(
             loop,
             begin.state,
+            VerdictCache(Generation(begin.generation)),
             on_state=self._on_state,
             on_settings=self._configure,
             on_drain=self._end,
@@ -220,7 +224,7 @@ class Worker:
             on_domains=lambda domains: self._server.use_member_domains(domains),
         )
         listeners = [(name, socket.socket(fileno=fd)) for name, fd in begin.listeners]
-        people = People(link.people, link.people, link.people.is_banned, is_remote=True, limits=link.people)
+        people = People(link.people, link.people, link.people.is_banned, limits=link.people)
         self._server = server = SmtpServer(
             share(begin.configuration.settings, begin.workers),
             Services(
@@ -278,9 +282,14 @@ class Worker:
         self._end(GOODBYE_S)
 
     async def _report(self, link: LinkToNode) -> None:
-        """Send the statistics periodically. They also serve as the worker's heartbeat."""
+        """Send the statistics when they have changed, and otherwise as a heartbeat: each report wakes the node."""
+        loop = asyncio.get_running_loop()
+        sent, sent_at = b"", 0.0
         while True:
-            link.send(report_frame(self._server.statistics))
+            report = report_frame(self._server.statistics)
+            if report != sent or loop.time() - sent_at >= HEARTBEAT_S:
+                link.send(report)
+                sent, sent_at = report, loop.time()
             await asyncio.sleep(REPORT_S)
 
     def _reports_ended(self, task: asyncio.Task[None]) -> None:

@@ -75,6 +75,9 @@ class People:
     def is_plain_mailbox(self, address: str) -> bool:
         return False
 
+    def is_own_address(self, user: str, address: str) -> bool:
+        return address == user
+
     def find(self, address: str, sender: str, found: Callable[[RecipientAnswer], None]) -> None:
         self.asked.append((address, sender))
         known = (
