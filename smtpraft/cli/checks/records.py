@@ -42,4 +42,5 @@ def _fault(record: DnsRecord) -> str:
     values = " and ".join(f'"{value}"' if record.type == "TXT" else value for value in record.values)
     if record.type == "TXT" and ("._domainkey." in record.name or len(record.values) > 1):
         values = "the record that `smtpraft dns` prints"
-    return f"{text.rstrip('. ')}; publish {values}"
+    text = text.rstrip(". ")
+    return f"{text}: {values}" if text.endswith("by this") else f"{text}; publish {values}"
