@@ -59,9 +59,11 @@ class Challenges:
 
     async def share(self, authorizations: Sequence[str]) -> list[NodeId]:
         """Have all members serve `authorizations`, this one included. Return the members that do not."""
+        arguments = {"authorizations": list(authorizations)}
         try:
-            answers = await self._node.ask_members(OPERATION, {"authorizations": list(authorizations)}, timeout_s=ASK_S)
-        except SmtpRaftError:  # the node is stopping
+            await self._receive(arguments)  # a node that has just joined may not know yet that it is a member
+            answers = await self._node.ask_members(OPERATION, arguments, timeout_s=ASK_S)
+        except SmtpRaftError:  # the node is stopping, or the authority's token is invalid: the validation fails
             return []
         return sorted((member for member, serves in answers.items() if serves is not True), key=node_order)
 

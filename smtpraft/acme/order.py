@@ -121,7 +121,7 @@ class _Order:
         except errors.ConflictError as existing:
             known = messages.RegistrationResource(uri=existing.location, body=messages.Registration())
             account = authority.query_registration(known)
-            if account.body.contact and account.body.contact != wanted.contact:  # some authorities store no contact
+            if account.body.contact != wanted.contact:
                 authority.update_registration(account, messages.Registration(contact=wanted.contact))
 
     def _note_response(self, response: requests.Response, **_: object) -> None:

@@ -60,7 +60,7 @@ class Renewal:
         self.failures = 0
         """The number of orders that have failed in a row."""
         self.not_serving: list[NodeId] = []
-        """The members that did not serve the challenges of the last order."""
+        """The members that did not serve the challenges of the last order, unless it succeeded."""
         self.orders: Counter[str] = Counter(dict.fromkeys(["issued", *(kind.value for kind in FailureKind)], 0))
         """The orders since the start, by result."""
 
@@ -103,7 +103,7 @@ class Renewal:
             while True:
                 await self._listen()
                 if self._due_in_s() > 0:
-                    self._failure, self.failures, self._retry_at = None, 0, 0.0
+                    self._forget_failures()
                 elif self.wait_s == 0 and self._listener.ports:
                     await self._order(changed)
                 await self._save()
@@ -154,7 +154,7 @@ class Renewal:
         if failure is not None:
             self._fail(failure)
         else:
-            self._failure, self.failures = None, 0
+            self._forget_failures()
             fingerprint, until = self.certificate.fingerprint[:16], _timestamp(self.certificate.until)
             renewal = _timestamp(schedule.renewal_time(self.certificate))
             log.info("certificate issued fingerprint=%s until=%s renewal=%s", fingerprint, until, renewal)
@@ -202,6 +202,9 @@ class Renewal:
             _timestamp(now + wait_s),
             failure.problem,
         )
+
+    def _forget_failures(self) -> None:
+        self._failure, self.failures, self.not_serving, self._retry_at = None, 0, [], 0.0
 
     async def _save(self) -> None:
         """Store a new certificate. If that fails it is used from memory: ordering again would not help."""

@@ -50,7 +50,7 @@ class AcmeView(Struct):
     problem: Annotated[str, doc("Why the node cannot get or keep its certificate, and the remedy; empty if it can.")]
     failures: Annotated[int, doc("Orders that have failed in a row.")]
     next_attempt: Annotated[int, doc("The time of the next order or renewal, in seconds since 1970.")]
-    not_serving: Annotated[list[str], doc("The members that did not serve the challenges of the last order.")]
+    not_serving: Annotated[list[str], doc("The members that did not serve the challenges of a failed order.")]
 
 
 class CertificateReport(Struct):

@@ -209,6 +209,9 @@ async def test_an_order_is_repeated_when_the_missing_member_is_back(scene: Scene
         await asyncio.sleep(60)
         assert len(scene.ordered_at) == 3
         assert (renewal.not_serving, renewal.problem) == ([], "x")
+        scene.failure, scene.members.other = None, None
+        await asyncio.sleep(renewal.wait_s + 1)
+        assert (renewal.not_serving, renewal.problem) == ([], "")
 
 
 @virtual_time
@@ -272,6 +275,14 @@ async def test_the_challenges_of_members_are_checked_limited_and_forgotten() -> 
     assert (pending.find("0"), pending.find("1")) == ("", "1.thumb")
     time_s = ORDER_S
     assert pending.find("1") == ""
+
+
+async def test_a_node_serves_its_own_challenges_before_it_knows_the_members(monkeypatch: pytest.MonkeyPatch) -> None:
+    members = Members()
+    monkeypatch.setattr(members, "ask_members", lambda *_, timeout_s: asyncio.sleep(0, {}))
+    pending = challenges.Challenges(members, lambda: True)
+    await pending.share(["token.thumb"])
+    assert pending.find("token") == "token.thumb"
 
 
 async def test_the_files_of_tls_more_follow_the_acme_certificate(scene: Scene) -> None:
