@@ -62,6 +62,11 @@ _Targets = Annotated[
     Meta(min_length=1, examples=[["ann@example.org", "bert@example.com"]]),
     FieldRule("send $name, a list of addresses", after=lambda targets: list(map(_unicode, targets))),
 ]
+_Domains = Annotated[
+    list[Annotated[str, Meta(max_length=1024)]],
+    Meta(max_length=1000, examples=[["example.org"]]),
+    FieldRule("send $name, a list of up to 1000 domains", after=lambda domains: list(map(_unicode, domains))),
+]
 _Grants = Annotated[list[str], doc("Addresses and @domains that the user may also send as, in canonical form.")]
 
 
@@ -81,6 +86,13 @@ class AddUserRequest(UserRequest):
     """A new user. Without a password, only app passwords can log in."""
 
     password: Annotated[str, _PASSWORD, FieldRule(_TEXT_ERROR, after=_unicode)] = ""
+
+
+class ImportUserRequest(UserRequest):
+    """A new user, with the password hash of a Dovecot passwd-file."""
+
+    hash: Annotated[_Text, Meta(examples=["{SSHA}c2FsdGVkIGRpZ2VzdCBvZiBhIHBhc3N3b3Jk"])]
+    dry_run: Annotated[bool, doc("Give the same answer, but add nothing.")] = False
 
 
 class PasswordRequest(UserRequest):
@@ -113,6 +125,12 @@ class DeleteAliasRequest(Struct):
 
     name: _AliasName
     targets: _Targets | UnsetType = UNSET
+
+
+class DomainList(Struct):
+    """Domain names."""
+
+    domains: _Domains
 
 
 class BannedNetwork(Struct):
@@ -185,6 +203,7 @@ class UserView(Struct):
     created: Annotated[float | None, doc("Seconds since 1970; null without an account.")]
     has_account: Annotated[bool, doc("False for a Dovecot user, who is listed only for the grants.")]
     grants: _Grants
+    is_imported: Annotated[bool, doc("True until the first login replaces an imported password hash.")]
 
 
 class AliasView(Struct):
@@ -272,6 +291,16 @@ class PeopleHandlers(Handlers):
         log.info("user added name=%r", body.name)
         return AddedUserView(body.name, self._submission())
 
+    @post("/v1/users/import", errors=(404, 409))
+    async def import_user(self, body: ImportUserRequest) -> ChangedUserView:
+        """Add a user with a password hash from Dovecot, which the first login replaces."""
+        with _api_errors():
+            self._check_accounts_are_here()
+            await self._users.add_imported(body.name, body.hash, dry_run=body.dry_run)
+        if not body.dry_run:
+            log.info("user imported name=%r", body.name)
+        return ChangedUserView(body.name)
+
     @post("/v1/users/password", errors=(404, 409))
     async def change_password(self, body: PasswordRequest) -> ChangedUserView:
         """Change a user's password. App passwords stay valid."""
@@ -352,6 +381,11 @@ class PeopleHandlers(Handlers):
         await self._catch_up_if_asked(query)
         names = (self._aliases.names(),)
         return AliasPageView(*await self._page(query, "aliases", names, self._alias_view, self._alias_texts))
+
+    @post("/v1/aliases/domains")
+    async def match_local_domains(self, body: DomainList) -> DomainList:
+        """Return those of the domains that are local, and so can have aliases. Changes nothing."""
+        return DomainList(await asyncio.to_thread(lambda: list(filter(self._aliases.serves, body.domains))))
 
     @post("/v1/aliases/put", errors=(404, 409))
     async def put_alias(self, body: AliasRequest) -> AliasView:
@@ -457,6 +491,7 @@ class PeopleHandlers(Handlers):
             created=person.created_ms / 1000 if person else None,
             has_account=person is not None,
             grants=[*grants],
+            is_imported=person is not None and person.is_imported,
         )
 
     def _alias_view(self, name: str) -> AliasView | None:
@@ -474,7 +509,7 @@ def submission_of(config: Config, server: str) -> SubmissionView:
     """Return the settings with which a mail client logs in at `server`."""
     found = {}
     for listener in map(parse_listener, config.smtp.listen):
-        role = listener.role_with(has_certificate=bool(config.tls.cert_file))
+        role = listener.role_with(has_certificate=config.has_certificate)
         if role.takes_logins:
             found[listener.address.port] = "implicit" if role is ListenerRole.SUBMISSIONS else "starttls"
     return SubmissionView(server, [SubmissionPortView(port, tls) for port, tls in sorted(found.items())])

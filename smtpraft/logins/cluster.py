@@ -5,6 +5,10 @@ password therefore takes effect on all nodes at once.
 
 Checking a password takes 25 ms. A correct one is cached until the account changes, as an HMAC under a random key of
 this process. So is a wrong one, because repeating it does not lead to a ban.
+
+An imported hash is replaced at the first login, by a compare-and-set, so a concurrent password change wins. Until then
+the account has no SCRAM keys. Clients such as Postfix pick SCRAM if it is offered and never try PLAIN, so it is not
+offered while any account has such a hash.
 """
 
 from __future__ import annotations
@@ -23,7 +27,19 @@ from smtpraft.logins.bans import network_of
 from smtpraft.logins.conversation import Conversation, LoginResult, Step
 from smtpraft.logins.failed_logins import FailedLogins
 from smtpraft.logins.hashing import Hashing
-from smtpraft.logins.passwords import NOBODY, SALT_BYTES, SCRAM_ROUNDS, AppHash, Hash, ScramKeys, app_digest, matches
+from smtpraft.logins.imported import parse
+from smtpraft.logins.imported_accounts import ImportedAccounts
+from smtpraft.logins.passwords import (
+    NOBODY,
+    SALT_BYTES,
+    SCRAM_ROUNDS,
+    AppHash,
+    Hash,
+    ImportedHash,
+    ScramKeys,
+    app_digest,
+    matches,
+)
 from smtpraft.logins.sasl import BANNED, Ask, SaslConversation, refused, with_domain
 from smtpraft.logins.saslprep import prepared
 from smtpraft.logins.scram import Exchange, Malformed
@@ -35,6 +51,7 @@ from smtpraft.logins.users import (
     Account,
     decode_account,
     with_next_scram,
+    with_own_hash,
 )
 from smtpraft.mail.mailbox import canonical_address
 from smtpraft.spool.recordclient import Records
@@ -50,8 +67,6 @@ _NO_KEYS: Final = (ScramKeys(bytes(32), bytes(32)),)
 
 class ClusterLogins:
     """Implements `conversation.Logins` for the accounts stored in the cluster."""
-
-    mechanisms: Final = ("PLAIN", "LOGIN", "SCRAM-SHA-256")
 
     def __init__(
         self,
@@ -71,6 +86,12 @@ class ClusterLogins:
         self._rejected: dict[tuple[int, bytes], None] = {}
         self._renewing: set[str] = set()
         self._tasks: set[asyncio.Task[Any]] = set()
+        self._imported = ImportedAccounts(records)
+
+    @property
+    def mechanisms(self) -> tuple[str, ...]:
+        """The SASL mechanisms that every account can use."""
+        return ("PLAIN", "LOGIN") if self._imported.exist else ("PLAIN", "LOGIN", "SCRAM-SHA-256")
 
     def converse(self, mechanism: str, client: str) -> Conversation:
         """Start an authentication exchange; see `conversation.Logins`."""
@@ -80,7 +101,7 @@ class ClusterLogins:
     def is_valid(self, user: str, credential: bytes, found: Callable[[bool | None], None]) -> None:
         """Check that the password of a login still exists. Other changes to the account do not end a session."""
         value = self._records.of(Space.USERS).get(user)
-        found(value is not None and credential in map(_credential, _passwords(decode_account(value))))
+        found(value is not None and credential in _credentials(decode_account(value)))
 
     async def close(self) -> None:
         """Cancel the authentication exchanges in progress."""
@@ -132,12 +153,15 @@ class ClusterLogins:
         account, revision = await self._account(name)
         if self._failed_logins.refuses(client):  # only now does this node know all bans
             return self._refused(client, typed, BANNED)
-        kept = account.password if account is not None else None
+        kept = (account.password or account.imported) if account is not None else None
         proof = hmac.digest(self._key, f"{name}\0{password}".encode(), "sha256")
 
-        async def welcome(used: Hash | AppHash) -> Step:
-            if account is not None and account.has_too_many_rounds and not used.next_scram:
-                await self._renew_scram(client, name, revision, partial(with_next_scram, account, used, password))
+        async def welcome(used: Hash | AppHash | ImportedHash) -> Step:
+            if isinstance(used, ImportedHash):
+                assert account is not None
+                await self._renew(client, name, revision, partial(with_own_hash, account, password))
+            elif account is not None and account.has_too_many_rounds and not used.next_scram:
+                await self._renew(client, name, revision, partial(with_next_scram, account, used, password))
             return _welcome(name, used)
 
         known_revision, known_proof = self._verified.get(name, (0, b""))
@@ -152,7 +176,7 @@ class ClusterLogins:
             async with self._hashing.turn(_queue_key(client)):
                 if self._failed_logins.refuses(client):  # it may have been banned while it waited
                     return self._refused(client, typed, BANNED)
-                right = await self._hashing.work(partial(matches, password if kept else "", kept or NOBODY))
+                right = await self._hashing.work(self._verification(name, password, kept))
         if kept is None or not right:
             self._rejected[revision, proof] = None
             if len(self._rejected) > REMEMBERED_MAX:
@@ -165,7 +189,21 @@ class ClusterLogins:
             del self._verified[next(iter(self._verified))]
         return await welcome(kept)
 
-    async def _renew_scram(self, client: str, name: str, revision: int, record: Callable[[], bytes]) -> None:
+    def _verification(self, name: str, password: str, kept: Hash | ImportedHash | None) -> Callable[[], bool]:
+        """Return the slow check of `password`. Without `kept`, it takes as long as for a real account, and fails."""
+        if kept is not None:
+            return partial(_matches, password, kept)
+        if not self._imported.exist:
+            return partial(matches, "", NOBODY)
+        stand_in = partial(self._imported.stand_in, name, self._decoy_key, self._records.keys(Space.USERS))
+
+        def pretend() -> bool:
+            _matches(password, stand_in() or NOBODY)
+            return False
+
+        return pretend
+
+    async def _renew(self, client: str, name: str, revision: int, record: Callable[[], bytes]) -> None:
         """Store the account that `record` computes. A failure does not fail the login; the next one tries again."""
         if name in self._renewing or self._records.level < KEYS_LEVEL:
             return
@@ -175,7 +213,7 @@ class ClusterLogins:
                 value = await self._hashing.work(record)
             await self._records.write(Space.USERS, name, value, expected=revision)
         except SmtpRaftError as error:
-            log.info("SCRAM keys not renewed user=%r reason=%r", name, error)
+            log.info("password hashes not renewed user=%r reason=%r", name, error)
         finally:
             self._renewing.remove(name)
 
@@ -208,20 +246,36 @@ class ClusterLogins:
 
     def _decoy(self, name: str) -> bytes:
         """Return a fake salt for an unknown user. Like a real salt, it is the same on every attempt and every node."""
-        key = self._records.of(Space.SECRETS).get(DECOY, self._key)
-        return hmac.digest(key, name.encode(), "sha256")[:SALT_BYTES]
+        return hmac.digest(self._decoy_key, name.encode(), "sha256")[:SALT_BYTES]
+
+    @property
+    def _decoy_key(self) -> bytes:
+        return self._records.of(Space.SECRETS).get(DECOY, self._key)
+
+
+def _matches(password: str, kept: Hash | ImportedHash) -> bool:
+    if isinstance(kept, Hash):
+        return matches(password, kept)
+    # crypt(3) and HMAC ignore what follows a NUL, and the login would make that part of the password.
+    return parse(kept.text)(password.encode()) and "\0" not in password
 
 
 def _passwords(account: Account | None) -> tuple[Hash | AppHash, ...]:
     return () if account is None else account.passwords
 
 
-def _credential(password: Hash | AppHash) -> bytes:
+def _credentials(account: Account) -> list[bytes]:
+    """Return the ids of the account's passwords. One that was imported keeps its id, which is now its salt."""
+    own = account.password or account.imported
+    return [*map(_credential, account.passwords), *([own.salt] if own else [])]
+
+
+def _credential(password: Hash | AppHash | ImportedHash) -> bytes:
     """Return an id of a stored password. The digest is salted, so a password that is set again has a new id."""
-    return hashlib.sha256(password.digest).digest()[:16]
+    return password.salt if isinstance(password, ImportedHash) else hashlib.sha256(password.digest).digest()[:16]
 
 
-def _welcome(name: str, password: Hash | AppHash) -> Step:
+def _welcome(name: str, password: Hash | AppHash | ImportedHash) -> Step:
     return Step(LoginResult.WELCOME, user=name, credential=_credential(password))
 
 

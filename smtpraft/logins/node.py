@@ -54,7 +54,7 @@ class NodeLogins:
             records, self._hashing, failed_logins, default_domain=lambda: self._default_domain
         )
         self.logins: Logins = self._dovecot or self._cluster
-        if not places and config.tls.cert_file:  # without a certificate nobody can log in
+        if not places and config.has_certificate:  # without a certificate nobody can log in
             try:
                 check_argon2()
             except NoArgon2 as error:  # not fatal: mail from other servers, and app passwords, still work

@@ -26,6 +26,7 @@ HASH_BYTES: Final = 32
 MEMORY_KIB: Final = 19 * 1024  # with two passes, the least that OWASP recommends: 25 ms
 PASSES: Final = 2
 SCRAM_ROUNDS: Final = 65_536  # the most that Cyrus SASL, and so Postfix, computes; RFC 7677 requires 4096
+IMPORTED_MARK: Final = b"imported hash"  # finds such accounts without decoding all
 
 APP_ALPHABET: Final = "abcdefghijkmnopqrstuvwxyz"  # no `l`, which looks like 1; letters only, for phone keyboards
 APP_GROUPS: Final = 7  # of four letters: 130 bits
@@ -73,6 +74,14 @@ class Hash(Hidden, frozen=True):
         return (self.scram,)
 
 
+class ImportedHash(Hidden, frozen=True, tag=IMPORTED_MARK.decode()):
+    """A hash from another server (`imported.py`), which the first login replaces by a `Hash`."""
+
+    text: str
+    salt: bytes
+    """The salt of that `Hash`. It identifies the password before and after the replacement."""
+
+
 class AppHash(Hidden, frozen=True):
     """The stored hash of a generated password for one device."""
 
@@ -98,9 +107,9 @@ def scram_keys(password: str, salt: bytes, rounds: int) -> ScramKeys:
     return ScramKeys(hashlib.sha256(client_key).digest(), hmac.digest(salted, b"Server Key", "sha256"))
 
 
-def hashed(password: str, scram_salt: bytes, scram_rounds: int) -> Hash:
-    """Hash a user's password for storage, with a fresh salt."""
-    salt = secrets.token_bytes(SALT_BYTES)
+def hashed(password: str, scram_salt: bytes, scram_rounds: int, salt: bytes = b"") -> Hash:
+    """Hash a user's password for storage, with `salt` or else a fresh one."""
+    salt = salt or secrets.token_bytes(SALT_BYTES)
     digest = _argon2id(password, salt, MEMORY_KIB, PASSES)
     return Hash(salt, digest, MEMORY_KIB, PASSES, scram_keys(password, scram_salt, scram_rounds))
 

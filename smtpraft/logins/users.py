@@ -9,7 +9,7 @@ all passwords of an account must move together. So each one gets its `next_scram
 LOGIN, and the account moves when all have it. No password stops working at any point.
 
 A node of level 2 ignores the fields `retired`, `next_scram` and `other_scram`, and drops them when it changes an
-account. So they are stored only from `KEYS_LEVEL` on.
+account. So they are stored only from `KEYS_LEVEL` on. So is `imported`: such a node would refuse the password.
 """
 
 from __future__ import annotations
@@ -23,12 +23,22 @@ from typing import Final
 import msgspec
 
 from smtpraft.logins.hashing import Hashing
+from smtpraft.logins.imported import (
+    IS_A_HASH,
+    NoCrypt,
+    UnusableHash,
+    check_library,
+    clear_password,
+    looks_like_hash,
+    parse,
+)
 from smtpraft.logins.passwords import (
     SALT_BYTES,
     SCRAM_ROUNDS,
     AppHash,
     Hash,
     Hidden,
+    ImportedHash,
     NoArgon2,
     ScramKeys,
     app_digest,
@@ -39,8 +49,8 @@ from smtpraft.logins.passwords import (
 )
 from smtpraft.mail.mailbox import canonical_address, repaired, split
 from smtpraft.spool.keyvalues import KeyConflict
-from smtpraft.spool.recordclient import Records
-from smtpraft.spool.records import Space
+from smtpraft.spool.recordclient import LevelTooLow, Records
+from smtpraft.spool.records import LEVEL, Space
 
 NAME_BYTES_MAX: Final = 255  # RFC 4616 §2
 PASSWORD_CHARS_MIN: Final = 8
@@ -83,6 +93,8 @@ class Person(msgspec.Struct, frozen=True):
     """False if the user can log in only with app passwords."""
     app_passwords: list[AppPassword]
     created_ms: int
+    is_imported: bool = False
+    """True if the password still has the hash with which it was imported."""
 
 
 class Account(Hidden, frozen=True):
@@ -95,10 +107,12 @@ class Account(Hidden, frozen=True):
     apps: tuple[AppHash, ...] = ()
     retired: tuple[ScramKeys, ...] = ()
     """The keys of the passwords that were revoked last. They identify a device that repeats one by SCRAM."""
+    imported: ImportedHash | None = None
+    """Takes the place of `password` until the first login."""
 
     @property
     def passwords(self) -> tuple[Hash | AppHash, ...]:
-        """All passwords that can log in."""
+        """All passwords that can log in, except an imported one."""
         return self.apps if self.password is None else (self.password, *self.apps)
 
     @property
@@ -148,22 +162,58 @@ class Users:
 
     async def add(self, name: str, password: str) -> None:
         """Create an account. If `password` is empty, only app passwords can log in."""
-        name = _name(name)
+        name = self._new_name(name)
+        _check_password(password)
+        await self._check_unused(name)
+        await self._create(name, password)
+
+    async def add_imported(self, name: str, text: str, *, dry_run: bool = False) -> None:
+        """Create an account from the hash in a Dovecot passwd-file. With `dry_run`, only raise what that would raise.
+
+        A password in clear text is hashed at once. It is in use already, so it may be shorter than a new one.
+        """
+        name = self._new_name(name)
+        try:
+            password = clear_password(text)
+            if password is None:
+                parse(text)
+                async with self._hashing.turn(OPERATOR):
+                    await self._hashing.work(lambda: check_library(text))
+            elif not 0 < len(password.encode()) <= PASSWORD_BYTES_MAX:
+                raise UnusableHash(f"a password has 1 to {PASSWORD_BYTES_MAX} bytes")
+        except (UnusableHash, NoCrypt) as error:
+            raise UserError(f"{name}: {error}; give it a new password with `smtpraft user add`") from None
+        await self._check_unused(name)
+        if not dry_run:
+            imported = ImportedHash(text, secrets.token_bytes(SALT_BYTES)) if password is None else None
+            await self._create(name, password or "", imported)
+
+    def _new_name(self, text: str) -> str:
+        name = _name(text)
         domain = split(name)[1]
         if not self._serves(domain):
             raise UserError(f"{name}: {domain} is not served here: add it to smtp.local_domains first")
-        _check_password(password)
+        return name
+
+    async def _check_unused(self, name: str) -> None:
         await self._records.catch_up()
         if name in self._records.of(Space.USERS):
             raise UserExists(f"{name} exists: change the password, or delete the user first")
+
+    async def _create(self, name: str, password: str, imported: ImportedHash | None = None) -> None:
         await self._make_decoy()
         salt = secrets.token_bytes(SALT_BYTES)
         kept = await self._hashed(password, salt, SCRAM_ROUNDS)
-        account = Account(self._now_ms(), salt, SCRAM_ROUNDS, kept)
+        account = Account(self._now_ms(), salt, SCRAM_ROUNDS, kept, imported=imported)
+        level = LEVEL if imported is None else KEYS_LEVEL
         try:
-            await self._records.write(Space.USERS, name, _encode(account), expected=0)
+            await self._records.write(Space.USERS, name, _encode(account), expected=0, level=level)
         except KeyConflict:
             raise UserExists(f"{name} was added by somebody else meanwhile") from None
+        except LevelTooLow as error:
+            if imported is None:
+                raise
+            raise LevelTooLow(f"imported passwords need this release on all nodes, but {error}") from None
 
     async def change_password(self, name: str, password: str) -> None:
         """Replace a user's password on all nodes. App passwords stay valid.
@@ -181,7 +231,8 @@ class Users:
 
         def change(newest: Account) -> Account:
             _check_same_salt(name, account, newest)
-            return msgspec.structs.replace(newest, password=kept, retired=_retired(newest, newest.password))
+            retired = _retired(newest, newest.password)
+            return msgspec.structs.replace(newest, password=kept, retired=retired, imported=None)
 
         await self._change(name, change)
 
@@ -275,6 +326,13 @@ def with_next_scram(account: Account, used: Hash | AppHash, password: str) -> by
     return _record(account, KEYS_LEVEL)
 
 
+def with_own_hash(account: Account, password: str) -> bytes:
+    """Return the record of `account` with our hash of `password` in place of the imported one. It is slow."""
+    assert account.imported is not None
+    kept = hashed(password, account.scram_salt, account.scram_rounds, account.imported.salt)
+    return _record(msgspec.structs.replace(account, password=kept, imported=None), KEYS_LEVEL)
+
+
 def _record(account: Account, level: int) -> bytes:
     """Return the record of a changed account, with only the fields that all nodes at `level` know."""
     account = _moved_if_ready(account)
@@ -332,7 +390,8 @@ def _retired(account: Account, revoked: Hash | AppHash | None) -> tuple[ScramKey
 def _person(name: str, value: bytes) -> Person:
     account = decode_account(value)
     apps = [AppPassword(app.label, app.created_ms) for app in account.apps]
-    return Person(name, account.password is not None, apps, account.created_ms)
+    is_imported = account.imported is not None
+    return Person(name, is_imported or account.password is not None, apps, account.created_ms, is_imported)
 
 
 def _name(text: str) -> str:
@@ -361,3 +420,5 @@ def _check_password(password: str) -> None:
         raise UserError("the password is not valid UTF-8 text") from None
     if size_bytes > PASSWORD_BYTES_MAX:
         raise UserError(f"the password is too long: {PASSWORD_BYTES_MAX} bytes at most")
+    if looks_like_hash(password):
+        raise UserError(IS_A_HASH)

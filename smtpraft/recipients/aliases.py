@@ -11,8 +11,9 @@ is a domain is canonical.
 
 from __future__ import annotations
 
+import abc
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from typing import Final
 
 import msgspec
@@ -55,100 +56,40 @@ class _Stored(msgspec.Struct, array_like=True, frozen=True):
 _decode: Final = msgspec.msgpack.Decoder(_Stored).decode
 
 
-class Aliases:
-    """All aliases. Reads come from memory and may be some milliseconds old."""
+class _Rules(abc.ABC):
+    """The rules for a new or changed alias, given the other aliases."""
 
-    def __init__(self, records: Records, *, serves: Callable[[str], bool] = lambda domain: True) -> None:
-        """`serves(domain)` is True for a local domain; aliases in other domains would never be looked up."""
-        self._records = records
-        self._known = records.of(Space.ALIASES)
-        self._users = records.of(Space.USERS)
-        self._serves = serves
+    def __init__(self, serves: Callable[[str], bool], users: Container[str]) -> None:
+        self.serves = serves
+        self._users = users
 
-    def list(self) -> list[Alias]:
-        """Return all aliases, sorted by domain and name."""
-        return [_read(self._known[key]) for key in sorted(self._known, key=lambda key: key.rpartition("@")[::-1])]
+    @abc.abstractmethod
+    def __contains__(self, key: object) -> bool: ...
 
-    def names(self) -> Sequence[str]:
-        """Return the canonical names of all aliases, unordered; see `Records.keys`."""
-        return self._records.keys(Space.ALIASES)
+    @abc.abstractmethod
+    def targets(self, key: str) -> Sequence[str]: ...
 
-    def __len__(self) -> int:
-        return len(self._known)
-
-    def __contains__(self, key: object) -> bool:
-        """True if there is an alias of this name, in its canonical form."""
-        return key in self._known
-
-    def targets(self, key: str) -> Sequence[str]:
-        """Return the direct targets of the alias with the canonical name `key`. Raises KeyError if there is none."""
-        return _decode(self._known[key]).targets
-
-    def reached(self, key: str) -> tuple[str, ...]:
-        """Return the final recipients of the alias with the canonical name `key`; see `expansion.expanded`."""
-        return expanded(key, self.__contains__, self.targets, self._serves, self._users.__contains__)
-
-    def target_domain(self, domain: str) -> str:
-        """Return the target of an alias domain, or "" for any other domain; see `expansion.target_domain`."""
-        return target_domain(domain, self.__contains__, self.targets, self._serves)
-
-    def get(self, name: str) -> Alias | None:
-        """Return the alias `name`, which need not be canonical, or None. Thread-safe.
-
-        Raises:
-            AliasError: `name` is not a valid alias name.
-        """
-        value = self._known.get(canonical_address(_name(name)))
-        return None if value is None else _read(value)
-
-    async def put(self, name: str, targets: Sequence[str]) -> None:
-        """Create the alias `name`, or replace its targets.
-
-        Raises:
-            AliasError: the name or a target is invalid, or the alias would exceed a limit or reach no mailbox.
-            KeyConflict: the alias was changed concurrently.
-            LevelTooLow, NotReplicated, OutcomeUnknown, Stopped: see `Records.write`.
-        """
+    def _checked(self, name: str, targets: Sequence[str]) -> tuple[str, _Stored]:
+        """Return the key and the record of the alias, or raise AliasError."""
         name = _name(name)
         local_part, domain = split(name)
         if local_part == "*":
             raise AliasError(f"* is not a wildcard: write @{domain} for the domain's catch-all")
-        if not self._serves(domain):
+        if not self.serves(domain):
             raise AliasError(f"no mail is taken for {domain}: add it to smtp.local_domains first")
         found = list(dict.fromkeys(map(_target, targets)))
-        is_domain = any(target.startswith("@") for target in found)
-        if is_domain:
+        if any(target.startswith("@") for target in found):
             self._check_alias_domain(name, found)
         if not found:
             raise AliasError(f"{name} needs at least one target")
         if len(found) > TARGETS_MAX:
             raise AliasError(f"{name} has {len(found)} targets: an address may reach {TARGETS_MAX} at most")
-        value = _encode(_Stored(name, found))
-        if len(value) > VALUE_BYTES_MAX:
+        stored = _Stored(name, found)
+        if len(_encode(stored)) > VALUE_BYTES_MAX:
             raise AliasError(f"the targets of {name} are too long together: divide them among several aliases")
         key = canonical_address(name)
         self._check_expansion(key, found)
-        try:
-            await self._write(key, value, level=DOMAINS_LEVEL if is_domain else LEVEL)
-        except LevelTooLow as error:
-            if is_domain:
-                raise LevelTooLow(f"alias domains need this release on all nodes, but {error}") from None
-            raise
-        except SpaceFull:
-            raise AliasError(f"there are {KEPT_RECORDS_MAX} aliases, and no more fit: delete some first") from None
-
-    async def delete(self, name: str) -> None:
-        """Delete the alias `name`.
-
-        Raises:
-            UnknownAlias: there is no such alias.
-            KeyConflict: the alias was changed concurrently.
-            LevelTooLow, NotReplicated, OutcomeUnknown, Stopped: see `Records.write`.
-        """
-        key = canonical_address(_name(name))
-        if key not in self._known:
-            raise UnknownAlias(f"there is no alias {name}")
-        await self._write(key, None)
+        return key, stored
 
     def _check_alias_domain(self, name: str, targets: Sequence[str]) -> None:
         """Raise AliasError unless `name` is a domain, and its only target is a local domain."""
@@ -160,7 +101,7 @@ class Aliases:
                 f"{name} can lead to one domain, or to addresses, but not to more: to replace its targets,"
                 " use `smtpraft alias put`"
             )
-        if not self._serves(target[1:]):
+        if not self.serves(target[1:]):
             raise AliasError(
                 f"the target of an alias domain must be a local domain: add {target[1:]} to smtp.local_domains first"
             )
@@ -190,11 +131,112 @@ class Aliases:
             return targets if name == key else self.targets(name)
 
         try:
-            if not (key.startswith("@") and target_domain(key[1:], is_alias, targets_of, self._serves)):
-                expanded(key, is_alias, targets_of, self._serves, self._users.__contains__)
+            if not (key.startswith("@") and target_domain(key[1:], is_alias, targets_of, self.serves)):
+                expanded(key, is_alias, targets_of, self.serves, self._users.__contains__)
         except ExpansionError as error:
             return str(error)
         return ""
+
+
+class AliasDraft(_Rules):
+    """Aliases in memory only, which refuse the same changes as the cluster's. For dry runs."""
+
+    def __init__(
+        self, serves: Callable[[str], bool], aliases: Mapping[str, Sequence[str]] = {}, users: Container[str] = ()
+    ) -> None:
+        """`aliases` and `users` have canonical names."""
+        super().__init__(serves, users)
+        self._known = dict(aliases)
+
+    def __contains__(self, key: object) -> bool:
+        return key in self._known
+
+    def targets(self, key: str) -> Sequence[str]:
+        """Return the direct targets of the alias with the canonical name `key`."""
+        return self._known[key]
+
+    def put(self, name: str, targets: Sequence[str]) -> None:
+        """Create or replace an alias, or raise AliasError as `Aliases.put` would."""
+        key, stored = self._checked(name, targets)
+        self._known[key] = stored.targets
+
+
+class Aliases(_Rules):
+    """All aliases. Reads come from memory and may be some milliseconds old."""
+
+    def __init__(self, records: Records, *, serves: Callable[[str], bool] = lambda domain: True) -> None:
+        """`serves(domain)` is True for a local domain; aliases in other domains would never be looked up."""
+        super().__init__(serves, records.of(Space.USERS))
+        self._records = records
+        self._known = records.of(Space.ALIASES)
+
+    def list(self) -> list[Alias]:
+        """Return all aliases, sorted by domain and name."""
+        return [_read(self._known[key]) for key in sorted(self._known, key=lambda key: key.rpartition("@")[::-1])]
+
+    def names(self) -> Sequence[str]:
+        """Return the canonical names of all aliases, unordered; see `Records.keys`."""
+        return self._records.keys(Space.ALIASES)
+
+    def __len__(self) -> int:
+        return len(self._known)
+
+    def __contains__(self, key: object) -> bool:
+        """True if there is an alias of this name, in its canonical form."""
+        return key in self._known
+
+    def targets(self, key: str) -> Sequence[str]:
+        """Return the direct targets of the alias with the canonical name `key`. Raises KeyError if there is none."""
+        return _decode(self._known[key]).targets
+
+    def reached(self, key: str) -> tuple[str, ...]:
+        """Return the final recipients of the alias with the canonical name `key`; see `expansion.expanded`."""
+        return expanded(key, self.__contains__, self.targets, self.serves, self._users.__contains__)
+
+    def target_domain(self, domain: str) -> str:
+        """Return the target of an alias domain, or "" for any other domain; see `expansion.target_domain`."""
+        return target_domain(domain, self.__contains__, self.targets, self.serves)
+
+    def get(self, name: str) -> Alias | None:
+        """Return the alias `name`, which need not be canonical, or None. Thread-safe.
+
+        Raises:
+            AliasError: `name` is not a valid alias name.
+        """
+        value = self._known.get(canonical_address(_name(name)))
+        return None if value is None else _read(value)
+
+    async def put(self, name: str, targets: Sequence[str]) -> None:
+        """Create the alias `name`, or replace its targets.
+
+        Raises:
+            AliasError: the name or a target is invalid, or the alias would exceed a limit or reach no mailbox.
+            KeyConflict: the alias was changed concurrently.
+            LevelTooLow, NotReplicated, OutcomeUnknown, Stopped: see `Records.write`.
+        """
+        key, stored = self._checked(name, targets)
+        is_domain = stored.targets[0].startswith("@")
+        try:
+            await self._write(key, _encode(stored), level=DOMAINS_LEVEL if is_domain else LEVEL)
+        except LevelTooLow as error:
+            if is_domain:
+                raise LevelTooLow(f"alias domains need this release on all nodes, but {error}") from None
+            raise
+        except SpaceFull:
+            raise AliasError(f"there are {KEPT_RECORDS_MAX} aliases, and no more fit: delete some first") from None
+
+    async def delete(self, name: str) -> None:
+        """Delete the alias `name`.
+
+        Raises:
+            UnknownAlias: there is no such alias.
+            KeyConflict: the alias was changed concurrently.
+            LevelTooLow, NotReplicated, OutcomeUnknown, Stopped: see `Records.write`.
+        """
+        key = canonical_address(_name(name))
+        if key not in self._known:
+            raise UnknownAlias(f"there is no alias {name}")
+        await self._write(key, None)
 
     async def _write(self, key: str, value: bytes | None, *, level: int = LEVEL) -> None:
         """Write the record, provided that it is still at the revision that this node knows."""

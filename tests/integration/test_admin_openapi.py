@@ -41,6 +41,8 @@ MAKING: Final = (
     ("/v1/users/password", ANN | {"password": "another horse battery"}, 200),
     ("/v1/users/app-passwords/add", ANN | {"label": "phone"}, 200),
     ("/v1/users/grant", ANN | {"address": "@example.org"}, 200),
+    ("/v1/users/import", {"name": "bert@example.org", "hash": "{PLAIN}secret", "dry_run": True}, 200),
+    ("/v1/aliases/domains", {"domains": ["example.org"]}, 200),
     ("/v1/aliases/put", SALES, 200),
     ("/v1/aliases/add", SALES | {"targets": ["bert@y.example"]}, 200),
     ("/v1/destinations/suspend", DESTINATION | {"why": "repairs"}, 200),

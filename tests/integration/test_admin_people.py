@@ -98,7 +98,15 @@ async def test_only_operators_see_people_and_nobody_sees_a_secret(
         assert PASSWORD not in everything
         assert made["password"] not in everything
         (user,) = said[-3][1]["users"]
-        assert user.keys() == {"name", "has_password", "app_passwords", "created", "has_account", "grants"}
+        assert user.keys() == {
+            "name",
+            "has_password",
+            "app_passwords",
+            "created",
+            "has_account",
+            "grants",
+            "is_imported",
+        }
         assert [app.keys() for app in user["app_passwords"]] == [{"label", "created"}]
         assert node.accounts.logins.users.list()[0].name == ANN
 
@@ -186,6 +194,55 @@ async def test_aliases_of_another_server_are_taken_over_and_the_rest_is_named(
         assert "elsewhere.example" in errors
         (alias,) = node.accounts.book.aliases.list()
         assert (alias.name, alias.targets) == ("root@example.org", [ANN, "shop@example.com"])
+
+
+async def test_a_dry_run_of_alias_import_agrees_with_the_import(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    path = tmp_path / "virtual"
+    lines = ["one two", "two one", "back old", "far@example.com ann", "@example.org @example.com", "*@example.org ann"]
+    path.write_text("\n".join([*lines, "crew ann bert@example.com"]))
+    async with daemon(tmp_path / "data") as (node, _):
+        aliases = node.accounts.book.aliases
+        await aliases.put("old@example.org", ["back@example.org"])
+        words = ("alias", "import", str(path), "--domain", "example.org", "-w", "json")
+        words += ("--endpoints", f"127.0.0.1:{node.admin.address[1]}")
+        tried = await typed(capsys, *words, "--dry-run")
+        assert len(aliases) == 1
+        assert await typed(capsys, *words) == tried
+        result = json.loads(tried[1])
+        assert (list(result["aliases"]), len(result["left_out"])) == (["one@example.org", "crew@example.org"], 5)
+
+
+async def test_a_passwd_file_is_imported_and_the_rest_is_named(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    hashed = "{SSHA}" + "QUJD" * 8
+    path = tmp_path / "passwd"
+    path.write_text(
+        f"# staff\nann:{hashed}:5000:5000::/var/mail/ann::userdb_quota_rule=*:storage=1G\r\n"
+        f"bert@example.org:{'QUJD' * 8}\nANN:{hashed}\ngone:{hashed}::::::nologin\nlocked:!{hashed}\n"
+        f"far@example.com:{hashed}\nold:{{CRAM-MD5}}QUJD\n{hashed}\n"
+    )
+    async with daemon(tmp_path / "data") as (node, _):
+        there = ("--endpoints", f"127.0.0.1:{node.admin.address[1]}")
+        words = ("user", "import", str(path), "--scheme", "SSHA", "-w", "json", *there)
+        assert (await typed(capsys, *words))[0] == Exit.USAGE, "ann has no domain"
+        words += ("--domain", "example.org")
+        status, output, _ = tried = await typed(capsys, *words, "--dry-run")
+        assert node.accounts.logins.users.list() == []
+        assert await typed(capsys, *words) == tried
+        result = json.loads(output)
+        assert (status, result["users"]) == (Exit.DATA, [ANN, "bert@example.org"])
+        assert sorted(text[0] for text in result["left_out"]) == list("456789")
+        assert "QUJD" not in output
+        assert json.loads((await typed(capsys, *words))[1])["existing"] == result["users"]
+        assert (await typed(capsys, "user", "list", *there))[1].count("imported") == 2
+
+        path.write_text(hashed)
+        status, _, errors = await typed(capsys, "user", "add", "cleo@example.org", "--password-file", str(path), *there)
+        assert status == Exit.DATA
+        assert "user import" in errors
 
 
 @pytest.mark.nodes

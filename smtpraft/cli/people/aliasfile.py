@@ -4,6 +4,8 @@
     info@example.org  ann, bert          Postfix's virtual(5)
     webmaster  ann bert                  the same: the domain may be missing, and blanks separate targets too
     @example.net  @example.org           the same: an alias domain
+    ann@example.net  @example.org        the same: ann@example.org
+    example.net  anything                the same: declares a domain, and is not an alias
 
 A line that begins with white space continues the previous line, and # begins a comment. Targets that are not addresses
 (programs, files, includes) are reported in `left_out`, never dropped silently.
@@ -22,6 +24,7 @@ _ENTRY: Final = re.compile(r'(?P<name>"[^"]*"(?:@[^\s:]+)?|[^\s:"]+)(?P<colon>\s
 _PART: Final = re.compile(r'(?:[^",]|"(?:[^"\\]|\\.)*"?)+')
 _WORD: Final = re.compile(r'(?:[^"\s]|"(?:[^"\\]|\\.)*"?)+')
 _DOMAIN: Final = re.compile(r"@[^\s@,]+")
+_FILLERS: Final = frozenset({"anything", "domain", "ok", "virtual", "x", "1", "yes", "dummy", "ignored", "-"})
 _KINDS: Final = {"|": "a program", "/": "a file", ":": "a list in a file, or a command"}
 
 
@@ -38,9 +41,17 @@ def read_aliases(text: str, domain: str) -> AliasFile:
     """Parse the aliases in `text`. Names without a domain get `domain`."""
     found = AliasFile({}, [])
     first_lines: dict[str, int] = {}
-    for number, line in _entries(text):
-        entry = _ENTRY.match(line)
-        if entry is None or not entry["targets"].strip() or _declares_domain(entry, domain):
+    entries = [(number, line, _ENTRY.match(line)) for number, line in logical_lines(text)]
+    domains = {entry["name"].rpartition("@")[2].lower() for _, _, entry in entries if entry and "@" in entry["name"]}
+    domains.add(domain.lower())
+    for number, line, entry in entries:
+        if entry is not None and not entry["colon"] and entry["name"].lower() in domains:
+            continue
+        if entry is not None and not entry["colon"] and looks_like_domain(entry["name"], entry["targets"]):
+            advice = f"add it to smtp.local_domains; for an alias, write {entry['name']}@{domain or 'DOMAIN'}"
+            found.left_out.append(f"{number}: {entry['name']} looks like a domain: {advice}")
+            continue
+        if entry is None or not entry["targets"].strip():
             found.left_out.append(f"{number}: {line.split()[0]} leads to no address")
             continue
         name = entry["name"].strip('"') if entry["name"].endswith('"') else entry["name"]
@@ -49,31 +60,32 @@ def read_aliases(text: str, domain: str) -> AliasFile:
         if earlier != number:
             found.left_out.append(f"{number}: {name} is already defined in line {earlier}")
             continue
-        if name.startswith("@") and _DOMAIN.fullmatch(entry["targets"].strip()):
-            found.aliases[name] = [entry["targets"].strip()]
-            continue
-        targets = []
-        for part in _targets(entry["targets"]):
-            if kind := _kind(part):
-                found.left_out.append(f"{number}: {name}: {part} is {kind}")
-                continue
-            addresses, unreadable = read_list(part.removeprefix("\\"))
-            targets += [complete(address.address, domain) for address in addresses]
-            found.left_out.extend(f"{number}: {name}: {piece} is not an address" for piece in unreadable)
+        targets, problems = read_targets(name, entry["targets"], domain)
+        found.left_out.extend(f"{number}: {name}: {problem}" for problem in problems)
         if targets:
             found.aliases[name] = targets
     return found
 
 
-def _declares_domain(entry: re.Match[str], domain: str) -> bool:
-    """True for a line such as `example.org anything`, with which virtual(5) declares a domain.
+def read_targets(name: str, text: str, domain: str) -> tuple[list[str], list[str]]:
+    """Return the addresses among the targets of the alias `name`, and a message for each other target."""
+    if _DOMAIN.fullmatch(text.strip()):
+        return [name.rpartition("@")[0] + text.strip()], []
+    targets, problems = [], []
+    for part in _targets(text):
+        if kind := _kind(part):
+            problems.append(f"{part} is {kind}")
+            continue
+        addresses, unreadable = read_list(part.removeprefix("\\"))
+        targets += [complete(address.address, domain) for address in addresses]
+        problems += [f"{piece} is not an address" for piece in unreadable]
+    return targets, problems
 
-    `john.doe john` looks the same, so it is reported rather than guessed.
-    """
-    name = entry["name"]
-    if entry["colon"] or "@" in name:
-        return False
-    return name.lower() == domain.lower() or ("." in name and "@" not in entry["targets"])
+
+def looks_like_domain(name: str, value: str) -> bool:
+    """True for a line such as `example.com anything`, but not for `john.doe john`, which has the same form."""
+    name, value = name.lower(), value.strip().lower()
+    return "." in name and "@" not in name and (value in _FILLERS or value == name)
 
 
 def _targets(text: str) -> Iterator[str]:
@@ -91,7 +103,7 @@ def _kind(target: str) -> str:
     return _KINDS.get(target.strip('" ')[:1], "")
 
 
-def _entries(text: str) -> Iterator[tuple[int, str]]:
+def logical_lines(text: str) -> Iterator[tuple[int, str]]:
     """Yield (first line number, text) for each entry, with its continuation lines joined."""
     begin, parts = 0, list[str]()
     for number, line in enumerate(text.split("\n"), 1):

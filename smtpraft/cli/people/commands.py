@@ -2,22 +2,17 @@
 
 from __future__ import annotations
 
-import sys
 import time
 from argparse import Namespace
 from dataclasses import replace
-from itertools import chain
 from typing import Final, NoReturn
 
-from smtpraft.cli.people.aliasfile import read_aliases
 from smtpraft.cli.people.passwords import new_password
-from smtpraft.cli.people.textfile import read_text
 from smtpraft.client.api import ApiClient, HttpResponse, Json, JsonValue, warn_stale
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.output import print_json, print_rows, printable
 
 PAGE: Final = 1000
-FILE_BYTES_MAX: Final = 16 * 1024 * 1024
 _STATUSES: Final = {400: Exit.USAGE, 404: Exit.NO_SUCH, 409: Exit.FAILED}
 
 
@@ -54,7 +49,7 @@ def change_password(client: ApiClient, arguments: Namespace) -> int:
 
 def list_users(client: ApiClient, arguments: Namespace) -> int:
     """List the accounts with their app passwords and grants."""
-    found, status = _listed(client, "/v1/users", "users", arguments)
+    found, status = listed(client, "/v1/users", "users", arguments.text)
     if arguments.write_out == "json":
         print_json({"users": list(found)})
         return status
@@ -62,6 +57,7 @@ def list_users(client: ApiClient, arguments: Namespace) -> int:
     for user in found:
         apps = [str(app["label"]) for app in _objects(user, "app_passwords")]
         has = "yes" if user["has_password"] else "no" if user.get("has_account", True) else "-"
+        has = "imported" if user.get("is_imported") else has
         grants = user.get("grants", [])  # a node of an older release has neither field
         assert isinstance(grants, list)
         granted = ", ".join(map(str, grants))
@@ -89,7 +85,7 @@ def _change_grant(client: ApiClient, action: str, arguments: Namespace) -> Json:
     if answer.status == 404 and answer.code() != "not-there":  # the route itself is unknown
         raise CommandError(Exit.TEMPFAIL, f"{answer.endpoint} runs an older release, without grants: upgrade all nodes")
     if answer.status != 200:
-        _fail(answer)
+        fail(answer)
     return answer.json()
 
 
@@ -129,7 +125,7 @@ def _print_submission(facts: Json, password: str) -> None:
     for name, value in [*rows, ("Login", facts["name"]), ("Password", password)]:
         print(f"  {name:<9} {printable(str(value))}")
     if not ports:
-        print("No port accepts logins yet: set tls.cert_file, and listen on port 465 or 587 (smtp.listen).")
+        print("No port accepts logins yet: set acme.enabled or tls.cert_file, and add 465 or 587 to smtp.listen.")
 
 
 # ---- aliases ---------------------------------------------------------------------------------------------------------
@@ -152,7 +148,7 @@ def change_alias(client: ApiClient, arguments: Namespace) -> int:
 
 def list_aliases(client: ApiClient, arguments: Namespace) -> int:
     """List the aliases with their targets."""
-    found, status = _listed(client, "/v1/aliases", "aliases", arguments)
+    found, status = listed(client, "/v1/aliases", "aliases", arguments.text)
     if arguments.write_out == "json":
         print_json({"aliases": list(found)})
         return status
@@ -165,43 +161,12 @@ def list_aliases(client: ApiClient, arguments: Namespace) -> int:
     return status
 
 
-def import_aliases(client: ApiClient, arguments: Namespace) -> int:
-    """Import an alias file, replacing aliases of the same name. Return DATA if anything could not be imported."""
-    domain = (arguments.domain or "").removeprefix("@")
-    aliases, left_out = read_aliases(read_text(arguments.file, FILE_BYTES_MAX), domain)
-    if not aliases and not left_out:
-        raise CommandError(Exit.DATA, f"{arguments.file}: the file contains no aliases")
-    bare = next((name for name in (*aliases, *chain(*aliases.values())) if name.endswith("@")), None)
-    if bare is not None:
-        raise CommandError(Exit.USAGE, f"{bare[:-1]} has no domain: say which, as in --domain example.org")
-    written: Json = {}
-    for name, targets in aliases.items():
-        if not arguments.dry_run:
-            answer = client.request_once("POST", "/v1/aliases/put", {"name": name, "targets": list(targets)})
-            if answer.status == 400:
-                left_out.append(answer.error())
-                continue
-            if answer.status != 200:
-                _fail(answer)
-        written[name] = list(targets)
-    if arguments.write_out == "json":
-        print_json({"aliases": written, "left_out": list(left_out)})
-    else:
-        if arguments.dry_run:
-            print_rows(("ALIAS", "LEADS TO"), [(name, ", ".join(aliases[name])) for name in written], "simple")
-        count = f"{len(written)} alias{'' if len(written) == 1 else 'es'}"
-        print(f"{count} would be written" if arguments.dry_run else f"{count} written, on all nodes")
-        for text in left_out:
-            print(f"smtpraft: not imported: {printable(text)}", file=sys.stderr)
-    return Exit.DATA if left_out else Exit.OK
-
-
 # ---- bans ------------------------------------------------------------------------------------------------------------
 
 
 def list_bans(client: ApiClient, arguments: Namespace) -> int:
     """List the networks that are banned from logging in, with the end of each ban."""
-    found, status = _listed(client, "/v1/bans", "bans", arguments)
+    found, status = listed(client, "/v1/bans", "bans", arguments.text)
     if arguments.write_out == "json":
         print_json({"bans": list(found)})
         return status
@@ -223,14 +188,14 @@ def delete_ban(client: ApiClient, arguments: Namespace) -> int:
 def _change(client: ApiClient, path: str, body: Json) -> Json:
     answer = client.request_once("POST", path, body)
     if answer.status != 200:
-        _fail(answer)
+        fail(answer)
     return answer.json()
 
 
-def _listed(client: ApiClient, path: str, kind: str, arguments: Namespace) -> tuple[list[Json], Exit]:
+def listed(client: ApiClient, path: str, kind: str, match: str = "") -> tuple[list[Json], Exit]:
     """Fetch all pages of a listing. Without a majority the result may be stale, and the status is TEMPFAIL."""
     found: list[Json] = []
-    query = {"limit": str(PAGE)} | ({"match": arguments.text} if arguments.text else {})
+    query = {"limit": str(PAGE)} | ({"match": match} if match else {})
     status = Exit.OK
     while True:
         answer, stale = client.read(path, query)
@@ -239,7 +204,7 @@ def _listed(client: ApiClient, path: str, kind: str, arguments: Namespace) -> tu
             # Read all further pages from the same node.
             client, status = replace(client, endpoints=[answer.endpoint]), Exit.TEMPFAIL
         if answer.status != 200:
-            _fail(answer)
+            fail(answer)
         page = answer.json()
         found += _objects(page, kind)
         if not page.get("next"):
@@ -247,7 +212,8 @@ def _listed(client: ApiClient, path: str, kind: str, arguments: Namespace) -> tu
         query["after"] = str(page["next"])
 
 
-def _fail(answer: HttpResponse) -> NoReturn:
+def fail(answer: HttpResponse) -> NoReturn:
+    """Raise the CommandError for a refused request."""
     if answer.status in _STATUSES:
         raise CommandError(_STATUSES[answer.status], answer.error())
     raise CommandError(Exit.UNAVAILABLE, f"{answer.endpoint}: {answer.error()}")

@@ -8,6 +8,9 @@ from typing import Final
 
 from smtpraft.cli.people.textfile import read_text
 from smtpraft.client.exits import CommandError, Exit
+from smtpraft.keyfiles.files import UnusableFile
+from smtpraft.keyfiles.secrets import parse_password
+from smtpraft.logins.imported import IS_A_HASH, looks_like_hash
 
 FILE_BYTES_MAX: Final = 64 * 1024
 
@@ -25,6 +28,8 @@ def new_password(name: str, file: str | None) -> str:
         raise CommandError(Exit.DATA, "the password has a non-printable character, such as a tab")
     if password != password.strip():
         raise CommandError(Exit.DATA, "the password begins or ends with a space, which mail programs strip: remove it")
+    if looks_like_hash(password):  # checked here too, because a node of an older release would take it
+        raise CommandError(Exit.DATA, IS_A_HASH)
     return password
 
 
@@ -41,9 +46,11 @@ def _prompt(name: str) -> str:
 
 
 def _read(path: str) -> str:
-    lines = read_text(path, FILE_BYTES_MAX).split("\n")
-    while len(lines) > 1 and not lines[-1].strip():
-        lines.pop()
-    if len(lines) > 1:
-        raise CommandError(Exit.DATA, f"{path}: it must hold one line, the password; it has {len(lines)}")
-    return lines[0]
+    text = read_text(path, FILE_BYTES_MAX)
+    try:
+        secret = parse_password(text.encode(), path)
+    except UnusableFile as error:
+        raise CommandError(Exit.DATA, str(error)) from None
+    if secret.doubt:
+        raise CommandError(Exit.DATA, f"{path} {secret.doubt}")
+    return secret.value.decode()

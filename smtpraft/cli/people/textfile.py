@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-import codecs
 import sys
 from pathlib import Path
-from typing import Final
 
 from smtpraft.client.exits import CommandError, Exit
-
-_MARKS: Final = ((codecs.BOM_UTF8, "utf-8"), (codecs.BOM_UTF16_LE, "utf-16-le"), (codecs.BOM_UTF16_BE, "utf-16-be"))
+from smtpraft.keyfiles.files import as_utf8
 
 
 def read_text(path: str, bytes_max: int) -> str:
@@ -31,9 +28,7 @@ def read_text(path: str, bytes_max: int) -> str:
         raise CommandError(Exit.DATA, f"{where}: {error.strerror or 'cannot be read'}") from None
     if len(data) > bytes_max:
         raise CommandError(Exit.DATA, f"{where}: it is longer than {bytes_max} bytes")
-    mark, encoding = next(((mark, name) for mark, name in _MARKS if data.startswith(mark)), (b"", "utf-8"))
     try:
-        text = data.removeprefix(mark).decode(encoding)
+        return as_utf8(data).decode()
     except UnicodeDecodeError:
         raise CommandError(Exit.DATA, f"{where}: save it as UTF-8") from None
-    return text.replace("\r\n", "\n").replace("\r", "\n")

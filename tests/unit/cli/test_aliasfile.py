@@ -42,7 +42,7 @@ def test_a_virtual_map_has_whole_addresses() -> None:
         "info@example.org": ["ann@example.org", "bert@example.com"],
         "@example.org": ["ann@example.org"],
     }
-    assert found.left_out == ["3: example.org leads to no address"]
+    assert found.left_out == [], "the last line only declares the domain"
 
 
 def test_a_virtual_map_may_omit_domains_and_commas() -> None:
@@ -58,6 +58,18 @@ def test_a_virtual_map_may_omit_domains_and_commas() -> None:
         "crew@example.org": ["ann@example.org", "bert@example.com", '"front desk"@example.org', "cleo@example.org"],
     }
     assert [text.partition(": ")[0] for text in found.left_out] == ["4", "5"]
+
+
+def test_a_dotted_name_is_an_alias_and_a_target_may_be_a_domain() -> None:
+    lines = "john.doe john\nexample.net whatever\n@example.net @example.org\nann@example.net @example.com\n"
+    assert read_aliases(lines, "example.org") == (
+        {
+            "john.doe@example.org": ["john@example.org"],
+            "@example.net": ["@example.org"],
+            "ann@example.net": ["ann@example.com"],
+        },
+        [],
+    )
 
 
 def test_the_words_of_a_trailing_comment_do_not_become_targets() -> None:
