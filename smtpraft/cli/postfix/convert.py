@@ -1,0 +1,60 @@
+"""Makes the plan of a cluster from the configuration of a Postfix server. Postfix need not be installed."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+from smtpraft.cli.postfix.certificates import carry_certificates
+from smtpraft.cli.postfix.domains import Routing, classify_domains
+from smtpraft.cli.postfix.folder import Folder
+from smtpraft.cli.postfix.leftovers import report_leftovers
+from smtpraft.cli.postfix.limits import carry_limits
+from smtpraft.cli.postfix.listeners import carry_listeners
+from smtpraft.cli.postfix.milters import carry_milters
+from smtpraft.cli.postfix.parameters import read_main, read_master
+from smtpraft.cli.postfix.recipients import RecipientTables
+from smtpraft.cli.postfix.report import Report
+from smtpraft.cli.postfix.tables import take_tables
+from smtpraft.cli.postfix.transports import Transports
+from smtpraft.cli.provision.plan import ClusterPlan, PlannedNode
+from smtpraft.client.exits import CommandError, Exit
+from smtpraft.client.output import printable
+
+REPORT_FILE: Final = "report.txt"
+
+
+def plan_from_postfix(directory: Path, mailboxes: Sequence[str] = ()) -> ClusterPlan:
+    """Return the plan for one node that does what Postfix did, with a report of all that it does not do.
+
+    `mailboxes` are the URLs of the mail store, for mail that Postfix delivered on its own machine.
+
+    Raises:
+        CommandError: main.cf or master.cf cannot be read, or Postfix would refuse them too.
+    """
+    report = Report()
+    main = read_main(Folder(directory, report), report)
+    services = read_master(main)
+    hostname = main.take("myhostname").lower().removesuffix(".")
+    if not re.fullmatch(r"[a-z0-9][a-z0-9._-]{0,252}", hostname):
+        raise CommandError(Exit.CONFIG, f"{main.where('myhostname')}: this is not a host name; nothing was written")
+    plan = ClusterPlan(main.take("mydomain").lower() or hostname, [PlannedNode(hostname.partition(".")[0], hostname)])
+
+    carry_certificates(main, plan)
+    listeners = carry_listeners(main, services, plan)
+    virtual = take_tables(main, "virtual_alias_maps")
+    domains = classify_domains(main, virtual, takes_strangers=any(each.takes_strangers for each in listeners))
+    plan.domains = list(domains)
+    transports = Transports(main, services, plan, mailboxes)
+    plan.routes = Routing(main, domains, transports).routes()
+    transports.report_unused()
+    RecipientTables(main, domains, plan).carry(virtual, listeners)
+    carry_milters(main, listeners, plan)
+    carry_limits(main, plan)
+    report_leftovers(main, services)
+
+    plan.report = report.lines()
+    plan.attachments[REPORT_FILE] = "\n".join(map(printable, plan.report)).encode()
+    return plan

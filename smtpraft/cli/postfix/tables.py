@@ -1,0 +1,153 @@
+"""Reads Postfix's lookup tables from their source text, as postmap(1) and postalias(1) do. Reports all other kinds."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator
+from typing import Final, NamedTuple
+
+from smtpraft.cli.postfix.parameters import Parameters
+from smtpraft.cli.postfix.report import problem_of
+from smtpraft.cli.postfix.syntax import ungrouped, words
+from smtpraft.keyfiles.files import UnusableFile
+from smtpraft.mail.mailbox import dns_name
+
+ANY_KEY: Final = ""
+"""The key of the one row of a `static:` table, which every lookup finds."""
+FILES_MAX: Final = 100  # that one list includes
+
+_TEXT_KINDS: Final = frozenset({"hash", "btree", "lmdb", "cdb", "dbm", "sdbm", "texthash"})
+_ROW: Final = re.compile(r'((?:"[^"]*"|[^\s"])+)\s+(.+)', re.DOTALL)
+_ALIAS_ROW: Final = re.compile(r'("[^"]*"|[^\s:"]+)\s*:\s*(.+)', re.DOTALL)
+_INLINE_ROW: Final = re.compile(r"([^\s=]+)\s*=\s*(.*)", re.DOTALL)
+
+
+class UnreadTable(ValueError):
+    """A table cannot be read. The message says what to do."""
+
+
+class MapEntry(NamedTuple):
+    """An entry of a table. The key is in lower case."""
+
+    key: str
+    value: str
+    where: str
+
+
+class LookupTable(dict[str, MapEntry]):
+    """The rows of one or more tables, by key."""
+
+    is_complete = True
+    """False if one of the tables could not be read."""
+
+    def find(self, *keys: str) -> MapEntry | None:
+        """Return the row of the first of `keys` that has one."""
+        return next((self[key] for key in (*map(str.lower, keys), ANY_KEY) if key in self), None)
+
+
+def take_tables(parameters: Parameters, name: str, *, is_aliases: bool = False) -> LookupTable:
+    """Read the tables that the parameter `name` lists. For each key, the first row counts, as in Postfix."""
+    table, where = LookupTable(), parameters.where(name)
+    for spec in parameters.take_list(name):
+        try:
+            rows = list(read_rows(parameters, spec, where, is_aliases=is_aliases))
+        except UnreadTable as error:
+            parameters.report.urgent(where, str(error))
+            table.is_complete = False
+            continue
+        for row in rows:
+            if (earlier := table.find(row.key)) is None:
+                table[row.key] = row
+            else:
+                parameters.report.unneeded(f"{row.key} ({row.where})", f"hidden by {earlier.where}")
+    return table
+
+
+def read_rows(
+    parameters: Parameters, spec: str, where: str, *, is_aliases: bool = False, also: Iterable[str] = ()
+) -> Iterator[MapEntry]:
+    """Yield the rows of the table `type:name`. `also` names further types to read as text, such as `cidr`.
+
+    Raises:
+        UnreadTable: the table is of another type, or its source is missing. The message says what to do.
+    """
+    spec = spec.removeprefix("proxy:")
+    kind, _, name = ("texthash", "", spec) if spec.startswith("/") else spec.partition(":")
+    if kind == "static":
+        yield MapEntry(ANY_KEY, ungrouped(name), where)
+        return
+    if kind == "inline":
+        lines, form = [(where, ungrouped(word)) for word in words(ungrouped(name))], _INLINE_ROW
+    elif kind in _TEXT_KINDS or kind in also:
+        try:
+            lines = list(parameters.folder.lines(name))
+        except UnusableFile as error:
+            advice = f"copy {name} there, or write it with `postmap -s {spec}`, and run again"
+            raise UnreadTable(f"{problem_of(error)}; {advice}") from None
+        form = _ALIAS_ROW if is_aliases and not spec.startswith("texthash:") else _ROW
+    else:
+        shown = spec if re.fullmatch(r"\w+:[\w./-]+", spec) else "a table"  # others may hold a password
+        raise UnreadTable(f"{shown} is not read; write its entries to a file, name that as texthash:, and run again")
+    for place, line in lines:
+        if found := form.fullmatch(line):
+            yield MapEntry(found[1].lower(), found[2], place)
+        else:
+            parameters.report.different(place, "the line is not a key and a value, so Postfix skips it too; correct it")
+
+
+def take_items(parameters: Parameters, name: str) -> Iterator[tuple[str, str, bool]]:
+    """Yield (place, item, is negated) for a list such as `mynetworks`, with the content of each `/file` in its place.
+
+    The item is "" for a file that cannot be read, which is reported.
+    """
+    stack = [(parameters.where(name), word, False) for word in reversed(parameters.take_list(name))]
+    file_count = 0
+    while stack:
+        where, word, is_negated = stack.pop()
+        item = word.lstrip("!")
+        is_negated ^= (len(word) - len(item)) % 2 == 1
+        if not item.startswith("/"):
+            yield where, item, is_negated
+            continue
+        try:
+            if (file_count := file_count + 1) > FILES_MAX:
+                raise UnusableFile(item, "is not read: the files include each other")
+            lines = enumerate(parameters.folder.text(item).split("\n"), 1)
+        except UnusableFile as error:
+            parameters.report.urgent(where, f"{problem_of(error)}; put it there and run again")
+            yield where, "", is_negated
+            continue
+        label = parameters.folder.label(item)
+        found = [(f"{label}:{n}", each, is_negated) for n, line in lines for each in words(line.partition("#")[0])]
+        stack += reversed(found)
+
+
+def take_domains(parameters: Parameters, name: str) -> dict[str, MapEntry]:
+    """Return the domains of a list such as `relay_domains`, each with the row or the item that names it."""
+    domains: dict[str, MapEntry] = {}
+    excluded: set[str] = set()
+    report, is_unsure = parameters.report, False
+    for where, item, is_negated in take_items(parameters, name):
+        rows = [MapEntry(item.lower(), "", where)] if item else []
+        if ":" in item and not item.startswith("["):
+            try:
+                rows = [row for row in read_rows(parameters, item, where) if "@" not in row.key]
+            except UnreadTable as error:
+                report.urgent(where, str(error))
+                rows, item = [], ""
+        is_unsure |= is_negated and not item
+        for row in rows:
+            domain = row.key.removesuffix(".")
+            if row.value and row.key and "." not in domain and domain != "localhost":
+                continue  # an alias or a mailbox, in a table that also lists domains
+            if is_negated:
+                excluded.add(domain)
+            elif is_unsure:
+                report.urgent(
+                    row.where, f"{domain} follows an exclusion that is not read; add it to smtp.local_domains"
+                )
+            elif domain.startswith((".", "[")) or not dns_name(domain):
+                report.urgent(row.where, f"{domain or 'static:'} is not one domain; list each in smtp.local_domains")
+            elif domain not in excluded:
+                domains.setdefault(domain, row)
+    return domains

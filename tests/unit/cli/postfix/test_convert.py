@@ -1,0 +1,262 @@
+"""What `setup --from-postfix` writes: valid, never more open than Postfix, and with all omissions listed."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import pytest
+import trustme
+from cryptography.hazmat.primitives import serialization
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
+from smtpraft.cli.people.aliasfile import read_aliases
+from smtpraft.cli.postfix.convert import plan_from_postfix
+from smtpraft.cli.postfix.transports import UNSET_RELAY, UNSET_STORE
+from smtpraft.cli.provision.folders import planned_config
+from smtpraft.cli.provision.plan import ClusterPlan
+from smtpraft.client.exits import CommandError
+from smtpraft.config import Config
+
+MAIN: Final = """\
+compatibility_level = 3.6
+myhostname = mx.example.org
+mydestination =
+inet_protocols = ipv4
+mynetworks = 10.0.0.0/24
+"""
+MASTER: Final = "".join(
+    f"{name} unix - - y - - {command}\n"
+    for name, command in [("relay", "smtp"), *((name, name) for name in ["smtp", "lmtp", "local", "virtual", "error"])]
+)
+SMTP: Final = "smtp inet n - y - - smtpd\n"
+SUBMISSION: Final = f"{SMTP}submission inet n - y - - smtpd -o smtpd_sasl_auth_enable=yes\n"
+CERTIFICATE: Final = "smtpd_tls_cert_file = /etc/postfix/tls.pem\n"
+TLS: Final = trustme.CA().issue_cert("mx.example.org").private_key_and_cert_chain_pem.bytes().decode()
+
+
+class Result(NamedTuple):
+    plan: ClusterPlan
+    config: Config
+    report: str
+
+    @property
+    def routes(self) -> list[tuple[str, object]]:
+        return [(f"{route.sender} {route.domain}".strip(), route.to) for route in self.config.delivery.routes]
+
+    @property
+    def aliases(self) -> dict[str, list[str]]:
+        aliases, left_out = read_aliases(self.plan.attachments["aliases"].decode(), "")
+        assert left_out == []
+        return aliases
+
+
+Convert = Callable[..., Result]
+
+
+@pytest.fixture
+def convert(tmp_path: Path) -> Convert:
+    def run(main: str = "", master: str = SMTP, files: dict[str, str] | None = None, **options: list[str]) -> Result:
+        (tmp_path / "postfix").mkdir(exist_ok=True)
+        for name, text in {
+            "main.cf": MAIN + main,
+            "master.cf": MASTER + master,
+            "tls.pem": TLS,
+            **(files or {}),
+        }.items():
+            (tmp_path / "postfix" / name).write_text(text)
+        plan = plan_from_postfix(tmp_path / "postfix", **options)
+        return Result(plan, planned_config(plan, plan.nodes[0]), "\n".join(plan.report))
+
+    return run
+
+
+@pytest.mark.parametrize(
+    ("main", "networks"),
+    [
+        ("", ["10.0.0.0/24"]),
+        ("mynetworks = !10.0.0.128/25 10.0.0.0/24 [::1]/128 [::ffff:127.0.0.0]/104", ["10.0.0.0/25", "::1/128"]),
+        ("mynetworks = 10.0.0.0/24 !10.0.0.1", ["10.0.0.0/24"]),
+        ("mynetworks = 10.1.0.0/16 !printer.example.org 10.0.0.0/24", ["10.1.0.0/16"]),
+        ("mynetworks = !mysql:/etc/postfix/x.cf 10.0.0.0/24", []),
+        ("mynetworks = !/etc/postfix/missing 10.0.0.0/24", []),
+        ("mynetworks = 10.0.0.1/8 10.0.0.0/24", []),
+        ("mynetworks = cidr:/etc/postfix/table", ["10.2.0.0/16", "10.3.0.1/32"]),
+        ("mynetworks = hash:/etc/postfix/table", ["10.3.0.1/32"]),
+        ("smtpd_relay_restrictions = permit_sasl_authenticated reject_unauth_destination", []),
+        ("smtpd_recipient_restrictions = reject_unauth_destination permit_mynetworks", []),
+        ("smtpd_sender_restrictions = check_sender_access hash:/etc/postfix/table, reject", []),
+        ("smtpd_client_restrictions = check_client_access inline:{10.0.0.7=REJECT}", []),
+        ("smtpd_client_restrictions = pcre:/etc/postfix/table", []),
+        ("smtpd_data_restrictions = check_policy_service inet:127.0.0.1:9998", []),
+        ("smtpd_restriction_classes = shut\nshut = shut reject\nsmtpd_sender_restrictions = shut", []),
+        ("smtpd_upstream_proxy_protocol = haproxy", []),
+        ("smtpd_client_restrictions = check_client_access cidr:/etc/postfix/table", ["10.0.0.0/24"]),
+        ("smtpd_sender_restrictions = reject_non_fqdn_sender warn_if_reject reject", ["10.0.0.0/24"]),
+        ("smtpd_client_restrictions = permit_mynetworks check_client_access pcre:/x", ["10.0.0.0/24"]),
+    ],
+)
+def test_only_clients_that_postfix_let_relay_may_relay(convert: Convert, main: str, networks: list[str]) -> None:
+    result = convert(main, files={"table": "10.2.0.0/16 OK\n10.3.0.1 OK\n"})
+    assert result.config.smtp.relay_networks == networks
+    assert networks or "smtp.relay_networks" in result.report
+
+
+def test_a_network_that_could_relay_on_one_port_only_cannot_relay(convert: Convert) -> None:
+    result = convert(master=f"{SMTP}2525 inet n - y - - smtpd -omynetworks=10.0.0.0/25,192.168.0.0/16\n")
+    assert (result.config.smtp.listen, result.config.smtp.relay_networks) == (
+        ["0.0.0.0:25", "mx=0.0.0.0:2525"],
+        ["10.0.0.0/25"],
+    )
+    assert "192.168.0.0/16 could relay on some ports only" in result.report
+
+
+def test_a_server_for_its_own_machine_stays_on_loopback(convert: Convert) -> None:
+    assert convert("inet_interfaces = loopback-only\nmynetworks = 0.0.0.0/0").config.smtp.listen == ["127.0.0.1:25"]
+
+
+def test_a_relay_domain_for_some_clients_is_not_opened_to_all(convert: Convert) -> None:
+    result = convert("relay_domains = example.net\nsmtpd_client_restrictions = permit_mynetworks, reject")
+    assert result.config.smtp.local_domains == []
+    assert "example.net from some clients only" in result.report
+
+
+@pytest.mark.parametrize(
+    ("main", "ports"),
+    [(CERTIFICATE, 2), ("", 1), (f"{CERTIFICATE}smtpd_sender_restrictions = check_sasl_access ldap:/x", 1)],
+)
+def test_submission_needs_a_certificate_and_users_that_may_all_relay(convert: Convert, main: str, ports: int) -> None:
+    result = convert(main, SUBMISSION)
+    assert result.config.smtp.listen == ["0.0.0.0:25", "0.0.0.0:587"][:ports]
+    assert ('"submission=0.0.0.0:587"' in result.report) == (ports == 1)
+
+
+def test_nothing_is_dropped_in_silence(convert: Convert) -> None:
+    main = """\
+made_up = 1
+biff = no
+content_filter = scan:[127.0.0.1]:10024
+message_size_limit = 0
+smtpd_recipient_restrictions = permit_mynetworks reject_unknown_client_hostname reject_rbl_client bl.example
+    reject_rbl_client narrow.example=127.0.0.2 check_policy_service unix:private/policyd-spf
+virtual_alias_domains = example.net
+virtual_alias_maps = hash:/etc/postfix/virtual mysql:/etc/postfix/aliases.cf regexp:/etc/postfix/patterns
+    lmdb:/etc/postfix/missing
+transport_maps = inline:{ ann@example.net=relay:[a.example] }
+smtp_sasl_auth_enable = yes
+smtp_sasl_password_maps = inline:{ [unused.example]=me:hunter2 } pipemap:{static:me:hunter2}
+"""
+    master = f"{SMTP}  -o cleanup_service_name=other\npolicy unix - n n - 0 spawn argv=/bin/x\n"
+    master += "127.0.0.1:10025 inet n - y - - smtpd -o content_filter=\n"
+    virtual = "a@example.net b@example.com\nA@example.net c@example.com\nlone\nx@far.example a@example.net\n"
+    result = convert(main, master, {"virtual": virtual})
+    for expected in (
+        *("main.cf:6 made_up", "biff", "content_filter", "message_size_limit", "reject_unknown_client_hostname"),
+        *("narrow.example", "policyd-spf", "mysql:", "regexp:", "missing", "ann@example.net", "[unused.example]"),
+        *("cleanup_service_name", "spawn", "10025", "virtual:2", "virtual:3", "virtual:4"),
+    ):
+        assert expected in result.report
+    assert "hunter2" not in result.report
+    assert (result.config.smtp.blocklists, result.config.smtp.listen) == (["bl.example"], ["0.0.0.0:25"])
+
+
+def test_a_block_list_does_not_refuse_the_clients_that_postfix_exempted(convert: Convert) -> None:
+    result = convert("smtpd_client_restrictions = permit_dnswl_client good.example reject_rbl_client bad.example")
+    assert result.config.smtp.blocklists == []
+    assert "bad.example is not applied" in result.report
+
+
+def test_mail_without_a_counterpart_waits(convert: Convert) -> None:
+    main = (
+        "mydestination = example.org localhost\nrelay_domains = example.net\ntransport_maps = texthash:/etc/postfix/t"
+    )
+    files = {"t": "shut.example error:no\n.example.com :[a.example]\n.b.example.com lmtp:[::1]\nexample.com gone:\n"}
+    assert convert(main, files=files).routes == [
+        ("example.org", UNSET_STORE),
+        ("example.net", UNSET_RELAY),
+        ("shut.example", UNSET_RELAY),
+        ("example.com", UNSET_RELAY),
+        (".b.example.com", "lmtp://[::1]:24"),
+        (".example.com", "smtp://a.example:25"),
+        ("*", "mx:"),
+    ]
+    assert convert(main, files=files, mailboxes=["lmtp://store"]).config.delivery.routes[0].urls == ["lmtp://store"]
+
+
+@pytest.mark.parametrize(
+    ("main", "to", "tls"),
+    [
+        ("smtp_tls_security_level = may", "smtp://a.example:587", "unchecked"),
+        ("smtp_tls_security_level = secure", "smtp://a.example:587", "required"),
+        ("smtp_tls_policy_maps = inline:{[a.example]:submission=verify}", "smtp://a.example:587", "required"),
+        ("smtp_tls_security_level = dane-only", "smtp://a.example:587", "required"),
+        ("smtp_tls_wrappermode = yes\nsmtp_tls_security_level = encrypt", "smtps://a.example:587", "unchecked"),
+    ],
+)
+def test_a_smart_host_keeps_its_login_and_no_less_tls(convert: Convert, main: str, to: str, tls: str) -> None:
+    login = "smtp_sasl_auth_enable = yes\nsmtp_sasl_password_maps = static:me:se:cret\n"
+    result = convert(f"relayhost = [a.example]:submission\n{login}{main}")
+    (route,) = result.config.delivery.routes
+    assert (route.to, route.tls, route.user) == (to, tls, "me")
+    assert result.plan.key_files[Path(route.password_file).name] == b"se:cret\n"
+
+
+def test_mail_that_needed_tls_does_not_go_by_mx_without_it(convert: Convert) -> None:
+    result = convert("smtp_tls_policy_maps = inline:{bank.example=secure}")
+    assert result.routes == [("bank.example", UNSET_RELAY), ("*", "mx:")]
+
+
+def test_routes_by_sender_are_in_the_order_of_lookups(convert: Convert) -> None:
+    table = "inline:{@example.org=[a.example], ann@example.org=DUNNO, <>=[b.example]:26}"
+    assert convert(f"sender_dependent_relayhost_maps = {table}").routes == [
+        ("ann@example.org *", "mx:"),
+        ("<> *", "smtp://b.example:26"),
+        ("@example.org *", "smtp://a.example:25"),
+        ("*", "mx:"),
+    ]
+
+
+def test_virtual_aliases_come_before_local_ones_and_both_come_from_the_copy(convert: Convert) -> None:
+    main = "mydestination = example.org\nmyorigin = /etc/mailname\nvirtual_alias_maps = hash:/etc/postfix/virtual\n"
+    virtual = "root root, log@example.com\ninfo bert\ninfo@example.org ann\nj.doe joe\n"
+    virtual += "example.net -\n@example.net @example.org"
+    files = {"virtual": virtual, "../mailname": "example.org\n", "../aliases": "root: ann\nlist: |/bin/list\n"}
+    result = convert(main, files=files)
+    assert result.config.smtp.local_domains == ["example.org", "example.net"]
+    assert result.aliases == {
+        "info@example.org": ["ann@example.org"],
+        "@example.net": ["@example.org"],
+        "root@example.org": ["ann@example.org", "log@example.com"],
+        "j.doe@example.org": ["joe@example.org"],
+    }
+    assert "/etc/aliases:2: list: |/bin/list is a program" in result.report
+
+
+@pytest.mark.parametrize(
+    ("settings", "is_replaced"),
+    [
+        ("Domain example.org\nSelector s1\nKeyFile /etc/postfix/key", True),
+        ("KeyTable file:/etc/postfix/keys\nSigningTable refile:/etc/postfix/whole", True),
+        ("KeyTable file:/etc/postfix/keys\nSigningTable refile:/etc/postfix/partly", False),
+    ],
+)
+def test_opendkim_stays_unless_all_its_keys_are_carried(convert: Convert, settings: str, is_replaced: bool) -> None:
+    pem = (serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+    files = {
+        "../opendkim.conf": f"Socket local:/var/spool/postfix/opendkim/opendkim.sock\n{settings}",
+        "key": Ed25519PrivateKey.generate().private_bytes(*pem).decode(),
+        "keys": "k  %:s1:/etc/postfix/key # a comment",
+        "whole": "*@example.org k",
+        "partly": "*@example.org k\nann@example.net k",
+    }
+    main = "smtpd_milters = local:opendkim/opendkim.sock, { inet:localhost:11332, default_action=accept }"
+    config = convert(main, files=files).config
+    assert [(key.domain, key.selector) for key in config.dkim.keys] == [("example.org", "s1")]
+    milters = [("unix:/var/spool/postfix/opendkim/opendkim.sock", "tempfail"), ("inet:localhost:11332", "accept")]
+    assert [(milter.use, milter.failure) for milter in config.smtp.milters] == milters[is_replaced:]
+
+
+def test_a_folder_without_postfix_is_named(tmp_path: Path) -> None:
+    with pytest.raises(CommandError, match=r"main\.cf cannot be read"):
+        plan_from_postfix(tmp_path)
