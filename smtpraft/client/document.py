@@ -5,19 +5,13 @@ TOML is UTF-8, but a file with a byte-order mark is decoded as the mark says (Wi
 
 from __future__ import annotations
 
-import codecs
 import re
 import tomllib
 from pathlib import Path
 from typing import Any, Final
 
-_MARKS: Final = (
-    (codecs.BOM_UTF8, "utf-8-sig"),
-    (codecs.BOM_UTF32_LE, "utf-32"),  # before UTF-16, whose mark is a prefix of this one
-    (codecs.BOM_UTF32_BE, "utf-32"),
-    (codecs.BOM_UTF16_LE, "utf-16"),
-    (codecs.BOM_UTF16_BE, "utf-16"),
-)
+from smtpraft.keyfiles.files import wide_encoding
+
 MISTAKES_MAX: Final = 50
 _AT: Final = re.compile(r" \(at (?:line (\d+), column \d+|end of document)\)$")
 _STATEMENT: Final = re.compile(r"""\s*([\w."'-]+)\s*([=:]?)\s*(.*?)\s*$""")
@@ -54,10 +48,7 @@ def read_document(path: str) -> tuple[str, dict[str, Any], list[str]]:
 
 
 def _decoded(content: bytes) -> str:
-    for mark, encoding in _MARKS:
-        if content.startswith(mark):
-            return content.decode(encoding)
-    return content.decode("utf-8")
+    return content.decode(wide_encoding(content) or "utf-8-sig")
 
 
 def _stands_alone(line: str) -> bool:

@@ -8,6 +8,7 @@ import json
 import signal
 import subprocess
 import sys
+import tempfile
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Final
@@ -18,7 +19,11 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from smtpraft.cli import main
+from smtpraft.cli.checks.findings import ok
+from smtpraft.cli.checks.servers import login_findings, route_findings
+from smtpraft.config import AuthSettings, Config, DeliverySettings, RouteSettings
 from smtpraft.dkim.keys import record_of
+from tests.internet import dovecot
 from tests.internet.namespace import own_network
 from tests.parity.name_server import NameServer, Zone
 from tests.waiting import LIMIT_S
@@ -217,3 +222,15 @@ async def faults_of_nodes(site: Site) -> None:
         ("WARNING cluster mx3 does not answer", "start it"),
         *((f"UNKNOWN {topic}", "mx3") for topic in ("clocks", "certificate", "dns", "ports")),
     )
+
+
+@pytest.mark.skipif(bool(dovecot.why_not()), reason=dovecot.why_not() or "it runs")
+def test_a_real_dovecot_passes_as_mail_store_and_for_logins() -> None:
+    with tempfile.TemporaryDirectory() as directory:
+        Path(directory).chmod(0o755)
+        with dovecot.Dovecot(Path(directory), {"ann@example.test": "secret"}) as server:
+            store, logins = (f"{host}:{port}" for host, port in (server.lmtp, server.auth))
+            routes = [RouteSettings("*", f"lmtp://{store}")]
+            config = Config(auth=AuthSettings(f"dovecot:{logins}"), delivery=DeliverySettings(routes))
+            assert asyncio.run(route_findings(config)) == [ok(f"lmtp://{store} answers")]
+            assert asyncio.run(login_findings(config)) == [ok(f"Dovecot at {logins} offers logins")]

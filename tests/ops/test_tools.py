@@ -73,8 +73,10 @@ async def test_a_certificate_that_ends_soon_is_told_of(tmp_path: Path, capsys: p
         await until((node.directory / "data" / "admin.sock").exists, "the node listens")
         at = ("--endpoints", f"https://127.0.0.1:{node.admin_port}", "--cacert", str(tmp_path / "ca.pem"))
         status, output = await typed(capsys, "check", "cert", *at)
+        assert status == 0, "all of its lifetime is left"
+        status, output = await typed(capsys, "check", "cert", "--critical-days", "7", *at)
         assert (status, "CRITICAL" in output) == (2, True)
-        status, output = await typed(capsys, "check", "cert", "--critical-days", "1", *at)
+        status, output = await typed(capsys, "check", "cert", "--warning-days", "21", *at)
         assert status == 1, output
         status, output = await typed(capsys, "check", "cert", *at[:2])
         assert status == 2, "an authority that nobody knows"
