@@ -192,6 +192,13 @@ def _add_user(commands: _Commands, remote: _Parser) -> None:
     for parser in (add, passwd):
         parser.add_argument("name", metavar="NAME", help="the full address, as in ann@example.org")
         parser.add_argument("--password-file", metavar="FILE", help="file with the password in one line; - reads stdin")
+    files = _command(
+        actions, "import", "cli.people.imports:import_users", "import a Dovecot passwd-file with its hashes", remote
+    )
+    files.add_argument("file", metavar="FILE", help="- reads stdin")
+    files.add_argument("--domain", metavar="DOMAIN", help="domain for bare names: ann becomes ann@DOMAIN")
+    files.add_argument("--scheme", metavar="SCHEME", help="scheme of hashes that name none, as in Dovecot's scheme=")
+    files.add_argument("--dry-run", action="store_true", help="only print what would be added")
     listing = _command(actions, "list", "cli.people.commands:list_users", "list the accounts and their grants", remote)
     listing.add_argument("text", metavar="TEXT", nargs="?", default="", help="only names that contain TEXT")
     delete = _command(actions, "delete", "cli.people.commands:delete_user", "delete an account", remote)
@@ -220,7 +227,7 @@ def _add_alias(commands: _Commands, remote: _Parser) -> None:
         change.add_argument("name", metavar="NAME", help=name)
         change.add_argument("targets", metavar="TARGET", nargs=count, help=which)
     files = _command(
-        actions, "import", "cli.people.commands:import_aliases", "import /etc/aliases or a Postfix virtual map", remote
+        actions, "import", "cli.people.imports:import_aliases", "import /etc/aliases or a Postfix virtual map", remote
     )
     files.add_argument("file", metavar="FILE", help="- reads stdin")
     files.add_argument("--domain", metavar="DOMAIN", help="domain for bare names: root becomes root@DOMAIN")
