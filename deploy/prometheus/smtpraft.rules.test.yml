@@ -124,3 +124,26 @@ tests:
             exp_annotations:
               summary: "c differs from the other nodes in smtp.local_domains"
               description: "Mail may be deferred. `smtpraft status` shows the difference; correct the file and reload."
+
+  - name: a first certificate that cannot be ordered
+    interval: 1m
+    input_series:
+      - {series: 'smtpraft_acme_failed{instance="a", name="mx.example.org"}', values: "1x70"}
+      - {series: 'smtpraft_acme_issued{instance="a", name="mx.example.org"}', values: "0x70"}
+    alert_rule_test:
+      - {eval_time: 20m, alertname: SmtpraftAcmeNotIssued}
+      - {eval_time: 40m, alertname: SmtpraftAcmeFailed}
+      - eval_time: 40m
+        alertname: SmtpraftAcmeNotIssued
+        exp_alerts:
+          - exp_labels: {severity: critical, instance: a, name: mx.example.org}
+            exp_annotations:
+              summary: "a has no certificate for mx.example.org yet"
+              description: "Clients see a self-signed one. `smtpraft check cert` says why."
+      - eval_time: 65m
+        alertname: SmtpraftAcmeFailed
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: a, name: mx.example.org}
+            exp_annotations:
+              summary: "a cannot order its certificate for mx.example.org"
+              description: "It keeps trying. `smtpraft check cert` says why the order fails."

@@ -178,6 +178,22 @@ groups:
           summary: "{{ $labels.instance }} cannot load its certificate"
           description: "Clients see the one of before. `smtpraft check cert` says why."
 
+      - alert: SmtpraftAcmeFailed
+        expr: smtpraft_acme_failed == 1
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot order its certificate for {{ $labels.name }}"
+          description: "It keeps trying. `smtpraft check cert` says why the order fails."
+
+      - alert: SmtpraftAcmeNotIssued
+        expr: smtpraft_acme_issued == 0
+        for: 30m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} has no certificate for {{ $labels.name }} yet"
+          description: "Clients see a self-signed one. `smtpraft check cert` says why."
+
       - alert: SmtpraftNodesDiffer
         expr: max by (job, setting, member) (smtpraft_settings_differ) == 1
         for: 10m

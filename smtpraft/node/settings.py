@@ -228,6 +228,9 @@ class _RawSettings:
         except ValueError as error:
             self._reject(name, str(error), where)
             return
+        if problem := _character_problem(value, is_path=name in advice.PATHS):
+            self._reject(name, problem, where)
+            return
         if isinstance(value, str):
             message, wrong = advice.odd_text(name, value)
             if wrong:
@@ -248,6 +251,18 @@ class _RawSettings:
     def blames(self, text: str) -> bool:
         """True if the error `text` mentions a setting whose value was unreadable and was replaced by the default."""
         return any(re.search(rf"\b{re.escape(name.partition('.')[2])}\b", text) for name in self._wrong)
+
+
+def _character_problem(value: object, *, is_path: bool) -> str:
+    """Return the error for a text in `value` that the system or another node cannot take, or ""."""
+    if isinstance(value, dict | list):
+        parts = value.values() if isinstance(value, dict) else value
+        return next(filter(None, (_character_problem(part, is_path=is_path) for part in parts)), "")
+    if isinstance(value, str) and "\0" in value:
+        return "has a NUL character; remove it"
+    if isinstance(value, str) and not is_path and not value.isascii() and re.search("[\ud800-\udfff]", value):
+        return "has bytes that are not UTF-8; set it in that encoding"
+    return ""
 
 
 def _unknown_section(section: str, content: object) -> str:

@@ -30,7 +30,7 @@ MANY = [f"customer-{number * 2654435761 % 2**32:x}.example" for number in range(
 def configure(node: DemoNode, domains: Sequence[str], routes: dict[str, str], more: str = "") -> None:
     """Rewrite the mail settings in a node's file. `more` are further lines of `[delivery]`."""
     file = node.directory / "smtpraft.toml"
-    text = re.sub(r"(?m)^(local_domains|relay_networks|routes|limits|retry_s|expire_s) = .*\n", "", file.read_text())
+    text = re.sub(r"(?m)^(local_domains|relay_networks|routes|limits|retry_s) = .*\n", "", file.read_text())
     table = ", ".join(f'{{ domain = "{domain}", to = "{to}" }}' for domain, to in routes.items())
     smtp = f'[smtp]\nrelay_networks = ["{FRIEND}"]\nlocal_domains = {json.dumps(domains)}\n'
     delivery = f"[delivery]\nroutes = [{table}]\nretry_s = [3600]\n{more}\n"
@@ -69,14 +69,6 @@ async def send(node: DemoNode, address: str) -> None:
         for text in ("MAIL FROM:<bob@far.example>", f"RCPT TO:<{address}>", "DATA"):
             assert (await line.say(text))[0] in "23"
         assert (await line.say("Subject: x\r\n\r\nhello\r\n.")).startswith("250")
-
-
-async def queue_has(cluster: Cluster, node: DemoNode, count: int, **fields: object) -> None:
-    async def is_true() -> bool:
-        found = await cluster.queue(node)
-        return len(found) == count and all(fields.items() <= message.items() for message in found)
-
-    await until(is_true, f"{count} messages with {fields}")
 
 
 @asynccontextmanager
@@ -137,7 +129,7 @@ async def test_a_node_defers_the_domain_that_it_lacks_and_everyone_is_told(
         assert second.process is not None
         second.process.send_signal(signal.SIGHUP)
         await answers(second, f"ann@{MANY[0]}", "250")
-        configure(third, ["example.org", *MANY], everything, "expire_s = 432000\nidle_timeout_s = 7")
+        configure(third, ["example.org", *MANY], everything, "idle_timeout_s = 7")
         assert await command(third, "reload") == 0
         printed = capsys.readouterr().out
         assert "changed: smtp.local_domains\n" in printed
@@ -171,6 +163,9 @@ async def test_mail_of_a_dead_node_waits_for_its_route(directory: Path, workers:
                 replies = [str(message["last_reply"]) for message in await cluster.queue(others[0])]
                 return len(replies) == 2 and all("no route" in reply for reply in replies)
 
+            async def is_empty() -> bool:
+                return not await cluster.queue(others[0])
+
             # They are taken over with an hour to wait, if the dead node had tried them.
             await until(lambda: _is_taken_over(cluster, others[0], first))
             assert await command(others[0], "queue", "flush") == 0
@@ -178,8 +173,11 @@ async def test_mail_of_a_dead_node_waits_for_its_route(directory: Path, workers:
             async with listening(store):
                 for node in others:
                     configure(node, ["example.net"], whole)
+                    file = node.directory / "smtpraft.toml"
+                    file.write_text(file.read_text().replace(f"{node.id}.demo.example", "renamed.demo.example"))
                     await reload(node)
-                await queue_has(cluster, others[0], 0)
+                await until(is_empty, "both are delivered")
+    assert store.dots == {"renamed": 2}, "EHLO has the reloaded host name"
     assert {name: sorted(found) for name, found in arrived.items()} == {
         "store": ["ann@example.net", "ben@partner.example"],
         "relay": [],

@@ -35,7 +35,8 @@ QUIET: Final = {
 }
 
 
-WITH_CERTIFICATE: Final = {"smtpraft_certificate_expiry_seconds"}  # and these nodes have none
+WITH_CERTIFICATE: Final = {"smtpraft_certificate_expiry_seconds", "smtpraft_acme_failed", "smtpraft_acme_issued"}
+"""These nodes have no certificate."""
 WITH_DIFFERENCE: Final = {"smtpraft_settings_differ"}  # and these nodes are equal
 
 

@@ -271,3 +271,20 @@ def test_config_check_names_the_file_of_the_environment(
     monkeypatch.setenv("SMTPRAFT_CONFIG", str(path))
     assert main(["config", "check"]) == 0
     assert capsys.readouterr().out == f"{path}: OK\n"
+
+
+@pytest.mark.parametrize(
+    ("variable", "value", "problem"),
+    [
+        ("DELIVERY__ROUTES", "*=mx:, example.org=mx:", "comes after '*'"),
+        ("DELIVERY__ROUTES", "example.org=mx:, Example.org.=discard:", "appears twice"),
+        ("DELIVERY__ROUTES", '[{ domain = "*", to = "mx:" }, { domain = "*", sender = "<>", to = "mx:" }]', "after"),
+        ("DELIVERY__ROUTES", "*=smtp://b\udcfccher.example", "not UTF-8"),
+        ("CLUSTER__NAME", "b\udcfccher", "not UTF-8"),
+        ("NODE__DATA_DIR", "/var/a\0b", "NUL"),
+        ("DKIM__KEYS", "example.org=s1:/etc/a\0b", "NUL"),
+    ],
+)
+def test_a_value_that_a_part_of_the_node_would_fail_on_is_named(variable: str, value: str, problem: str) -> None:
+    (found,) = examine(None, {f"SMTPRAFT_{variable}": value})[1]
+    assert problem in found

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+from pathlib import Path
 
 import msgspec
+import pytest
 
-from smtpraft.config import Config, LogSettings, SmtpSettings
-from smtpraft.node.reload import Reloads, compare
+from smtpraft.config import AdminSettings, Config, ConfigError, LogSettings, SmtpSettings, TlsSettings
+from smtpraft.errors import Stopped
+from smtpraft.node.reload import Reloads, compare, prepare
 
 
 def test_a_change_is_split_into_what_is_live_and_what_waits() -> None:
@@ -45,3 +48,38 @@ async def test_requests_during_a_reload_are_served_by_one_that_begins_after_it()
     assert await nothing_begins()
     assert not reloads.is_wanted
     serving.cancel()
+
+
+async def test_a_caller_gets_the_result_of_a_reload_that_began_after_its_call() -> None:
+    reloads: Reloads[int] = Reloads()
+    results: asyncio.Queue[int] = asyncio.Queue()
+    serving = asyncio.create_task(reloads.serve(results.get))
+    callers = []
+    for _ in range(2):
+        callers.append(asyncio.create_task(reloads.wait_result()))
+        for _ in range(3):
+            await asyncio.sleep(0)
+    results.put_nowait(1)
+    assert await callers[0] == 1
+    serving.cancel()
+    with pytest.raises(Stopped):
+        await callers[1]
+
+
+def test_a_change_that_is_valid_only_after_a_restart_is_refused(tmp_path: Path) -> None:
+    """The token would go at once, while the API stays on its public address."""
+    running = Config(admin=AdminSettings(listen="192.0.2.1:8025", token_file=str(tmp_path / "token")))
+    with pytest.raises(ConfigError, match=r"set admin\.token_file.*\nonly a restart changes admin\.listen"):
+        prepare(running, Config(), [], tmp_path)
+
+
+def test_a_reload_warns_of_what_is_new_and_of_keys_that_it_cannot_renew(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    open_relay = Config(smtp=SmtpSettings(relay_networks=["0.0.0.0/0"]))
+    assert any("may relay" in warning for warning in prepare(Config(), open_relay, [], tmp_path).warnings)
+    assert prepare(open_relay, open_relay, [], tmp_path).warnings == []
+    monkeypatch.setenv("CREDENTIALS_DIRECTORY", str(tmp_path))
+    copied = Config(tls=TlsSettings(cert_file=str(tmp_path / "mail.pem")))
+    (warning,) = prepare(copied, copied, [], tmp_path).warnings
+    assert "mail.pem is a copy that systemd made" in warning
