@@ -20,6 +20,7 @@ from smtpraft.client.exits import Exit
 
 _Commands: TypeAlias = "argparse._SubParsersAction[_Parser]"
 _STYLES: Final = ("simple", "table", "json")
+_QUEUE_STATES: Final = ("waiting", "queued", "deferred", "held")
 
 
 class _Parser(argparse.ArgumentParser):
@@ -126,22 +127,38 @@ def _client_options(output: _Parser, timeout_s: float) -> _Parser:
     return parser
 
 
+def _add_filters(parser: _Parser, states: tuple[str, ...]) -> None:
+    """Declare the options that select mail. `cli.queue.filters_of` reads them."""
+    group = parser.add_argument_group("filters (all must match)")
+    group.add_argument("--message-id", metavar="ID", help="the Message-ID, with or without <>")
+    group.add_argument("--sender", metavar="ADDRESS", help="the envelope's sender, @DOMAIN, or <> for notifications")
+    group.add_argument("--recipient", metavar="ADDRESS", help="one of the recipients, or @DOMAIN")
+    group.add_argument("--domain", metavar="DOMAIN", help="the domain of the sender or of a recipient")
+    group.add_argument("--since", metavar="TIME", help="arrived at or after: an age such as 2h, or 2026-12-24 [18:00]")
+    group.add_argument("--until", metavar="TIME", help="arrived before")
+    group.add_argument("--state", choices=states, help="waiting is queued or deferred")
+
+
 def _add_queue(commands: _Commands, remote: _Parser, slow_remote: _Parser) -> None:
     actions = _group(commands, "queue", "inspect and change the mail queue")
     listing = _command(actions, "list", "cli.queue:list_messages", "list the queue, like postqueue -p", remote)
     listing.add_argument("-j", dest="write_out", action="store_const", const="json", help="one JSON object a line")
-    listing.add_argument("--limit", metavar="N", type=_positive, help="no more than N messages")
+    listing.add_argument("--limit", metavar="N", type=_positive, help="no more than N messages, and the total")
+    _add_filters(listing, _QUEUE_STATES)
     show = _command(actions, "show", "cli.queue:show", "show one message, like postcat -q", remote)
     show.add_argument("id", metavar="ID")
     show.add_argument("--body", action="store_true", help="include the content")
-    for action, text, count in (
-        ("delete", "delete messages permanently, without a bounce", "+"),
-        ("hold", "keep messages until they are released", "+"),
-        ("release", "release held messages", "+"),
-        ("flush", "try deferred messages now (all of them without ID)", "*"),
+    for action, text in (
+        ("delete", "delete messages permanently, without a bounce"),
+        ("hold", "keep messages until they are released"),
+        ("release", "release held messages"),
+        ("flush", "try deferred messages now (all of them without ID or filter)"),
     ):
         change = _command(actions, action, "cli.queue:change", text, slow_remote, action=action)
-        change.add_argument("ids", metavar="ID", nargs=count, help="queue ids, - for ids from stdin, or ALL")
+        domain = "" if action == "delete" else "the recipients' domain, "
+        change.add_argument("ids", metavar="ID", nargs="*", help=f"queue ids, - for ids from stdin, {domain}or ALL")
+        change.add_argument("--dry-run", action="store_true", help="list the messages, and change nothing")
+        _add_filters(change, _QUEUE_STATES)
     _command(
         actions,
         "destinations",
@@ -288,12 +305,26 @@ def _add_inspection(commands: _Commands, remote: _Parser, slow_remote: _Parser) 
     top = _command(commands, "top", "cli.live_commands:top", "show nodes, rates and the queue live; q quits", remote)
     top.add_argument("--once", action="store_true", help="print one screen and exit")
 
-    for name, text in (
-        ("where", "show which nodes have stored a message, and its log index"),
-        ("trace", "show the history of a queued message, or of one of the last 10,000 that left the queue"),
-    ):
-        parser = _command(commands, name, f"cli.live_commands:{name}", text, slow_remote)
-        parser.add_argument("id", metavar="ID", help="the queue id, or the one in the Received line")
+    where = _command(
+        commands,
+        "where",
+        "cli.live_commands:where",
+        "show which nodes have stored a message, and its log index",
+        slow_remote,
+    )
+    where.add_argument("id", metavar="ID", help="the queue id, or the one in the Received line")
+    trace = _command(
+        commands,
+        "trace",
+        "cli.live_commands:trace",
+        "find mail in the cluster, and show what became of it",
+        slow_remote,
+    )
+    trace.add_argument(
+        "id", metavar="WHAT", nargs="?", help="a queue id, the id in the Received line, a Message-ID, address or domain"
+    )
+    trace.add_argument("--limit", metavar="N", type=_positive, default=20, help="show the newest N results (20)")
+    _add_filters(trace, (*_QUEUE_STATES, "delivered", "returned", "deleted", "refused"))
 
     check = commands.add_parser(
         "check", help="check the set-up or the cluster: exit 0 OK, 1 warning, 2 critical, 3 unknown"
