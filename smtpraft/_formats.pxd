@@ -44,6 +44,10 @@ cdef enum:
     OUTCOMES_MAX = 1000
     OUTCOME_FIELDS = 5
     RESULT_FIELDS = 6
+    FULL_VERSION = 4
+    FULL_ACCEPT_FIELDS = 15
+    FULL_OUTCOME_FIELDS = 6
+    FULL_RESULT_FIELDS = 8
     FLAG_8BITMIME = 2
     FLAGS_FROM_CLIENT = 3
     STATE_DELIVERED = 2
@@ -51,6 +55,9 @@ cdef enum:
     # Message ids: `spool/types.py`.
     MESSAGE_ID_CHARS = 12
     ORDINAL_BITS = 12
+
+    # The `Message-ID:` field: `mail/messageid.py`.
+    FIELD_ID_BYTES_MAX = 500
 
     # The state digest and the history: `spool/digest.py`, `spool/queue.py` and `spool/database/store.py`.
     POINT_INTERVAL = 64

@@ -13,6 +13,7 @@ from prometheus_client.registry import Collector
 
 from smtpraft._version import __version__
 from smtpraft.cluster.base.status import NodeStatus
+from smtpraft.history.keeper import HistoryKeeper
 
 CONTENT_TYPE = CONTENT_TYPE_PLAIN_0_0_4
 
@@ -109,6 +110,15 @@ def raft_metrics(status: NodeStatus) -> list[Metric]:
         gauge("network_active_peers", "Peers this node can reach.", sum(peer.reachable for peer in peers)),
         gauge("leases_held", "1 if this node may deliver its messages.", status.lease_held),
     ]
+
+
+def history_metrics(keeper: HistoryKeeper) -> Iterable[Metric]:
+    """Yield the metrics of this node's history of mail."""
+    sizes, lost = dict[str, float](keeper.sizes), dict[str, float](keeper.lost_counts())
+    yield labelled("history_bytes", "Disk space of the history.", "kind", sizes)
+    yield gauge("history_failing", "1 while the history cannot be written.", keeper.problem != "")
+    yield labelled("history_lost", "Records that the history has dropped.", "reason", lost, counts=True)
+    yield counter("history_damage", "Reads that found the history damaged.", keeper.damage_count)
 
 
 def queue_metrics(counts: dict[str, int], states: Sequence[str]) -> list[Metric]:

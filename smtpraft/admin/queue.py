@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from typing import Annotated, Final
+from collections.abc import AsyncIterator
+from typing import Annotated, Final, Literal
 
 from aiohttp import web
 from msgspec import UNSET, Meta, Struct, UnsetType
+from msgspec.structs import asdict, replace
 
 from smtpraft.admin.answers import ApiError, stream
 from smtpraft.admin.requests import (
@@ -15,22 +17,30 @@ from smtpraft.admin.requests import (
     PAGE_ITEMS,
     PAGE_SIZE_ERROR,
     FieldRule,
+    Linearizable,
     PageSize,
     ReadQuery,
     decimal,
     empty_as_absent,
     needs_one_of,
 )
-from smtpraft.admin.routes import ANSWER_S, JSON, AccessRole, Handlers, get, post
+from smtpraft.admin.routes import ALL_NODES_S, ANSWER_S, JSON, AccessRole, Handlers, get, post
+from smtpraft.admin.tracing.search import FilterView
 from smtpraft.admin.views import Cursor, MessageView, doc
+from smtpraft.history.scanning import NEWEST, Position
+from smtpraft.history.search import RESULTS_MAX, MailSearch
 from smtpraft.spool import commands
+from smtpraft.spool.bulk import PIECE_MESSAGES
 from smtpraft.spool.client import RECIPIENTS_WHOLE, SpoolClient
-from smtpraft.spool.types import MessageId, MessageNotFound, parse_message_id
+from smtpraft.spool.listing import Listing
+from smtpraft.spool.selection import STATES_IN_QUEUE, MailQuery
+from smtpraft.spool.types import NUMBER_END, MessageId, MessageNotFound, id_of_number, number_of, parse_message_id
 
 log = logging.getLogger(__name__)
 
 IDS_MAX: Final = 10_000
 PIECE_S: Final = 2.0
+_ALL: Final = MailQuery()
 QUEUE_ID: Final = {"id": "A queue id."}
 
 
@@ -41,9 +51,10 @@ def _optional_number(text: str) -> int | UnsetType | None:
 _AS_TEXT: Final = FieldRule(before=lambda value: None if value is None else str(value))
 
 
-class QueueQuery(ReadQuery, kw_only=True):
+class QueueQuery(FilterView, kw_only=True):
     """The query of the list of messages. An empty parameter counts as absent."""
 
+    linearizable: Linearizable = "1"
     after: (
         Annotated[
             MessageId,
@@ -61,23 +72,31 @@ class QueueQuery(ReadQuery, kw_only=True):
         ]
         | UnsetType
     ) = UNSET
+    total: Annotated[Literal["0", "1"], doc("1: also count all messages that match."), IGNORE_INVALID] = "0"
+
+    @property
+    def is_linearizable(self) -> bool:
+        """True if a majority must confirm the read."""
+        return ReadQuery(linearizable=self.linearizable).is_linearizable
 
 
 class QueueChangeRequest(Struct):
-    """The messages to change: those in `ids`, or all that are in the queue now.
+    """The messages to change: those in `ids`, those that `filter` matches, or all that are in the queue now.
 
-    A change of all messages takes as long as it needs, and continues if the client disconnects. With `piece`, the
-    response comes after about two seconds: repeat the request with `after` and `through` until `next` is null.
+    A change with `filter` or `all` takes as long as it needs, and continues if the client disconnects. With `piece`,
+    the response comes after about two seconds: repeat the request with `after` and `through` until `next` is null.
     """
 
     ids: Annotated[list[str], Meta(min_length=1, max_length=IDS_MAX), IGNORE_INVALID] | UnsetType = UNSET
     all: Annotated[bool, IGNORE_INVALID] = False
+    filter: Annotated[FilterView, doc("At least one condition, and no empty value.")] | UnsetType = UNSET
+    dry_run: Annotated[bool, doc("Only count the messages. Releases before 0.2.0 ignore this field.")] = False
     piece: Annotated[bool, IGNORE_INVALID] = False
     after: Annotated[str | None, doc("`next` of the previous response."), _AS_TEXT] = None
     through: Annotated[str | None, doc("`through` of the previous response."), _AS_TEXT] = None
 
 
-_Selection = Annotated[QueueChangeRequest, needs_one_of("ids", "all")]
+_Selection = Annotated[QueueChangeRequest, needs_one_of("ids", "all", "filter")]
 
 
 class QueueChangeView(Struct):
@@ -88,6 +107,7 @@ class QueueChangeView(Struct):
     unknown: Annotated[list[str], doc("The given ids that are not in the queue.")]
     next: Annotated[str | None, doc("With `piece`: where to continue; null when all is done.")] | UnsetType = UNSET
     through: Annotated[str, doc("With `piece`: the last id to change. Newer messages stay.")] | UnsetType = UNSET
+    matched: Annotated[int, doc("With `filter` or `dry_run`: the messages that were selected.")] | UnsetType = UNSET
 
 
 class MessagePageView(Struct):
@@ -95,6 +115,8 @@ class MessagePageView(Struct):
 
     messages: list[MessageView]
     next: Cursor
+    filtered: Annotated[bool, doc("Present if a filter was applied. Older releases ignore it.")] | UnsetType = UNSET
+    total: Annotated[int, doc("If it was asked for.")] | UnsetType = UNSET
 
 
 class QueueHandlers(Handlers):
@@ -102,26 +124,85 @@ class QueueHandlers(Handlers):
 
     tag = "queue"
 
-    def __init__(self, client: SpoolClient) -> None:
+    def __init__(self, client: SpoolClient, search: MailSearch | None = None) -> None:
+        """`search` finds the messages with a Message-ID, which the queue does not store."""
         self._client = client
+        self._search = search
 
     @get("/v1/queue", AccessRole.READ, answers={200: {JSON: MessagePageView}}, timeout_s=None)
     async def list_messages(self, request: web.Request, query: QueueQuery) -> web.StreamResponse:
         """List the queued messages, oldest first.
 
-        A page ends early if its messages have very many recipients. Continue until `next` is null.
+        A page ends early if its messages have very many recipients, or if few match the filter. Continue until `next`
+        is null. The filter's `recipient` and `domain` look only at recipients that still wait.
         """
-        async with asyncio.timeout(ANSWER_S):
-            found = await self._client.listing(
-                limit=query.limit,
-                after=None if query.after is UNSET else query.after,
-                recipients_max=RECIPIENTS_WHOLE if query.recipients is UNSET else query.recipients,
-                linearizable=query.is_linearizable,
-            )
+        wanted = query.mail_query(STATES_IN_QUEUE)
+        after = None if query.after is UNSET else query.after
+        recipients_max = RECIPIENTS_WHOLE if query.recipients is UNSET else query.recipients
+        if wanted == _ALL:
+            async with asyncio.timeout(ANSWER_S):
+                found = await self._client.listing(
+                    limit=query.limit, after=after, recipients_max=recipients_max, linearizable=query.is_linearizable
+                )
+            more = b', "total": %d' % self._client.counts()["messages"] if query.total == "1" else b""
+        else:
+            async with asyncio.timeout(ANSWER_S):
+                before = await self._client.catch_up() if query.is_linearizable else NUMBER_END
+            async with asyncio.timeout(ALL_NODES_S):
+                found = await self._filtered(wanted, after, before, query.limit, recipients_max)
+                more = b', "filtered": true'
+                if query.total == "1":
+                    more += b', "total": %d' % sum([len(part) async for part, _ in self._select(wanted, 0, before)])
         following = b"null" if found.following is None else b'"%s"' % found.following.encode()
         first, *others = found.messages or [b""]
-        pieces = [b'{"messages": [', first, *(b", " + message for message in others), b'], "next": %s}' % following]
-        return await stream(request, pieces, JSON)
+        pieces = [b'{"messages": [', first, *(b", " + message for message in others)]
+        return await stream(request, [*pieces, b'], "next": %s%s}' % (following, more)], JSON)
+
+    async def _filtered(
+        self, wanted: MailQuery, after: MessageId | None, before: int, limit: int, recipients_max: int
+    ) -> Listing:
+        """Return a page of the messages that `wanted` matches. It ends after about `PIECE_S`."""
+        end = asyncio.get_running_loop().time() + PIECE_S
+        numbers: list[int] = []
+        following = None
+        async for part, following in self._select(wanted, number_of(after) if after else 0, before):  # noqa: B007
+            numbers += part
+            if len(numbers) >= limit or asyncio.get_running_loop().time() >= end:
+                break
+        found = await self._client.listing(
+            limit=limit, recipients_max=recipients_max, linearizable=False, numbers=numbers
+        )
+        return Listing(found.messages, found.following or following)
+
+    async def _select(
+        self, wanted: MailQuery, after: int, before: int
+    ) -> AsyncIterator[tuple[list[int], MessageId | None]]:
+        """Yield in parts the numbers that `wanted` matches, each part with the id to continue after, or None."""
+        if wanted.message_id:
+            numbers = [number for number in await self._with_message_id(wanted) if after < number < before]
+            others = replace(wanted, message_id="")
+            parts = [await self._client.select(others, at - 1, at + 1, 1, is_search=False) for at in numbers]
+            yield [number for part in parts for _, number in part.messages], None
+            return
+        while True:
+            part = await self._client.select(wanted, after, before, PIECE_MESSAGES, is_search=False)
+            after = 0 if part.last_scanned is None else part.last_scanned[1]
+            yield [number for _, number in part.messages], id_of_number(after) if after else None
+            if not after:
+                return
+
+    async def _with_message_id(self, wanted: MailQuery) -> list[int]:
+        """Return the numbers of the accepted messages that have the filter's Message-ID, in order."""
+        numbers: list[int] = []
+        below: Position | None = NEWEST
+        while below is not None:
+            query = MailQuery(message_id=wanted.message_id)
+            found = await self._search.search(query, RESULTS_MAX, below) if self._search else None
+            if found is None or not found.spans:
+                raise ApiError(409, "only the history knows Message-IDs, and no node that answers has one")
+            numbers += [position.number for position, _ in found.results if not position.node]
+            below = found.following
+        return numbers[::-1]
 
     @get("/v1/queue/{id}", AccessRole.READ, parameters=QUEUE_ID, answers={200: {JSON: MessageView}}, errors=(404,))
     async def get_message(self, request: web.Request, query: ReadQuery) -> web.Response:
@@ -164,12 +245,18 @@ class QueueHandlers(Handlers):
         return await self._change("flush", commands.FLUSH, body)
 
     async def _change(self, action: str, op: int, body: QueueChangeRequest) -> QueueChangeView:
+        if body.filter is not UNSET:
+            return await self._change_matching(action, op, body, _filter_of(body, body.filter))
+        if body.all and body.dry_run:
+            return await self._change_matching(action, op, body, _ALL)
         if body.all:
             return await self._change_all(action, op, body)
         if body.ids is UNSET:
             raise ApiError(400, f'send {{"ids": [1 to {IDS_MAX} queue ids]}} or {{"all": true}}')
         async with asyncio.timeout(ANSWER_S):
             ids, unknown = await self._split_known(body.ids)
+            if body.dry_run:
+                return QueueChangeView(action, 0, unknown, matched=len(ids))
             changed = await self._client.change(op, ids) if ids else 0
         log.info("queue %s ids=%d changed=%d", action, len(ids), changed)
         return QueueChangeView(action, changed, unknown)
@@ -189,6 +276,31 @@ class QueueHandlers(Handlers):
             return QueueChangeView(action, changed, unknown=[], next=after, through=done.through)
         return QueueChangeView(action, changed, unknown=[])
 
+    async def _change_matching(
+        self, action: str, op: int, body: QueueChangeRequest, wanted: MailQuery
+    ) -> QueueChangeView:
+        after, through = _position("after", body.after), _position("through", body.through)
+        end = asyncio.get_running_loop().time() + PIECE_S
+        async with asyncio.timeout(ANSWER_S):
+            before = min(await self._client.catch_up(), number_of(through) + 1 if through else NUMBER_END)
+        view = QueueChangeView(action, 0, unknown=[])
+        matched, following = 0, None
+        async for numbers, following in self._select(wanted, number_of(after) if after else 0, before):  # noqa: B007
+            matched += len(numbers)
+            if numbers and not body.dry_run:
+                async with asyncio.timeout(ANSWER_S):
+                    view.changed += await self._client.change(op, [id_of_number(number) for number in numbers])
+            if body.piece and asyncio.get_running_loop().time() >= end:
+                break
+        if not body.dry_run:
+            log.info(
+                "queue %s ids=filter matched=%d changed=%d next=%s", action, matched, view.changed, following or "-"
+            )
+        view.matched = matched
+        if body.piece:
+            view.next, view.through = following, id_of_number(before - 1)
+        return view
+
     async def _split_known(self, ids: list[str]) -> tuple[list[MessageId], list[str]]:
         """Return the `ids` that are in the queue, without duplicates, and those that are not."""
         parsed: dict[str, MessageId | None] = {}
@@ -200,6 +312,18 @@ class QueueHandlers(Handlers):
         known = await self._client.known([message for message in parsed.values() if message is not None])
         queued = list(dict.fromkeys(message for message in parsed.values() if message in known))
         return queued, [text for text, message in parsed.items() if message not in known]
+
+
+def _filter_of(body: QueueChangeRequest, given: FilterView) -> MailQuery:
+    """Return the filter of a change. An empty value is refused: an unset variable in a script must not widen it."""
+    if body.all or body.ids is not UNSET:
+        raise ApiError(400, "send one of ids, all and filter")
+    if empty := [name for name, value in asdict(given).items() if value == ""]:
+        raise ApiError(400, f"filter: {empty[0]} is empty")
+    wanted = given.mail_query(STATES_IN_QUEUE)
+    if wanted == _ALL:
+        raise ApiError(400, 'the filter has no condition; send {"all": true} to change every message')
+    return wanted
 
 
 def message_id(request: web.Request) -> MessageId:

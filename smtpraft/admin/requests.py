@@ -68,14 +68,17 @@ PAGE_SIZE_ERROR: Final = f"limit must be 1 to {PAGE_ITEMS_MAX}"
 _LIMIT: Final = FieldRule(PAGE_SIZE_ERROR, before=lambda text: decimal(text, 5))
 
 
+Linearizable = Annotated[
+    Literal["0", "1", "true", "false"],
+    doc("0 or false: read this node's copy, which may be stale, without contacting a majority."),
+    IGNORE_INVALID,
+]
+
+
 class ReadQuery(Struct, kw_only=True):
     """The query of a read that is linearizable by default."""
 
-    linearizable: Annotated[
-        Literal["0", "1", "true", "false"],
-        doc("0 or false: read this node's copy, which may be stale, without contacting a majority."),
-        IGNORE_INVALID,
-    ] = "1"
+    linearizable: Linearizable = "1"
 
     @property
     def is_linearizable(self) -> bool:

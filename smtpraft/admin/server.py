@@ -32,10 +32,12 @@ from smtpraft.admin.routes import ANSWER_S, AccessRole, Endpoint, Route
 from smtpraft.admin.site import DescriptionHandlers
 from smtpraft.admin.status import ProbeHandlers, StatusHandlers, StatusNode
 from smtpraft.admin.token import read_token as read_token_file
+from smtpraft.admin.tracing.search import SearchHandlers
 from smtpraft.admin.views import DifferenceView, JsonObject
 from smtpraft.cluster.network.turns import LoopBudget
 from smtpraft.config import AdminSettings, ConfigError, parse_address
 from smtpraft.errors import NotReplicated, OutcomeUnknown, SmtpRaftError, Stopped
+from smtpraft.history.search import MailSearch
 from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.keyclient import KeyValues
 from smtpraft.spool.types import MessageNotFound
@@ -80,6 +82,7 @@ class Admin:
         lane: Callable[[], JsonObject] = dict,
         metrics: Sequence[Callable[[], Iterable[Metric]]] = (),
         routes: Sequence[Route] = (),
+        search: MailSearch | None = None,
         token: bytes = b"",
         data_dir: str = "",
         log_level: LogLevel | None = None,
@@ -112,7 +115,8 @@ class Admin:
         self._routes = [
             *ProbeHandlers(node, ready, draining=lambda: self.draining).routes(),
             *status.routes(),
-            *QueueHandlers(client).routes(),
+            *QueueHandlers(client, search).routes(),
+            *(SearchHandlers(search).routes() if search is not None else ()),
             *KeyHandlers(keys).routes(),
             *MemberHandlers(node).routes(),
             *routes,

@@ -5,19 +5,23 @@ from __future__ import annotations
 import contextlib
 import curses
 import os
+import re
 import sys
 import time
 from argparse import Namespace
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, Final
 from urllib.parse import urlencode
 
+from smtpraft.cli.queue import checked_text, filters_of
 from smtpraft.client.api import ApiClient, EndpointError, HttpResponse
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.output import as_json, print_json, print_rows, printable
 
 REFRESH_S: Final = 1.0
 BARS: Final = " ▁▂▃▄▅▆▇█"
+RESULTS_PER_REQUEST: Final = 200
+_QUEUE_OR_RECEIVED_ID: Final = re.compile(r"[A-Za-z0-9-]+")
 
 
 def events(client: ApiClient, arguments: Namespace) -> int:
@@ -63,25 +67,92 @@ def where(client: ApiClient, arguments: Namespace) -> int:
 
 
 def trace(client: ApiClient, arguments: Namespace) -> int:
-    """Print the history of a message, one row per step."""
-    found = _message(client.request("GET", f"/v1/queue/{_id(arguments)}/trace"))
+    """Print the story of the message with an id, or those of the mail that a search finds."""
+    filters = filters_of(arguments)
+    if arguments.id is None and not filters:
+        raise CommandError(Exit.USAGE, "say what to find: an id, a Message-ID, an address, or a filter such as --since")
+    if not filters and _QUEUE_OR_RECEIVED_ID.fullmatch(arguments.id.strip()):
+        answer = client.request("GET", f"/v1/queue/{_id(arguments)}/trace")
+        if answer.status != 404:
+            return _trace_one(_message(answer), arguments.write_out)
+    if arguments.id is not None:
+        filters["q"] = checked_text("what to find", arguments.id)
+    found = _search(client, filters, arguments.limit)
     if arguments.write_out == "json":
+        if found["results"] or arguments.id is None or not _QUEUE_OR_RECEIVED_ID.fullmatch(arguments.id.strip()):
+            print_json(found)
+    else:
+        for place, result in enumerate(found["results"]):
+            print("\n" * (place > 0) + "\n".join(map(printable, _heading(result))))
+            _print_steps(result["steps"], arguments.write_out)
+    notes = list(map(printable, _shortcomings(found)))
+    if not found["results"]:
+        begins = f", whose history begins at {_time(found['since'])}" if found["since"] else ""
+        raise CommandError(Exit.NO_SUCH, f"no such message in the cluster{begins}", *notes)
+    for note in notes:
+        print(f"smtpraft: {note}", file=sys.stderr)
+    return Exit.OK
+
+
+def _trace_one(found: dict[str, Any], style: str) -> int:
+    if style == "json":
         print_json(found)
         return Exit.OK
     print(
         f"{found['id']} is entry {found['index']}; synced on {', '.join(found['synced_on']) or 'no node that answers'}"
     )
-    rows = [
-        (
-            time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(step["time"])) if step["time"] else "-",
-            step["what"],
-            step["node"] or "-",
-            printable(str(step["text"])),
-        )
-        for step in found["steps"]
-    ]
-    print_rows(("TIME", "WHAT", "NODE", "FACTS"), rows, arguments.write_out)
+    _print_steps(found["steps"], style)
     return Exit.OK
+
+
+def _search(client: ApiClient, filters: dict[str, str], limit: int) -> dict[str, Any]:
+    """Return the last page of a search, with the results and the silent nodes of all its pages."""
+    results: list[object] = []
+    unanswered: dict[str, None] = {}
+    while True:
+        query = filters | {"limit": str(min(limit - len(results), RESULTS_PER_REQUEST))}
+        answer = client.request("GET", f"/v1/search?{urlencode(query)}")
+        if answer.status == 404:
+            raise CommandError(Exit.NO_SUCH, f"no such message; {answer.endpoint} must be upgraded to search for more")
+        if answer.status == 400:
+            raise CommandError(Exit.USAGE, answer.error())
+        page = _message(answer)
+        results += page["results"]
+        unanswered |= dict.fromkeys(page["unanswered"])
+        if not page["next"] or len(results) >= limit:
+            return page | {"results": results, "unanswered": list(unanswered)}
+        filters = filters | {"after": page["next"]}
+
+
+def _heading(result: dict[str, Any]) -> list[str]:
+    more = result["recipient_count"] - len(shown := result["recipients"][:10])
+    recipients = ", ".join(f"<{address}>" for address in shown) + (f" and {more} more" if more else "")
+    size = f", {result['size_bytes']} bytes" if result["size_bytes"] else ""
+    return [
+        "  ".join(filter(None, (result["id"], result["state"], result["message_id"]))),
+        f"from <{result['sender']}>{f' to {recipients}' if recipients else ''}{size}",
+    ]
+
+
+def _print_steps(steps: list[dict[str, Any]], style: str) -> None:
+    rows = [(_time(step["time"]), step["what"], step["node"] or "-", step["text"]) for step in steps]
+    print_rows(("TIME", "WHAT", "NODE", "FACTS"), rows, style)
+
+
+def _shortcomings(found: dict[str, Any]) -> Iterator[str]:
+    """Yield what the results of a search may lack."""
+    if found["unanswered"]:
+        yield f"no answer from {', '.join(found['unanswered'])}: mail that was refused there is missing"
+    for problem in found["problems"]:
+        yield f"{problem['node']}: {problem['text']}" + (f" ({_time(problem['time'])})" if problem["time"] else "")
+    for gap in found["gaps"]:
+        yield f"no node that answers has the history from {_time(gap['since'])} to {_time(gap['until'])}"
+    if found["next"]:
+        yield "there may be more: raise --limit, or narrow the search"
+
+
+def _time(seconds: float | None) -> str:
+    return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(seconds)) if seconds else "-"
 
 
 def _id(arguments: Namespace) -> str:

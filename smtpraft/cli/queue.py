@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import base64
+import re
 import sys
 import time
 from argparse import Namespace
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from datetime import datetime
 from typing import Final
 
 from smtpraft.client.api import ApiClient, Json, JsonValue, warn_stale
@@ -22,11 +24,71 @@ _DONE: Final = {
     "release": "Released from hold",
     "flush": "Scheduled for immediate delivery",
 }
+_TEXT_FILTERS: Final = ("message_id", "sender", "recipient", "domain", "state")
+_TIME_FILTERS: Final = ("since", "until")
+_AGE: Final = re.compile(r"([0-9]{1,9}(?:\.[0-9]{1,9})?) ?(s|m|min|h|d|w)")
+_UNIT_S: Final = {"s": 1, "m": 60, "min": 60, "h": 3600, "d": 86_400, "w": 604_800}
+
+
+def filters_of(arguments: Namespace) -> dict[str, str]:
+    """Return the filter options as parameters of the API.
+
+    Raises:
+        CommandError: a value is empty, as from an unset variable in a script, or is not a time.
+    """
+    filters = {}
+    for name in (*_TEXT_FILTERS, *_TIME_FILTERS):
+        if (text := getattr(arguments, name)) is not None:
+            option = "--" + name.replace("_", "-")
+            filters[name] = str(_moment(option, text)) if name in _TIME_FILTERS else checked_text(option, text)
+    return filters
+
+
+def checked_text(name: str, text: str) -> str:
+    """Return the value of the argument `name` without outer spaces. Raises CommandError if it is empty, or not text."""
+    if not text.strip():
+        raise CommandError(Exit.USAGE, f"{name} is empty")
+    try:
+        text.encode()
+    except UnicodeEncodeError:
+        raise CommandError(Exit.USAGE, f"{name} is not UTF-8") from None
+    return text.strip()
+
+
+def _moment(option: str, text: str) -> float:
+    """Return an age or a date as seconds since 1970. A date without a zone is in local time."""
+    try:
+        age = _AGE.fullmatch(text.strip())
+        at = time.time() - float(age[1]) * _UNIT_S[age[2]] if age else datetime.fromisoformat(text.strip()).timestamp()
+    except (ValueError, OverflowError):
+        hint = "write an age such as 30m, 2h or 7d, or a date such as 2026-12-24 or '2026-12-24 18:00'"
+        raise CommandError(Exit.USAGE, f"{option} {text!r}: {hint}") from None
+    return max(at, 0.001)
 
 
 def list_messages(client: ApiClient, arguments: Namespace) -> int:
     """Print the queue as `postqueue -p` does, as a table, or as `postqueue -j` does (one JSON object a line)."""
-    messages = client.queue(arguments.limit)
+    filters = filters_of(arguments)
+    count = _print_messages(client.queue(arguments.limit, filters), arguments, is_filtered=bool(filters))
+    if count == arguments.limit:
+        answer, _ = client.read("/v1/queue", filters | {"limit": "1", "recipients": "0", "total": "1"})
+        total = answer.json().get("total") if answer.status == 200 else None
+        if isinstance(total, int) and total > count:
+            is_json = arguments.write_out == "json"
+            print(f"-- {count} of {total} messages are shown.", file=sys.stderr if is_json else sys.stdout)
+    return Exit.OK
+
+
+def _print_messages(found: Iterable[Json], arguments: Namespace, *, is_filtered: bool) -> int:
+    """Print messages in the chosen format, and return their number."""
+    count = 0
+
+    def counted() -> Iterator[Json]:
+        nonlocal count
+        for count, message in enumerate(found, 1):  # noqa: B007
+            yield message
+
+    messages = counted()
     if arguments.write_out == "json":
         for message in messages:
             print(as_json(_postqueue_json(message)))
@@ -49,11 +111,11 @@ def list_messages(client: ApiClient, arguments: Namespace) -> int:
         headers = ("ID", "STATE", "OWNER", "SIZE", "ARRIVED", "SENDER", "RCPTS", "TRIES", "NEXT", "LAST REPLY")
         print_rows(headers, rows, "table")
     else:
-        _print_postqueue(messages)
-    return Exit.OK
+        _print_postqueue(messages, "No message in the queue matches" if is_filtered else "Mail queue is empty")
+    return count
 
 
-def _print_postqueue(messages: Iterable[Json]) -> None:
+def _print_postqueue(messages: Iterable[Json], if_none: str) -> None:
     count = 0
     size_bytes = 0
     for message in messages:
@@ -76,7 +138,7 @@ def _print_postqueue(messages: Iterable[Json]) -> None:
     if count:
         print(f"-- {(size_bytes + 1023) // 1024} Kbytes in {count} Request{'' if count == 1 else 's'}.")
     else:
-        print("Mail queue is empty")
+        print(if_none)
 
 
 def _postqueue_json(message: Json) -> Json:
@@ -144,29 +206,61 @@ def _body(client: ApiClient, message_id: str) -> bytes:
 
 
 def change(client: ApiClient, arguments: Namespace) -> int:
-    """Hold, release, delete or flush messages, given as ids, as `-` for ids on stdin, or as `ALL` in upper case."""
+    """Hold, release, delete or flush messages: by ids, `-` for ids on stdin, `ALL` in upper case, or a filter."""
     action: str = arguments.action
     ids: list[str] = arguments.ids
+    filters = filters_of(arguments)
+    if len(ids) == 1 and "." in ids[0] and "@" not in ids[0] and action != "delete" and "recipient" not in filters:
+        filters["recipient"], ids = "@" + checked_text("the domain", ids[0]), []
+    if filters and ids:
+        raise CommandError(Exit.USAGE, "a filter cannot be combined with queue ids or ALL")
+    if not (filters or ids or action == "flush"):
+        raise CommandError(Exit.USAGE, f"say what to {action}: queue ids, a filter such as --sender, or ALL")
     if ids == ["-"]:
         if sys.stdin is None:
             raise CommandError(Exit.USAGE, "- reads ids from stdin, which is closed")
         ids = sys.stdin.read().split()
         if not ids:
             return Exit.OK
-    if not ids and action == "flush":
-        ids = ["ALL"]
     if "ALL" in ids and len(ids) > 1:
         raise CommandError(Exit.USAGE, "ALL cannot be combined with queue ids")
-    facts = _change_all(client, action) if ids == ["ALL"] else _change_these(client, action, ids)
+    by_id = ids not in ([], ["ALL"])
+    if arguments.dry_run:
+        return _dry_run(client, arguments, filters, ids if by_id else None)
+    facts = _change_these(client, action, ids) if by_id else _change_all(client, action, filters)
     if arguments.write_out == "json":
         print_json(facts)
     else:
         changed = facts.get("changed")
         print(f"{_DONE[action]}: {changed} message{'' if changed == 1 else 's'}")
-    unknown = _list(facts, "unknown")
+    return _report_unknown(_list(facts, "unknown"))
+
+
+def _report_unknown(unknown: Sequence[JsonValue]) -> int:
     for text in unknown:
         print(f"smtpraft: {printable(str(text))}: no such message in the queue", file=sys.stderr)
     return Exit.NO_SUCH if unknown else Exit.OK
+
+
+def _dry_run(client: ApiClient, arguments: Namespace, filters: dict[str, str], ids: Sequence[str] | None) -> int:
+    """List the messages that a change would select. It only reads: an older node would ignore `dry_run`."""
+    unknown: list[JsonValue] = []
+
+    def with_ids(checked: Iterable[str]) -> Iterator[Json]:
+        for text in checked:
+            answer, _ = client.read(f"/v1/queue/{text}")
+            if answer.status == 404:
+                unknown.append(text)
+            elif answer.status != 200:
+                raise CommandError(Exit.UNAVAILABLE, f"{answer.endpoint}: {answer.error()}")
+            else:
+                yield answer.json()
+
+    messages = client.queue(None, filters) if ids is None else with_ids(dict.fromkeys(map(_checked_id, ids)))
+    count = _print_messages(messages, arguments, is_filtered=bool(filters or ids))
+    text = f"Dry run: {arguments.action} would apply to {count} message{'' if count == 1 else 's'}"
+    print(text, file=sys.stderr if arguments.write_out == "json" else sys.stdout)
+    return _report_unknown(unknown)
 
 
 def _change_these(client: ApiClient, action: str, ids: Sequence[str]) -> Json:
@@ -180,10 +274,11 @@ def _change_these(client: ApiClient, action: str, ids: Sequence[str]) -> Json:
     return {"action": action, "changed": changed, "unknown": unknown}
 
 
-def _change_all(client: ApiClient, action: str) -> Json:
-    """Apply `action` to the whole queue, one batch per request. Progress is printed if stderr is a terminal."""
+def _change_all(client: ApiClient, action: str, filters: dict[str, str]) -> Json:
+    """Apply `action` to all messages that match, one batch per request. Progress is printed if stderr is a terminal."""
     changed = 0
-    asked: Json = {"all": True, "piece": True}
+    conditions: Json = {name: float(text) if name in _TIME_FILTERS else text for name, text in filters.items()}
+    asked: Json = {"filter": conditions, "piece": True} if filters else {"all": True, "piece": True}
     while True:
         facts = _request_change(client, action, asked, changed)
         changed += _count(facts)
@@ -201,6 +296,10 @@ def _request_change(client: ApiClient, action: str, body: Json, before: int) -> 
         if not before:
             raise
         raise CommandError(error.status, *error.lines, f"{before} messages were changed before that") from None
+    if answer.status == 400 and "filter" in body:
+        if answer.error().startswith('send {"ids"'):
+            raise CommandError(Exit.UNAVAILABLE, f"{answer.endpoint} cannot filter the queue: upgrade that node")
+        raise CommandError(Exit.USAGE, f"{answer.endpoint}: {answer.error()}")
     if answer.status != 200:
         raise CommandError(Exit.UNAVAILABLE, f"{answer.endpoint}: {answer.error()}")
     return answer.json()
@@ -213,7 +312,12 @@ def _count(facts: Json) -> int:
 
 def _checked_id(text: str) -> str:
     if not text.isascii() or not text.isalnum() or len(text) > 32:
-        raise CommandError(Exit.USAGE, f"{text!r} is not a queue id (ALL, in upper case, means every message)")
+        hint = (
+            "to select by address or domain, use --sender or --recipient"
+            if "." in text
+            else "ALL, in upper case, means every message"
+        )
+        raise CommandError(Exit.USAGE, f"{text!r} is not a queue id ({hint})")
     return text
 
 

@@ -367,21 +367,24 @@ class ApiClient:
                 connection.close()
         raise CommandError(status, *failures)
 
-    def queue(self, limit: int | None = None) -> Iterator[Json]:
-        """Yield the messages of the queue, oldest first, page by page."""
+    def queue(self, limit: int | None = None, filters: Mapping[str, str] | None = None) -> Iterator[Json]:
+        """Yield the messages of the queue, oldest first, page by page. `filters` are parameters of `/v1/queue`."""
         after = ""
         left = limit
         source: ApiClient = self
         while left is None or left > 0:
             page = PAGE_MESSAGES if left is None else min(left, PAGE_MESSAGES)
-            query = {"limit": str(page)} | ({"after": after} if after else {})
+            query = {**(filters or {}), "limit": str(page)} | ({"after": after} if after else {})
             answer, stale = source.read("/v1/queue", query)
             if stale and source is self:
                 warn_stale(answer)
                 source = replace(self, endpoints=[answer.endpoint])  # read all further pages from the same node
             if answer.status != 200:
-                raise CommandError(Exit.UNAVAILABLE, f"{answer.endpoint}: {answer.error()}")
+                status = Exit.USAGE if answer.status == 400 else Exit.UNAVAILABLE
+                raise CommandError(status, f"{answer.endpoint}: {answer.error()}")
             content = answer.json()
+            if filters and not content.get("filtered"):
+                raise CommandError(Exit.UNAVAILABLE, f"{answer.endpoint} cannot filter the queue: upgrade that node")
             messages = content.get("messages")
             assert isinstance(messages, list)
             for message in messages:

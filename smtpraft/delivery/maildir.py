@@ -21,11 +21,11 @@ import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final
-from urllib.parse import unquote
 
 from smtpraft.delivery import addresses, laststep
 from smtpraft.delivery.attempt import Answer, OutgoingMail, Verdict, deferred, failed
 from smtpraft.delivery.routes import Destination
+from smtpraft.mail.mailbox import original_address
 
 log = logging.getLogger(__name__)
 
@@ -194,9 +194,7 @@ def _trace(deposit: Deposit) -> bytes:
 
 def _original_address(orcpt: str) -> str:
     """Return the address in an ORCPT value; "" if there is none, or it is not safe in a header line."""
-    kind, _, address = orcpt.partition(";")
-    if kind.lower() == "rfc822":  # xtext is percent-encoding with `+` (RFC 3461 §4)
-        address = unquote(address.replace("%", "%25").replace("+", "%"))
+    address = original_address(orcpt)
     try:
         return addresses.check(address) if address else ""
     except addresses.BadAddress:

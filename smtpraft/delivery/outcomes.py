@@ -198,7 +198,7 @@ class Concluder:
                     delay_ms = wait_ms
                     result = spool.deferred(recipient, delay_ms, reply, answer.status)
                     late.append(_report_entry(info, recipient, answer, answer.status, site, Action.DELAYED))
-            results.append(result)
+            results.append(replace(result, server=_server_name(destination, server), tls=server.security))
             self._count(result)
             log_result(info, recipient, destination, result.state, answer, server, delay_ms)
         recipients = [one for one in lost if _wants(info, one, "FAILURE")]
@@ -257,7 +257,8 @@ class Concluder:
             for info in infos:
                 address = info.recipients[0].address
                 told(MessageEvent(DELIVERY, (info.id, info.sender, address, *where, info.size_bytes, *how)))
-        results = (spool.delivered(infos[0].recipients[0], _reply_text(answer), answer.status),)
+        result = spool.delivered(infos[0].recipients[0], _reply_text(answer), answer.status)
+        results = (replace(result, server=destination.site),)
         return [Outcome(info.id, info.epoch, results) for info in infos]
 
     def _delivered(
@@ -272,7 +273,8 @@ class Concluder:
             self._metrics.security[peer.security.rpartition(" ")[2]] += 1
         self._metrics.recipients["delivered"] += 1
         log_result(info, recipient, destination, RecipientState.DELIVERED, answer, peer, 0)
-        return spool.delivered(recipient, reply, answer.status)
+        ordinal, attempt, server = recipient.ordinal, recipient.attempts + 1, _server_name(destination, peer)
+        return Result(ordinal, attempt, RecipientState.DELIVERED, 0, answer.status, reply, server, peer.security)
 
     def _wait_ms(
         self, retry: RetrySchedule, delays: dict[int, int | None], info: MessageInfo, attempts: int, now_ms: int
@@ -324,6 +326,12 @@ def _beginning(content: Sequence[bytes]) -> list[bytes]:
         kept.append(block)
         size_bytes += len(block)
     return kept
+
+
+def _server_name(destination: Destination, peer: RemoteHost) -> str:
+    """Return the server of an attempt as `name[address]`, or only the name if there was no connection."""
+    name = peer.host or destination.site
+    return f"{name}[{peer.address}]" if peer.address and peer.address != name else name
 
 
 def _reply_text(answer: Answer) -> str:

@@ -200,6 +200,16 @@ def canonical_local_part(local_part: str) -> str:
     return (unicodedata.normalize("NFC", name) if len(name) <= LOCAL_PART_CHARS_MAX else name).lower()
 
 
+def original_address(orcpt: str) -> str:
+    """Return the address in an ORCPT value (RFC 3461 §4.2). It is not checked."""
+    kind, _, address = orcpt.partition(";")
+    if kind.lower() == "rfc822" and "+" in address:
+        from urllib.parse import unquote  # not at the top: `sendmail` loads this module
+
+        return unquote(address.replace("%", "%25").replace("+", "%"))  # xtext is percent-encoding with `+`
+    return address
+
+
 def repaired(address: str) -> str:
     """Return the RFC 5321 address, with or without a domain, that an old program or device means by `address`.
 

@@ -31,7 +31,7 @@ from smtpraft.admin.certificates import NodeCertificates
 from smtpraft.admin.identities import OPERATION as IDENTITY
 from smtpraft.admin.identities import Identities
 from smtpraft.admin.loglevel import LogLevel
-from smtpraft.admin.metrics import build_info, queue_metrics, raft_metrics
+from smtpraft.admin.metrics import build_info, history_metrics, queue_metrics, raft_metrics
 from smtpraft.admin.server import Admin
 from smtpraft.admin.settings import ReloadView, SettingsHandlers
 from smtpraft.admin.views import QUEUE_STATES
@@ -46,6 +46,7 @@ from smtpraft.delivery.routes import MemberRoutes
 from smtpraft.delivery.smtp.source import internet_sources
 from smtpraft.dkim.keys import DkimKey
 from smtpraft.errors import Fatal, NewerFormat, Removed, SmtpRaftError, Stopped
+from smtpraft.history.node import NodeHistory
 from smtpraft.limits.node import NodeLimits
 from smtpraft.node import compiled_parts, garbage, logs, preflight, worker
 from smtpraft.node.accounts import Accounts
@@ -244,7 +245,8 @@ class Daemon:
             self._view = view = ClusterView(self.node)
             self.machine.read_entry = self.node.read_entry_blocking
             self.machine.on_damage = self.node.damaged
-            self.client = SpoolClient(self.node, self.machine)
+            self.client = SpoolClient(self.node, self.machine, level=lambda: self.node.status().level)
+            self.history = NodeHistory(config, self._data_dir, self.node, self.machine, self.client)
             self.keys = KeyValues(self.node, self.machine)
             self.records = Records(self.node, self.machine, self.client, level=lambda: self.node.status().level)
             self.limits = NodeLimits(self.node, self.client.now_ms, partial(self._part_failed, "limits"))
@@ -301,6 +303,7 @@ class Daemon:
                 self.delivery,
                 str(self._data_dir),
                 lambda: self.comparison.differences,
+                self.history.search,
             )
             self.admin = Admin(
                 config.admin,
@@ -321,6 +324,7 @@ class Daemon:
                     *self.accounts.routes(),
                     *SettingsHandlers(self._wait_reloaded, self.comparison.view).routes(),
                 ],
+                search=self.history.search,
                 token=self._token,
                 data_dir=str(self._data_dir),
                 log_level=LogLevel(logs.level_now, logs.set_level),
@@ -334,6 +338,7 @@ class Daemon:
         settings, view = self.config.smtp, self._view
         services = Services(
             submit=self.client.submit,
+            record_refusal=self.history.keeper.add_refusal,
             ready=view.is_ready,
             full=view.is_disk_full,
             ready_cache_s=JUDGE_S,
@@ -396,9 +401,11 @@ class Daemon:
         self._profile = own.profile
         await self.comparison.exchange.load(own)
         self.client.attach(asyncio.get_running_loop())
+        parts.push_async_callback(self.history.close)
         parts.push_async_callback(self._stop_node)
         async with _start_errors("cluster.listen", config.cluster.listen):
             await self.node.start()
+        self.history.keeper.start()
         if isinstance(self.smtp, SmtpServer):
             self.smtp.use_lane(self.node.lane, self.client)
         logs.configure(logs.level_now(), config.log.format, self._view.get_log_prefix)
@@ -487,6 +494,7 @@ class Daemon:
         yield from worker_metrics(self.smtp.view() if isinstance(self.smtp, SmtpWorkers) else [])
         yield from delivery_metrics(self.delivery.metrics, self.delivery.destinations)
         yield from self.comparison.metrics()
+        yield from history_metrics(self.history.keeper)
         yield from self.monitoring.metrics()
 
     # ---- reload ----

@@ -10,7 +10,7 @@ from typing import Final
 
 from prometheus_client import Metric
 
-from smtpraft.admin import overview, tracing
+from smtpraft.admin import overview
 from smtpraft.admin.destinations import DestinationHandlers
 from smtpraft.admin.events.feed import Feed
 from smtpraft.admin.events.history import SAMPLE_S, History, Sample
@@ -18,10 +18,11 @@ from smtpraft.admin.events.watch import Watch
 from smtpraft.admin.overview import Destination, Overview
 from smtpraft.admin.routes import Route
 from smtpraft.admin.site import StatusPages
-from smtpraft.admin.tracing import Tracing
+from smtpraft.admin.tracing import trace
 from smtpraft.admin.views import DifferenceView
 from smtpraft.cluster.node import Node
 from smtpraft.delivery.delivery import Delivery
+from smtpraft.history.search import MailSearch
 from smtpraft.smtp import SmtpServer, SmtpWorkers
 from smtpraft.smtp.statistics import ACK_SECONDS_BOUNDS
 from smtpraft.spool.client import SpoolClient
@@ -43,6 +44,7 @@ class Monitoring:
         delivery: Delivery,
         data_dir: str,
         differences: Callable[[], Sequence[DifferenceView]],
+        search: MailSearch,
     ) -> None:
         self._node = node
         self._smtp = smtp
@@ -68,7 +70,7 @@ class Monitoring:
             sync_bounds=SYNC_BUCKETS_S,
             data_dir=data_dir,
         )
-        self._tracing = Tracing(node, client)
+        self._tracing = trace.Tracing(node, client, search)
         self._site = StatusPages(self.feed, self._overview, client)
         destinations = DestinationHandlers(delivery.destination, delivery.suspend)
         self.routes: list[Route] = [
@@ -82,7 +84,7 @@ class Monitoring:
         """Start the tasks. Call it after the node has started."""
         self._client.subscribe(self._watch.queue_changed)
         self._node.member_facts.answer(overview.OPERATION, self._overview.facts)
-        self._node.member_facts.answer(tracing.OPERATION, self._tracing.here)
+        self._node.member_facts.answer(trace.OPERATION, self._tracing.here)
         loop = asyncio.get_running_loop()
         for work, name in (
             (self._watch.run(), "watch"),

@@ -40,6 +40,8 @@ TIMED_OUT: Final = "451 4.7.1 Error: a check did not finish in time, try again l
 
 _REFUSAL: Final = re.compile(r"[45][0-9]{2} [ -~]{1,506}")  # one reply line (RFC 5321 §4.5.3.1.5)
 
+_WORD_START: Final = re.compile(r"(?<=[a-z])(?=[A-Z])")
+
 _T = TypeVar("_T")
 
 Verdict = str | Awaitable[str]
@@ -63,6 +65,10 @@ class Filter:
     def applies_to(self, client: Client) -> bool:
         """True if this filter checks the client. Called when the client connects, and again after its login."""
         return True
+
+    def rule(self, client: Client) -> str:
+        """Return the name under which the history shows this filter's refusal: `hop-limit` for `HopLimit`."""
+        return _WORD_START.sub("-", type(self).__name__).lower()
 
     def allows_fast_path(self, grant: Grant) -> bool:
         """True if this filter passes everything within `grant`, which it may narrow first.
@@ -127,7 +133,7 @@ def run_checks(checks: tuple[Check, ...], arguments: tuple[Any, ...]) -> str | P
                     return PendingVerdict(checks[checks.index(check) :], arguments, future)
                 verdict = future.result()
             if _validated(verdict):
-                return verdict
+                return _refused(check, arguments[0], verdict)
         except (Exception, asyncio.CancelledError) as error:
             return _failed(check, arguments[0], error)
     return PASS
@@ -160,7 +166,7 @@ class PendingVerdict:
             return
         verdict: str | PendingVerdict
         try:
-            verdict = _validated(future.result())
+            verdict = _validated(future.result()) and _refused(self._checks[0], self._arguments[0], future.result())
         except (Exception, asyncio.CancelledError) as error:
             verdict = _failed(self._checks[0], self._arguments[0], error)
         verdict = verdict or run_checks(self._checks[1:], self._arguments)
@@ -176,7 +182,7 @@ class PendingVerdict:
             return
         log.warning("check timed out check=%s client=%s", self._checks[0].__qualname__, self._arguments[0].client_host)
         self.cancel()
-        self._done(TIMED_OUT)
+        self._done(_refused(self._checks[0], self._arguments[0], TIMED_OUT))
 
 
 def after_lookup(start: Callable[[Callable[[_T], None]], None], verdict_of: Callable[[_T], str]) -> Verdict:
@@ -214,4 +220,12 @@ def _validated(verdict: object) -> str:
 
 def _failed(check: Check, client: Client, error: BaseException) -> str:
     log.error("check failed check=%s client=%s", check.__qualname__, client.client_host, exc_info=error)
-    return INTERNAL_ERROR
+    return _refused(check, client, INTERNAL_ERROR)
+
+
+def _refused(check: Check, client: Client, refusal: str) -> str:
+    """Note which filter `check` belongs to, and return `refusal`."""
+    owner = getattr(check, "__self__", None)
+    if isinstance(owner, Filter):
+        client.refused_by = owner.rule(client)
+    return refusal

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 from smtpraft.config import ENGINE_AIOSMTPD, SmtpSettings
 from smtpraft.errors import NotReplicated, OutcomeUnknown, Stopped
+from smtpraft.history.refusals import RECIPIENTS_MAX, RefusedMail, encode_refusal
 from smtpraft.mail.benchdomain import BENCH_ADDRESS, DISCARDED, LEVEL_TOO_LOW
 from smtpraft.recipients.result import RecipientAnswer, forwarded
 from smtpraft.smtp.checks import FILTERS, FULL
@@ -31,7 +32,7 @@ from smtpraft.smtp.services import Services
 from smtpraft.smtp.signing import Signing
 from smtpraft.smtp.state import COMMIT_BYTES_PER_S, Client, Transaction
 from smtpraft.smtp.statistics import SmtpStatistics
-from smtpraft.smtp.trace import DateLine, protocol_of, received_line
+from smtpraft.smtp.trace import DateLine, message_id_of, protocol_of, received_line
 from smtpraft.spool.client import Submission
 from smtpraft.spool.messagelog import RECEPTION, USER_RECEPTION, MessageEvent, log_event
 from smtpraft.spool.types import DsnRequest, Envelope, MessageId
@@ -43,6 +44,7 @@ log = logging.getLogger(__name__)
 
 ALIAS_RECIPIENTS_MAX: Final = 1000  # allowed beyond `smtp.max_recipients`: the most that one alias expands to
 TOO_MANY_RECIPIENTS: Final = "452 4.5.3 Error: too many recipients"  # RFC 5321 §4.5.3.1.10
+_DISCARDED: Final = "250 2.0.0 Ok"
 
 
 class HandledSession(Protocol):
@@ -99,11 +101,12 @@ class Reception(Submission):
         count, size_bytes = len(mail.recipients), self._transaction.size_bytes
         left = "true" if self._session.gone else "false"
         values = (message, self.trace, mail.client_host, mail.helo, mail.sender, count, size_bytes, waited_ms, left)
+        message_id = self._transaction.message_id
         try:
-            log_event(
-                log,
-                MessageEvent(USER_RECEPTION, (*values, mail.auth)) if mail.auth else MessageEvent(RECEPTION, values),
-            )
+            if mail.auth:
+                log_event(log, MessageEvent(USER_RECEPTION, (*values, mail.auth, message_id)))
+            else:
+                log_event(log, MessageEvent(RECEPTION, (*values, message_id)))
         except Exception:
             log.exception("a reception was not logged id=%s", message)
 
@@ -171,6 +174,38 @@ class MailHandler:
         if not self._services.ready():
             return "451 4.3.0 Error: this node reaches no leader that has a majority, try again later"
         return ""
+
+    def keeps_details(self) -> bool:
+        """True if a message's log entry may have its Message-ID, TLS and transaction id. The fast path asks too."""
+        return self._services.takes_held()
+
+    def record_refusal(
+        self, client: Client, envelope: Transaction, stage: str, reply: str, rule: str, address: str = ""
+    ) -> None:
+        """Add a refusal to the history. `address` is the sender at the stage `mail`, and the recipient at `rcpt`."""
+        if stage == "data":
+            recipients = list(dict.fromkeys(envelope.originals.get(each, each) for each in envelope.rcpt_tos))
+        else:
+            recipients = [address] if stage == "rcpt" and address else []
+        try:
+            refusal = RefusedMail(
+                stage=stage,
+                reply=reply,
+                rule=rule,
+                sender=address if stage == "mail" else envelope.mail_from or "",
+                recipients=recipients[:RECIPIENTS_MAX],
+                recipient_count=len(recipients),
+                client_host=client.client_host,
+                helo=client.host_name or "",
+                user=client.user,
+                tls=client.tls,
+                trace=envelope.trace,
+                message_id=envelope.message_id,
+                size_bytes=envelope.size_bytes,
+            )
+            self._services.record_refusal(encode_refusal(refusal))
+        except Exception:  # the reply must not depend on the history
+            log.exception("a refusal was not recorded client=%s", client.client_host)
 
     # The recipients.
 
@@ -257,8 +292,10 @@ class MailHandler:
         The reply goes to `session.answer_message`.
         """
         if envelope.is_discarded:
+            envelope.message_id = message_id_of(envelope.content_blocks)
             envelope.drop_content()
-            session.answer_message(envelope, "250 2.0.0 Ok")
+            self.record_refusal(client, envelope, "data", _DISCARDED, self._filters[-1].rule(client))
+            session.answer_message(envelope, _DISCARDED)
             return
         signing = self._signing and self._signer_for(client, envelope)
         trace = envelope.trace or self.next_trace()
@@ -298,6 +335,7 @@ class MailHandler:
         self, session: HandledSession, client: Client, envelope: Transaction, trace: str, content: Sequence[bytes]
     ) -> None:
         """Submit the finished message to the cluster."""
+        has_details = self.keeps_details()
         mail = Envelope(
             sender=envelope.mail_from or "",
             recipients=tuple(envelope.rcpt_tos),
@@ -309,6 +347,9 @@ class MailHandler:
             dsn=self._dsn_request(envelope),
             forwarded=forwarded(envelope.sender_outside, envelope.rcpt_tos, self.policy.is_local),
             held=envelope.held,
+            trace=trace if has_details else "",
+            tls=client.tls if has_details else "",
+            message_id=envelope.message_id if has_details else "",
         )
         deadline_s = self._settings.commit_timeout_s + envelope.size_bytes // COMMIT_BYTES_PER_S
         reception = Reception(self, session, envelope, trace, mail, content, deadline_s)
@@ -335,7 +376,7 @@ class MailHandler:
         return ""
 
     def _with_trace(self, client: Client, envelope: Transaction, transaction_id: str) -> list[bytes]:
-        """Return our `Received:` line and the completed content. Empties `envelope.content_blocks`."""
+        """Return our `Received:` line and the completed content. Moves the content out of `envelope`."""
         date = self.date_now()
         protocol = protocol_of(
             is_extended=client.extended_smtp,
@@ -356,8 +397,10 @@ class MailHandler:
         )
         blocks = envelope.content_blocks
         envelope.content_blocks = []
+        envelope.message_id = message_id_of(blocks)
         if completion := self.completion_for(client, blocks):
             fields = completion.fields(date, transaction_id, self._settings.hostname)
+            envelope.message_id = envelope.message_id or message_id_of([fields])
             if completion.offset:
                 blocks = inserted(blocks, completion.offset, fields)
             else:

@@ -25,6 +25,7 @@ from smtpraft.logins.conversation import Conversation, LoginResult, Step
 from smtpraft.mail.benchdomain import BENCH_ADDRESS
 from smtpraft.mail.mailbox import canonical_domain
 from smtpraft.recipients.result import RecipientAnswer
+from smtpraft.smtp.checks import FULL
 from smtpraft.smtp.chunks import Chunks
 from smtpraft.smtp.command import (
     COMMAND_BYTES_MAX,
@@ -62,6 +63,7 @@ from smtpraft.smtp.state import (
     Transaction,
     stored_bytes,
 )
+from smtpraft.smtp.trace import message_id_of
 
 # Operators filter log lines by these names.
 log = logging.getLogger("smtpraft.smtp.fast")
@@ -84,6 +86,18 @@ _ENVELOPE_FULL: Final = "452 4.5.3 Error: too many recipients for one message, t
 _TLS_HANDSHAKE: Final = b"\x16\x03"  # RFC 8446 §5.1: the record type and the major version
 _CLIENT_GONE: Final = "451 4.4.2 Error: the client left while its message was filtered"
 _NO_MEMORY: Final = "452 4.3.1 Error: insufficient memory, try again later"
+_LOG_IN_FIRST: Final = "530 5.7.0 Error: log in first"
+_ADDRESS_CHARS_RECORDED: Final = 320
+_RULES: Final = {
+    _TOO_LARGE: "size",
+    TOO_MANY_RECIPIENTS: "recipient-count",
+    _ENVELOPE_FULL: "recipient-count",
+    _NO_MEMORY: "memory",
+    _CLIENT_GONE: "client-left",
+    FULL: "disk-space",
+    INTERNAL_ERROR: "internal-error",
+}
+"""The names under which the history shows the session's own refusals."""
 
 _T = TypeVar("_T")
 _Recipient = tuple[str, tuple[str, str], tuple[str, str]]  # address as written, key in `recipients_seen`, DSN
@@ -204,8 +218,12 @@ class SmtpSession(ClientConnection):
 
     # Refusals.
 
-    def _refuse(self, stage: str, reply: str, *, last: bool = False, sender: str = "", recipient: str = "") -> None:
-        """Send a refusal, count it, and log it with the refused address.
+    def _refuse(
+        self, stage: str, reply: str, *, last: bool = False, sender: str = "", recipient: str = "", rule: str = ""
+    ) -> None:
+        """Send a refusal, count it, and log it with the refused address. Refused mail is added to the history.
+
+        `rule` names the reason, unless a check has refused, or the reply is in `_RULES`.
 
         Raises:
             SessionOver: `last` is true, or the reply is a 421.
@@ -221,9 +239,18 @@ class SmtpSession(ClientConnection):
             sender or self.envelope.mail_from or "",
             f" recipient={recipient!r}" if recipient else "",
         )
+        refused_by, client.refused_by = client.refused_by, ""
+        if stage in ("mail", "rcpt", "data"):
+            rule = refused_by or _RULES.get(reply, rule)
+            self._handler.record_refusal(client, self.envelope, stage, reply, rule, sender or recipient)
         self._reply(reply)
         if last or reply.startswith("421"):
             raise SessionOver(reason=reply)
+
+    def _record_invalid(self, stage: str, reply: str, rule: str, argument: str) -> None:
+        """Add a MAIL or RCPT command to the history that is refused before its `argument` has been understood."""
+        address = argument.partition(":")[2].strip().removeprefix("<").partition(">")[0][:_ADDRESS_CHARS_RECORDED]
+        self._handler.record_refusal(self.session, self.envelope, stage, reply, rule, address)
 
     def _error(self, reply: str) -> None:
         """Reply to a protocol error. Too many errors end the session."""
@@ -329,11 +356,16 @@ class SmtpSession(ClientConnection):
         if self.envelope.mail_from is not None:
             raise CommandRefused("503 5.5.1 Error: nested MAIL command")
         if client.needs_login and not client.user:
-            raise CommandRefused("530 5.7.0 Error: log in first")
-        arguments = parse_mail(argument, client.rights, self._takes_dsn)
+            self._record_invalid("mail", _LOG_IN_FIRST, "login", argument)
+            raise CommandRefused(_LOG_IN_FIRST)
+        try:
+            arguments = parse_mail(argument, client.rights, self._takes_dsn)
+        except CommandRefused as refused:
+            self._record_invalid("mail", refused.reply, "syntax", argument)
+            raise
         is_too_large = arguments.size_bytes > self._settings.max_message_bytes
         if refusal := _TOO_LARGE if is_too_large else self._handler.mail_refusal():
-            self._refuse("mail", refusal)
+            self._refuse("mail", refusal, sender=arguments.path.address, rule="cluster")
             self._count_junk()
         elif checks := self._chain.mail:
             self._check(b"MAIL", checks, (client, self.envelope, arguments), partial(self._mail_checked, arguments))
@@ -374,7 +406,11 @@ class SmtpSession(ClientConnection):
         if envelope.mail_from is None:
             raise CommandRefused("503 5.5.1 Error: need MAIL command")
         envelope.has_rcpt = True
-        path, dsn = parse_rcpt(argument, envelope.smtp_utf8, client.rights, self._takes_dsn)
+        try:
+            path, dsn = parse_rcpt(argument, envelope.smtp_utf8, client.rights, self._takes_dsn)
+        except CommandRefused as refused:
+            self._record_invalid("rcpt", refused.reply, "syntax", argument)
+            raise
         address = path.address
         key = (path.local_part, canonical_domain(path.domain))
         if key in envelope.recipients_seen:
@@ -382,7 +418,7 @@ class SmtpSession(ClientConnection):
         elif len(envelope.recipients_seen) >= self._settings.max_recipients:
             self._refuse_recipient(TOO_MANY_RECIPIENTS, address)
         elif refusal := handler.relay_refusal(client, address):
-            self._refuse_recipient(refusal, address)
+            self._refuse_recipient(refusal, address, "relay")
         elif handler.needs_lookup(path.domain):
             lookup = partial(handler.find_recipient, client, envelope, address)
             self._ask(lookup, partial(self._rcpt_resolved, (address, key, dsn)), b"RCPT")
@@ -393,7 +429,7 @@ class SmtpSession(ClientConnection):
         """Check a recipient to which the client may send. `found` is the result of its lookup, if it needed one."""
         address, key, dsn = recipient
         if found is not None and found.refusal:
-            self._refuse_recipient(found.refusal, "@".join(filter(None, key)))
+            self._refuse_recipient(found.refusal, "@".join(filter(None, key)), "recipient")
         elif checks := self._chain.rcpt:
             self.envelope.rcpt_options = [f"{name}={x}" for name, x in zip(("NOTIFY", "ORCPT"), dsn, strict=True) if x]
             go_on = partial(self._rcpt_checked, recipient, found)
@@ -422,11 +458,13 @@ class SmtpSession(ClientConnection):
                 envelope.dsn[added] = dsn
         self._replies.append(b"250 2.1.5 Ok\r\n")
 
-    def _refuse_recipient(self, reply: str, recipient: str) -> None:
+    def _refuse_recipient(self, reply: str, recipient: str, rule: str = "") -> None:
         self._recipients_refused += 1
-        self._refuse("rcpt", reply, recipient=recipient)
+        self._refuse("rcpt", reply, recipient=recipient, rule=rule)
         if self._recipients_refused > RECIPIENTS_REFUSED_MAX:
-            self._refuse("rcpt", f"421 4.7.0 {self.hostname} Error: too many refused recipients")
+            self._refuse(
+                "rcpt", f"421 4.7.0 {self.hostname} Error: too many refused recipients", rule="recipient-count"
+            )
 
     # DATA and BDAT.
 
@@ -518,7 +556,7 @@ class SmtpSession(ClientConnection):
         try:
             return scan(received)
         except BareOctet:
-            self._refuse("data", "554 5.5.2 Error: bare CR, LF or NUL in the message", last=True)
+            self._refuse("data", "554 5.5.2 Error: bare CR, LF or NUL in the message", last=True, rule="syntax")
             raise
 
     def _reserve_content(self, content: ContentReader | Chunks, complete: bool) -> None:
@@ -570,11 +608,11 @@ class SmtpSession(ClientConnection):
         if content.forgotten:
             self._release()
             self.envelope.end(False)
-            self.envelope = Transaction()
             if isinstance(content, Chunks) and content.has_nul:
-                self._refuse("data", "554 5.5.2 Error: NUL in the message")
+                self._refuse("data", "554 5.5.2 Error: NUL in the message", rule="syntax")
             else:
                 self._refuse("data", _TOO_LARGE if content.size_bytes > content.size_max_bytes else _NO_MEMORY)
+            self.envelope = Transaction()
             return
         envelope = self.envelope
         envelope.content_blocks = content.take_blocks()
@@ -622,6 +660,7 @@ class SmtpSession(ClientConnection):
 
     def _submit(self, envelope: Transaction, refusal: str) -> None:
         if refusal:
+            envelope.message_id = message_id_of(envelope.content_blocks)
             self.answer_message(envelope, refusal)
             return
         try:
@@ -678,7 +717,7 @@ class SmtpSession(ClientConnection):
             self._reply(reply)
         else:
             envelope.drop_content()
-            self._refuse("data", reply)
+            self._refuse("data", reply, rule="cluster")
         self.envelope = Transaction()
 
     # The other commands of RFC 5321 §4.1.1.

@@ -91,6 +91,8 @@ class Client(Session):
     """The address that the client connected to. Set only for the filter process."""
     filtering: Closeable | None = None
     """The session's state in the filter process, from its first MAIL on."""
+    refused_by = ""
+    """The name of the check that has just refused a command. The session clears it when it sends the refusal."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, address: IpAddress | None, rights: Rights) -> None:
         super().__init__(loop)
@@ -120,6 +122,9 @@ class Transaction(Envelope):
 
     authors: tuple[str, ...] = ()
     """The `From:` addresses for which a user's message may be signed. Set by `AuthorCheck`."""
+
+    message_id = ""
+    """The `Message-ID:` field, once the content is complete."""
 
     recipients_bytes = 0
     """An upper bound for the size of the recipients in the message's log entry."""

@@ -19,6 +19,7 @@ from collections.abc import Callable
 from typing import Final
 
 from smtpraft.mail.header import section_of
+from smtpraft.mail.messageid import find_message_id
 
 HEADER_BYTES_SCANNED: Final = 128 * 1024  # a loop adds its lines at the top; Postfix reads 100 KiB of header
 _BLOCKS_SCANNED: Final = 4
@@ -90,6 +91,11 @@ def received_line(
 def scanned_header(content: list[bytes]) -> bytes:
     """Return the header section of `content`, or its first `HEADER_BYTES_SCANNED` bytes."""
     return section_of(content[:_BLOCKS_SCANNED], HEADER_BYTES_SCANNED)
+
+
+def message_id_of(content: list[bytes]) -> str:
+    """Return the Message-ID in the header of `content`, or "" if there is none."""
+    return find_message_id(scanned_header(content))
 
 
 def count_received(content: list[bytes]) -> int:

@@ -4,6 +4,7 @@ from typing import final
 from smtpraft.cluster.base.machine import Command, Item
 from smtpraft.cluster.state.sessions import Sessions
 from smtpraft.spool.database.store import HistoryRow
+from smtpraft.spool.journal import JournalRecord
 from smtpraft.spool.message import QueuedMessage
 from smtpraft.types import NodeId
 
@@ -25,6 +26,7 @@ class Run:
 class Ledger:
     now_ms: int
     ended: int
+    journal: list[JournalRecord] | None
     @property
     def digest(self) -> bytes: ...
     @property

@@ -28,6 +28,7 @@ import hashlib
 import msgspec
 
 from smtpraft.cluster.base.machine import Command
+from smtpraft.spool.journal import JournalRecord
 from smtpraft.spool.message import QueuedMessage
 from smtpraft.spool.types import Recipient, RecipientState
 
@@ -56,6 +57,8 @@ cdef enum:
     COMMAND_AT = fmt.ENTRY_HEADER_BYTES + fmt.COMMAND_HEADER_BYTES  # the offset of a queue command in its record
     FIXARRAY = 0x90  # MessagePack: an array of up to 15 items, with their number in the low bits
     ARRAY_16 = 0xDC
+    NIL = 0xC0
+    EMPTY_TEXT = 0xA0
     SESSIONS_MAX = 16
     YIELD_INTERVAL = 16            # commands between two readings of the clock
     HELD_NS_MAX = 250000     # the longest that the event loop, and so a heartbeat, waits for the GIL
@@ -93,10 +96,14 @@ cdef inline uint64_t seq_of(const uint8_t *record) noexcept:
     return load_u64(record + fmt.ENTRY_HEADER_BYTES + fmt.COMMAND_SEQ_AT)
 
 
-cdef inline bint read_accept_header(Row *row, const uint8_t *at, const uint8_t *end) noexcept:
-    """Decode a `commands.AcceptHeader` into `row`. Return False unless it has one recipient and no chunks."""
+cdef inline bint read_accept_header(Row *row, const uint8_t *at, const uint8_t *end, bint is_full) noexcept:
+    """Decode a `commands.AcceptHeader`, or a `FullAcceptHeader`, into `row`.
+
+    Return False unless the message has one recipient, no chunks, no DSN parameters, and is neither forwarded nor held.
+    """
     cdef uint64_t flags = 0
-    if end - at < 2 or at[0] != FIXARRAY | fmt.ACCEPT_FIELDS:
+    cdef Text detail
+    if end - at < 2 or at[0] != FIXARRAY | (fmt.FULL_ACCEPT_FIELDS if is_full else fmt.ACCEPT_FIELDS):
         return False
     at = text_at(at + 1, end, &row.sender)
     if at == NULL or at >= end or at[0] != FIXARRAY | 1:
@@ -106,7 +113,14 @@ cdef inline bint read_accept_header(Row *row, const uint8_t *at, const uint8_t *
     if at == NULL or flags > fmt.FLAGS_FROM_CLIENT:
         return False
     row.flags = <uint32_t>flags
-    return end - at == 3 and at[0] == at[1] == at[2] == 0  # upload, chunk_count and chunk_bytes
+    if end - at < 3 or at[0] or at[1] or at[2]:  # upload, chunk_count and chunk_bytes
+        return False
+    at += 3
+    if is_full:
+        if end - at < 3 or at[0] != NIL or at[1] != NIL or at[2] != EMPTY_TEXT:  # dsn, forwarded and reason
+            return False
+        at = text_at(text_at(text_at(at + 3, end, &detail), end, &detail), end, &detail)
+    return at == end
 
 
 @cython.final
@@ -198,12 +212,14 @@ cdef class Ledger:
     cdef Py_ssize_t index_room, index_count
     cdef uint64_t base
     cdef Outcome *outcomes
+    cdef bint is_full                     # the current command has the version with all fields
     cdef bint yields_gil
     cdef uint64_t held_since
     cdef object own_node
     cdef list nodes
     cdef dict done
     cdef list history
+    cdef public list journal              # `Queue.journal`
     cdef readonly bytes digest
     cdef readonly list points
     cdef public uint64_t now_ms
@@ -286,7 +302,7 @@ cdef class Ledger:
         """True if `block` has a command other than incoming mail and delivery outcomes.
 
         These are mostly operator commands: the node that delivers a message must learn soon that it is held or deleted.
-        
+
         """
         cdef Run run = Run.__new__(Run)
         cdef Py_ssize_t length = run.hold(block)
@@ -399,9 +415,10 @@ cdef class Ledger:
             if stamp > self.now_ms:
                 self.now_ms = stamp
             answer = None
-            if head[0] == fmt.ACCEPT and version == fmt.ACCEPT_VERSION:
+            self.is_full = version == fmt.FULL_VERSION
+            if head[0] == fmt.ACCEPT and (self.is_full or version == fmt.ACCEPT_VERSION):
                 answer = self.accept(p, nodes[slot], own[slot], head, body, end)
-            elif head[0] == fmt.OUTCOMES and version == fmt.OUTCOMES_VERSION and body == end:
+            elif head[0] == fmt.OUTCOMES and (self.is_full or version == fmt.OUTCOMES_VERSION) and body == end:
                 answer = self.record(p, nodes[slot], own[slot], head + fmt.PREFIX_BYTES, end)
             if answer is None:
                 self.now_ms = before
@@ -427,7 +444,7 @@ cdef class Ledger:
                 raise MemoryError
             self.rows = row
         row = &self.rows[self.row_count]
-        if not read_accept_header(row, head + fmt.PREFIX_BYTES, body):
+        if not read_accept_header(row, head + fmt.PREFIX_BYTES, body, self.is_full):
             return None
         self.extend(index, load_u64(p + fmt.ENTRY_TERM_AT), load_u32(p), fmt.KIND_COMMAND, &applied, 1)
         row.index = index
@@ -439,6 +456,11 @@ cdef class Ledger:
         self.by_index[index - self.base] = <int32_t>self.row_count
         self.row_count += 1
         self.accepted += 1
+        if self.journal is not None:
+            header = (<const char *>head)[fmt.PREFIX_BYTES : body - head]
+            self.journal.append(
+                JournalRecord(fmt.ACCEPT, index << fmt.ORDINAL_BITS, self.now_ms, self.nodes[node], header, row.size)
+            )
         return id_of_number(index << fmt.ORDINAL_BITS) if own else True
 
     cdef object record(self, const uint8_t *p, int node, bint own, const uint8_t *at, const uint8_t *end):
@@ -449,6 +471,7 @@ cdef class Ledger:
         cdef Outcome *outcome
         cdef Row *row
         cdef list counted
+        cdef const uint8_t *start = at
         if end - at < 4 or at[0] != FIXARRAY | 1:
             return None
         if at[1] & 0xF0 == FIXARRAY:
@@ -489,21 +512,32 @@ cdef class Ledger:
             if own:
                 self.done[number] = None
         self.extend(index, load_u64(p + fmt.ENTRY_TERM_AT), load_u32(p), fmt.KIND_COMMAND, effect, 4 + count)
+        if self.journal is not None:
+            header, effects = (<const char *>start)[: end - start], (<const char *>effect)[4 : 4 + count]
+            self.journal.append(
+                JournalRecord(fmt.OUTCOMES, index << fmt.ORDINAL_BITS, self.now_ms, node_name, header, 0, effects)
+            )
         return tuple(counted)
 
     cdef const uint8_t *outcome(self, const uint8_t *at, const uint8_t *end, int node, Outcome *outcome) noexcept:
         """Decode an outcome and return its end; NULL unless a row's owner reports a delivery at the first attempt."""
         cdef uint64_t number = 0, epoch = 0, ordinal = 1, attempt = 0, state = 0, delay = 0, bounce = 1, flags = 1
         cdef Row *row
-        if at >= end or at[0] != FIXARRAY | fmt.OUTCOME_FIELDS:
+        cdef Text detail
+        cdef int result_fields = fmt.FULL_RESULT_FIELDS if self.is_full else fmt.RESULT_FIELDS
+        if at >= end or at[0] != FIXARRAY | (fmt.FULL_OUTCOME_FIELDS if self.is_full else fmt.OUTCOME_FIELDS):
             return NULL
         at = number_at(number_at(at + 1, end, &number), end, &epoch)
-        if at == NULL or end - at < 3 or at[0] != FIXARRAY | 1 or at[1] != FIXARRAY | fmt.RESULT_FIELDS:
+        if at == NULL or end - at < 3 or at[0] != FIXARRAY | 1 or at[1] != FIXARRAY | result_fields:
             return NULL
         at = number_at(number_at(at + 2, end, &ordinal), end, &attempt)
         at = number_at(number_at(at, end, &state), end, &delay)
         at = text_at(text_at(at, end, &outcome.status), end, &outcome.reply)
+        if self.is_full:
+            at = text_at(text_at(at, end, &detail), end, &detail)  # server and tls
         at = number_at(number_at(at, end, &bounce), end, &flags)
+        if self.is_full and at != NULL:
+            at = at + 1 if at < end and at[0] == FIXARRAY else NULL  # no bounce_recipients
         if at == NULL or ordinal or attempt != 1 or state != fmt.STATE_DELIVERED or delay or bounce or flags:
             return NULL
         outcome.row = self.row_of(number)

@@ -9,11 +9,13 @@ an offset into the command, and applying a command does not parse it.
     ACCEPT          envelope, upload id and its chunks; in         the message, or what follows its chunks
                     version 3 also `DsnRequest` or nil, and
                     `Forwarded` or nil; in version 4 also the
-                    reason for which it is held
+                    reason for which it is held, the id in its
+                    `Received:` line, TLS, and its Message-ID
     CHUNK           upload id, number from 0                       a part of a message
     FORGET_UPLOAD   upload id                                      -
     OUTCOMES        outcomes; each with its bounce's length        the bounces, one after the other
-                    and, in version 4, the bounce's recipients
+                    and, in version 4, the bounce's recipients,
+                    and the server and TLS of each result
     HOLD, RELEASE,  ids; or none, and then up to `limit` of those  -
     DELETE, FLUSH   above `after` and not above `to`
     KEY_PUT         key, revision it must be at (nil: any)         the value
@@ -27,12 +29,13 @@ refused, identically on every node. A command from a newer release (an unknown o
 until it is upgraded.
 
 KEY_PUT and KEY_DELETE have version 2, RECORD has 3, HOLD_POISON has 4, and all others 1. ACCEPT also exists in version
-3, for a message whose sender asked for notifications or that an alias forwards, and in version 4, for a message that a
-filter has quarantined. OUTCOMES also exists in version 4, for a bounce that goes to other addresses than the sender's.
+3, for a message whose sender asked for notifications or that an alias forwards. ACCEPT and OUTCOMES also exist in
+version 4, which has all fields, and which a cluster at level 3 uses for all mail.
 A new command gets the version of the next release, and is proposed only once the cluster has reached that release's
 level (`cluster/base/level.py`): version 3 from level 2, version 4 from level 3.
 
-The compiled fast path also writes and reads version 1 of ACCEPT, and reads version 1 of OUTCOMES: see `_formats.pxd`.
+The compiled fast path also writes and reads versions 1 and 4 of ACCEPT, and reads those of OUTCOMES: see
+`_formats.pxd`.
 """
 
 from __future__ import annotations
@@ -40,7 +43,7 @@ from __future__ import annotations
 import enum
 import struct
 from collections.abc import Sequence
-from typing import Annotated, Final
+from typing import Annotated, Any, Final
 
 import msgspec
 
@@ -91,6 +94,7 @@ STATE_NUMBERS: Final = {state: number for number, state in enumerate(STATES)}
 
 REPLY_CHARS_MAX: Final = 1000  # a reply can have several lines of 512 (RFC 5321 §4.5.3.1.5)
 REASON_CHARS_MAX: Final = 200  # it is stored with each open recipient
+SERVER_CHARS_MAX: Final = 320  # a host name and an address
 OUTCOMES_MAX: Final = 1000  # per command; each may need one of the 4095 ordinals for its bounce
 OPERATOR_BATCH_MAX: Final = 2000  # messages per operator command: about 20 ms to apply
 
@@ -134,10 +138,13 @@ class AcceptMoreHeader(AcceptHeader, array_like=True, frozen=True, gc=False):
     forwarded: Forwarded | None = None
 
 
-class AcceptHeldHeader(AcceptMoreHeader, array_like=True, frozen=True, gc=False):
-    """The message is held from its commit on. A separate HOLD would race with its delivery."""
-
+class FullAcceptHeader(AcceptMoreHeader, array_like=True, frozen=True, gc=False):
     reason: Annotated[str, msgspec.Meta(max_length=REASON_CHARS_MAX)] = ""
+    """Unless empty, the message is held from its commit on. A separate HOLD would race with its delivery."""
+    trace: str = ""
+    """This and the next fields are for the history. The queue does not store them."""
+    tls: str = ""
+    message_id: str = ""
 
 
 class ChunkHeader(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -161,7 +168,7 @@ class ResultHeader(msgspec.Struct, array_like=True, frozen=True, gc=False):
 class OutcomeHeader(msgspec.Struct, array_like=True, frozen=True, gc=False):
     number: _I63
     epoch: _I63
-    results: list[ResultHeader]
+    results: Sequence[ResultHeader]
     bounce_bytes: _I32
     bounce_flags: _I32
 
@@ -170,12 +177,19 @@ class OutcomesHeader(msgspec.Struct, array_like=True, frozen=True, gc=False):
     outcomes: Annotated[list[OutcomeHeader], msgspec.Meta(max_length=ORDINAL_MAX)]
 
 
-class AddressedOutcomeHeader(OutcomeHeader, array_like=True, frozen=True, gc=False):
+class FullResultHeader(ResultHeader, array_like=True, frozen=True, gc=False):
+    server: str = ""
+    """This and the next field are for the history. The queue does not store them."""
+    tls: str = ""
+
+
+class FullOutcomeHeader(OutcomeHeader, array_like=True, frozen=True, gc=False):
+    results: Sequence[FullResultHeader]
     bounce_recipients: tuple[str, ...] = ()
 
 
-class AddressedOutcomesHeader(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    outcomes: Annotated[list[AddressedOutcomeHeader], msgspec.Meta(max_length=ORDINAL_MAX)]
+class FullOutcomesHeader(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    outcomes: Annotated[list[FullOutcomeHeader], msgspec.Meta(max_length=ORDINAL_MAX)]
 
 
 class OperatorHeader(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -208,7 +222,7 @@ Header = (
     | ChunkHeader
     | ForgetHeader
     | OutcomesHeader
-    | AddressedOutcomesHeader
+    | FullOutcomesHeader
     | OperatorHeader
     | KeyHeader
     | RecordHeader
@@ -232,13 +246,12 @@ _decoders: Final[dict[int, msgspec.msgpack.Decoder[Header]]] = {
 }
 _VERSIONS: Final = dict.fromkeys(_decoders, 1) | {KEY_PUT: 2, KEY_DELETE: 2, RECORD: 3, HOLD_POISON: 4}
 _MORE_VERSION: Final = 3
-_HELD_VERSION: Final = 4
-_ADDRESSED_VERSION: Final = 4
-_ACCEPT_VERSIONS: Final = {AcceptHeader: 1, AcceptMoreHeader: _MORE_VERSION, AcceptHeldHeader: _HELD_VERSION}
+_FULL_VERSION: Final = 4
+_ACCEPT_VERSIONS: Final = {AcceptHeader: 1, AcceptMoreHeader: _MORE_VERSION, FullAcceptHeader: _FULL_VERSION}
 _later_decoders: Final[dict[tuple[int, int], msgspec.msgpack.Decoder[Header]]] = {
     (ACCEPT, _MORE_VERSION): msgspec.msgpack.Decoder(AcceptMoreHeader),
-    (ACCEPT, _HELD_VERSION): msgspec.msgpack.Decoder(AcceptHeldHeader),
-    (OUTCOMES, _ADDRESSED_VERSION): msgspec.msgpack.Decoder(AddressedOutcomesHeader),
+    (ACCEPT, _FULL_VERSION): msgspec.msgpack.Decoder(FullAcceptHeader),
+    (OUTCOMES, _FULL_VERSION): msgspec.msgpack.Decoder(FullOutcomesHeader),
 }
 
 
@@ -291,11 +304,23 @@ def accept_header(envelope: Envelope, *, upload: int = 0, chunk_count: int = 0, 
         chunk_count,
         chunk_bytes,
     )
-    if envelope.held:
-        return AcceptHeldHeader(*fields, envelope.dsn, envelope.forwarded, _utf8(envelope.held[:REASON_CHARS_MAX]))
+    if envelope.held or envelope.trace:
+        reason = envelope.held and _utf8(envelope.held[:REASON_CHARS_MAX])
+        details = (envelope.trace, envelope.tls, envelope.message_id)
+        return FullAcceptHeader(*fields, envelope.dsn, envelope.forwarded, reason, *details)
     if envelope.dsn is None and envelope.forwarded is None:
         return AcceptHeader(*fields)
     return AcceptMoreHeader(*fields, envelope.dsn, envelope.forwarded)
+
+
+def is_held(header: AcceptHeader) -> bool:
+    """True if the message is held from its commit on."""
+    return isinstance(header, FullAcceptHeader) and header.reason != ""
+
+
+def encode_header(header: Header) -> bytes:
+    """Return `header` as it is in a command."""
+    return _encode_header(header)
 
 
 def encode_acceptance(header: AcceptHeader, body: Sequence[bytes | memoryview]) -> bytes:
@@ -343,8 +368,8 @@ def encode_forget_upload(upload: int) -> bytes:
     return _encode(FORGET_UPLOAD, ForgetHeader(upload))
 
 
-def outcome_header(outcome: Outcome) -> OutcomeHeader:
-    """Return the form of `outcome` that an OUTCOMES command contains.
+def outcome_header(outcome: Outcome, *, names_servers: bool = False) -> OutcomeHeader:
+    """Return the form of `outcome` that an OUTCOMES command contains. `names_servers` needs level 3.
 
     Raises:
         ValueError: the message id is invalid, the bounce is too long, or a result is missing or invalid.
@@ -353,43 +378,44 @@ def outcome_header(outcome: Outcome) -> OutcomeHeader:
         raise ValueError(f"a bounce of {len(outcome.bounce)} bytes: at most {CHUNK_BYTES}")
     if not outcome.results:
         raise ValueError(f"an outcome for {outcome.message} without results")
-    results = []
+    is_full = names_servers or bool(outcome.bounce and outcome.bounce_recipients)
+    results: list[Any] = []
     for result in outcome.results:
         if result.state is RecipientState.QUEUED:
             raise ValueError(f"an attempt at {outcome.message} cannot end in {result.state}")
         if not 0 <= result.delay_ms <= 2**40 or result.attempt < 1 or result.ordinal < 0:
             raise ValueError(f"out of bounds: {result}")
-        results.append(
-            ResultHeader(
-                result.ordinal,
-                result.attempt,
-                STATE_NUMBERS[result.state],
-                result.delay_ms,
-                result.status,
-                _utf8(result.reply[:REPLY_CHARS_MAX]),
+        ordinal, attempt, state, delay_ms = result.ordinal, result.attempt, STATE_NUMBERS[result.state], result.delay_ms
+        reply = _utf8(result.reply[:REPLY_CHARS_MAX])
+        if names_servers:
+            server = _utf8(result.server[:SERVER_CHARS_MAX])
+            results.append(
+                FullResultHeader(ordinal, attempt, state, delay_ms, result.status, reply, server, result.tls)
             )
-        )
+        else:
+            results.append(ResultHeader(ordinal, attempt, state, delay_ms, result.status, reply))
     flags = FLAG_SMTPUTF8 if outcome.bounce_smtputf8 else 0
     if not outcome.bounce.isascii():
         flags |= FLAG_8BITMIME
     if outcome.warns:
         flags |= FLAG_WARNED
     fields = (number_of(outcome.message), outcome.epoch, results, len(outcome.bounce), flags)
-    if outcome.bounce and outcome.bounce_recipients:
-        return AddressedOutcomeHeader(*fields, outcome.bounce_recipients)
+    if is_full:
+        return FullOutcomeHeader(*fields, outcome.bounce_recipients if outcome.bounce else ())
     return OutcomeHeader(*fields)
 
 
-def outcome_headers(outcomes: Sequence[Outcome]) -> list[OutcomeHeader]:
+def outcome_headers(outcomes: Sequence[Outcome], *, names_servers: bool = False) -> list[OutcomeHeader]:
     """Return `outcome_header` of each outcome. Results that consecutive outcomes share are checked only once."""
     headers: list[OutcomeHeader] = []
+    kind: type[OutcomeHeader] = FullOutcomeHeader if names_servers else OutcomeHeader
     shared = None
     for outcome in outcomes:
         is_plain = not (outcome.bounce or outcome.bounce_smtputf8 or outcome.warns)
         if is_plain and outcome.results is shared:
-            headers.append(OutcomeHeader(number_of(outcome.message), outcome.epoch, headers[-1].results, 0, 0))
+            headers.append(kind(number_of(outcome.message), outcome.epoch, headers[-1].results, 0, 0))
         else:
-            headers.append(outcome_header(outcome))
+            headers.append(outcome_header(outcome, names_servers=names_servers))
             shared = outcome.results
     return headers
 
@@ -401,8 +427,8 @@ def outcome_bytes(header: OutcomeHeader) -> int:
 
 def encode_outcomes(headers: Sequence[OutcomeHeader], bounces: Sequence[bytes]) -> bytes:
     """Return an OUTCOMES command. `bounces` has the non-empty bounces, in the order of the outcomes."""
-    is_addressed = bool(bounces) and any(isinstance(header, AddressedOutcomeHeader) for header in headers)
-    return _encode(OUTCOMES, OutcomesHeader(list(headers)), bounces, _ADDRESSED_VERSION if is_addressed else 0)
+    is_full = any(isinstance(header, FullOutcomeHeader) for header in headers)
+    return _encode(OUTCOMES, OutcomesHeader(list(headers)), bounces, _FULL_VERSION if is_full else 0)
 
 
 def encode_operator(op: int, numbers: Sequence[int] | None, after: int = 0, to: int = 0, limit: int = 0) -> bytes:

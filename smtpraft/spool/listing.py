@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 import apsw
@@ -36,8 +37,10 @@ _MESSAGES: Final = (
     f" (SELECT count(*) {_ITS_RECIPIENTS}),"
     # The primary key already yields the order of `ordinal`. An ORDER BY would cost more than the rest of the query.
     f" (SELECT json_group_array({_RECIPIENT}) {_ITS_RECIPIENTS} AND ordinal < ?)"
-    " FROM messages WHERE id > ? AND id <= ? ORDER BY id LIMIT ?"
+    " FROM messages WHERE {} id > ? AND id <= ? ORDER BY id LIMIT ?"
 )
+_ALL: Final = _MESSAGES.format("")
+_NUMBERED: Final = _MESSAGES.format("id IN (SELECT value FROM json_each(?)) AND")
 
 _NOT_ASCII: Final = re.compile("[^\0-\x7f]+")
 
@@ -51,16 +54,24 @@ class Listing(NamedTuple):
 
 
 def read_listing(
-    connection: apsw.Connection, after: int, to: int, limit: int, recipients_max: int, bytes_max: int
+    connection: apsw.Connection,
+    after: int,
+    to: int,
+    limit: int,
+    recipients_max: int,
+    bytes_max: int,
+    numbers: Sequence[int] | None = None,
 ) -> tuple[list[bytes], int | None]:
     """Return up to `limit` messages with numbers in (after, to], and the number to resume after if more may follow.
 
-    Each lists at most `recipients_max` recipients. The page ends early once it has `bytes_max` bytes.
+    Each lists at most `recipients_max` recipients. The page ends early once it has `bytes_max` bytes. If `numbers`
+    is given, other messages are skipped.
     """
+    only = () if numbers is None else (msgspec.json.encode(numbers).decode(),)
     found: list[bytes] = []
     size_bytes = last = 0
     with connection:
-        for row in connection.execute(_MESSAGES, (recipients_max, after, to, limit)):
+        for row in connection.execute(_NUMBERED if only else _ALL, (recipients_max, *only, after, to, limit)):
             text = _message(*row)
             found.append(text)
             size_bytes += len(text)

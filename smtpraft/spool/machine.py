@@ -28,6 +28,7 @@ from smtpraft.spool.database.store import DAMAGE, Store
 from smtpraft.spool.database.vacuum import shrink
 from smtpraft.spool.digest import KIND_COMMAND, KIND_NODE_DOWN, KIND_NODE_UP, KIND_RAISED, KIND_SKIPPED, RollingDigest
 from smtpraft.spool.errors import SpoolDamaged, SpoolFull, SpoolNewer, forget_damaged
+from smtpraft.spool.journal import JournalBatch, JournalRecord
 from smtpraft.spool.queue import Queue
 from smtpraft.spool.types import ORDINAL_BITS, Changes
 from smtpraft.types import NodeId
@@ -63,6 +64,9 @@ class SpoolMachine:
         self.read_entry: Callable[[int], bytes] | None = None
         self.on_changes: Callable[[Changes], object] | None = None
         """Called on the apply thread after a batch is committed, if it changed something for this node."""
+        self.on_journal: Callable[[JournalBatch], object] | None = None
+        """Called on the apply thread for each batch. It must not block or raise. After a rollback, a restart or a
+        rebuild of the database, it is called again for the same entries."""
         self.on_damage: Callable[[SpoolDamaged], object] | None = None
         """Called on the reading thread when a read finds corrupt data."""
         self.reader = Reader(path, self._report_damage)
@@ -149,6 +153,9 @@ class SpoolMachine:
         store = self._store
         if self._checkpointer.consider(store.wal_pages):
             store.checkpoint()
+        on_journal = self.on_journal
+        journal: list[JournalRecord] = []
+        self._queue.journal = None if on_journal is None else journal
         store.begin()
         try:
             if self._ledger is None:
@@ -159,6 +166,10 @@ class SpoolMachine:
             counters_json = self._queue.counters.encode()
             newest = points[-1] if points else self._digest.newest_point()
             applied_index = items[-1].index if items else self._applied_index
+            if on_journal is not None and items:
+                # Before the commit, so that a message that readers no longer find in the queue is in the history.
+                first_ms = journal[0].at_ms if journal else stamp_ms
+                on_journal(JournalBatch(self._applied_index + 1, applied_index, first_ms, stamp_ms, journal))
             store.set_meta(applied_index, stamp_ms, digest, newest, counters_json.decode(), notes)
             store.commit()
         except (apsw.FullError, apsw.IOError) as error:
@@ -212,6 +223,7 @@ class SpoolMachine:
         counters = queue.counters
         first, last = self._applied_index + 1, items[-1].index if items else self._applied_index
         ledger.begin(self._digest.current[0], self._clock[0], first, last, counters.ended, *queue.ended_messages())
+        ledger.journal = queue.journal
         queue.from_ledger = ledger.hand_over
         results: list[object] = []
 
@@ -239,7 +251,7 @@ class SpoolMachine:
                 place += 1
             results.append(mine)
         queue.take_over(ledger.hand_over())
-        queue.from_ledger = None
+        queue.from_ledger = ledger.journal = None
         counters.ended = ledger.ended
         counters.accepted += ledger.accepted
         counters.delivered += ledger.delivered

@@ -16,8 +16,8 @@ from smtpraft.spool.commands import (
     FLAG_WARNED,
     STATES,
     AcceptHeader,
-    AcceptHeldHeader,
     AcceptMoreHeader,
+    FullAcceptHeader,
     OutcomeHeader,
     message_flags,
 )
@@ -126,8 +126,10 @@ class QueuedMessage(msgspec.Struct, gc=False):
         if isinstance(header, AcceptMoreHeader):
             message.dsn = header.dsn
             message.forwarded = header.forwarded
-            message.flags |= FLAG_EXTRAS
-            if isinstance(header, AcceptHeldHeader):
+            is_full = isinstance(header, FullAcceptHeader)
+            if not is_full or header.dsn is not None or header.forwarded is not None:
+                message.flags |= FLAG_EXTRAS
+            if isinstance(header, FullAcceptHeader) and header.reason:
                 message.held = 1
                 message.note(QUARANTINE_STATUS, header.reason, now_ms)
         return message

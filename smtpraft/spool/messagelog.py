@@ -21,7 +21,7 @@ import msgspec
 
 from smtpraft.spool.types import MessageId, index_of
 
-_UNTRUSTED: Final = frozenset({"sender", "recipient", "content", "command", "helo", "security", "user"})
+_UNTRUSTED: Final = frozenset({"sender", "recipient", "content", "command", "helo", "security", "user", "message_id"})
 _PLAIN: Final = frozenset({int, float, str})
 
 
@@ -90,8 +90,8 @@ def event_writer(log: logging.Logger) -> Callable[[MessageEvent], object] | None
 
 
 _RECEPTION: Final = ("id", "trace", "client", "helo", "sender", "nrcpt", "size", "ms", "client_gone")
-RECEPTION: Final = Shape("Reception", _RECEPTION)
-USER_RECEPTION: Final = Shape("Reception", (*_RECEPTION, "user"))
+RECEPTION: Final = Shape("Reception", (*_RECEPTION, "message_id"))
+USER_RECEPTION: Final = Shape("Reception", (*_RECEPTION, "user", "message_id"))
 """The Reception event for an authenticated client."""
 _RESULT: Final = (
     "id",

@@ -20,6 +20,7 @@ from smtpraft.cluster.base.machine import Command, NodeDown, NodeUp
 from smtpraft.spool import commands
 from smtpraft.spool.changes import CHANGES_MAX, ChangeSet
 from smtpraft.spool.commands import (
+    ACCEPT,
     DELETE,
     FLAG_8BITMIME,
     FLAG_BOUNCE,
@@ -30,14 +31,17 @@ from smtpraft.spool.commands import (
     FLAG_WARNED,
     FLUSH,
     HOLD,
+    HOLD_POISON,
     KEY_PUT,
+    OUTCOMES,
+    PREFIX_BYTES,
     RELEASE,
     STATE_NUMBERS,
     AcceptHeader,
-    AddressedOutcomeHeader,
-    AddressedOutcomesHeader,
     ChunkHeader,
     ForgetHeader,
+    FullOutcomeHeader,
+    FullOutcomesHeader,
     KeyHeader,
     OperatorHeader,
     OutcomeHeader,
@@ -49,6 +53,7 @@ from smtpraft.spool.commands import (
 )
 from smtpraft.spool.counters import Counters
 from smtpraft.spool.database.store import HISTORY_MESSAGES, HistoryRow, Store, recipient_row
+from smtpraft.spool.journal import JournalRecord
 from smtpraft.spool.keyvalues import ABSENT, KEYS_MAX, MAP_BYTES_MAX, VALUE_BYTES_MAX, KeyResult, key_problem
 from smtpraft.spool.message import HELD_AS_POISON, QueuedMessage
 from smtpraft.spool.records import change_record
@@ -75,6 +80,8 @@ DOUBLE_BOUNCES: Final = 3
 """From this cluster level on, a notification that fails may be reported to the postmaster."""
 QUARANTINE: Final = 3
 """From this cluster level on, a message may be accepted as held: see `Envelope.held`."""
+DETAILS: Final = 3
+"""From this cluster level on, commands carry what only the history needs, such as the Message-ID."""
 POISON_STATUS: Final = "4.3.0"
 HISTORY_RECIPIENTS: Final = 20  # recipients kept per message in the history, failures first
 
@@ -117,6 +124,9 @@ class Queue:
         self._gone_extras: list[int] = []
         self._history: list[HistoryRow] = []
         self._changes = ChangeSet()
+        self.journal: list[JournalRecord] | None = None
+        """If set, a record is appended for each command that changes a message."""
+        self._notifications: list[JournalRecord] = []  # they follow the record of the command that queues them
         self.from_ledger: Callable[[Iterable[int]], Iterable[QueuedMessage]] | None = None
         """Callback that takes message numbers, and hands over those of the messages that the compiled ledger has."""
 
@@ -131,7 +141,7 @@ class Queue:
         match header:
             case AcceptHeader():
                 return self._accept(item, header, body_offset)
-            case OutcomesHeader() | AddressedOutcomesHeader():
+            case OutcomesHeader() | FullOutcomesHeader():
                 return self._record(item, header, body_offset)
             case ChunkHeader():
                 return self._chunk(item, header, body_offset)
@@ -169,7 +179,16 @@ class Queue:
             message.chunks = chunks
         self._add(message)
         self.counters.accepted += 1
+        self._note(ACCEPT, item, item.data[PREFIX_BYTES:body_offset], message.size_bytes)
         return id_of_number(message.number), _APPLIED
+
+    def _note(self, op: int, item: Command, header: bytes, size_bytes: int = 0, effects: bytes = b"") -> None:
+        """Add a command to the journal."""
+        if self.journal is not None:
+            number = item.index << ORDINAL_BITS
+            self.journal.append(JournalRecord(op, number, self.now_ms, item.node, header, size_bytes, effects))
+            self.journal += self._notifications
+        self._notifications.clear()
 
     def _add(self, message: QueuedMessage) -> None:
         number = message.number
@@ -191,14 +210,14 @@ class Queue:
         return body_bytes, _APPLIED
 
     def _record(
-        self, item: Command, header: OutcomesHeader | AddressedOutcomesHeader, body_offset: int
+        self, item: Command, header: OutcomesHeader | FullOutcomesHeader, body_offset: int
     ) -> tuple[object, bytes]:
         if sum(outcome.bounce_bytes for outcome in header.outcomes) != len(item.data) - body_offset:
             return _refused(Refusal.MALFORMED)
         self._fetch(outcome.number for outcome in header.outcomes)
         counted: list[bool] = []
         effect = bytearray(_COUNT.pack(len(header.outcomes)))
-        ordinal = 0
+        ordinal, header_end = 0, body_offset
         for outcome in header.outcomes:
             message = self._messages.get(outcome.number)
             if outcome.bounce_bytes:
@@ -221,6 +240,7 @@ class Queue:
                 else:
                     effect.append(self._record_one(item, message, outcome, ordinal, body_offset))
             body_offset += outcome.bounce_bytes
+        self._note(OUTCOMES, item, item.data[PREFIX_BYTES:header_end], effects=bytes(effect[_COUNT.size :]))
         return tuple(counted), bytes(effect)
 
     def _record_one(
@@ -284,7 +304,7 @@ class Queue:
         flags = FLAG_BOUNCE | (outcome.bounce_flags & (FLAG_SMTPUTF8 | FLAG_8BITMIME))
         if not about.sender:
             flags |= FLAG_DOUBLE_BOUNCE
-        named = outcome.bounce_recipients if isinstance(outcome, AddressedOutcomeHeader) else ()
+        named = outcome.bounce_recipients if isinstance(outcome, FullOutcomeHeader) else ()
         bounce = QueuedMessage.bounce(
             number,
             owner=item.node,
@@ -296,6 +316,10 @@ class Queue:
         )
         self._add(bounce)
         self.counters.bounces += 1
+        header = commands.encode_header(AcceptHeader("", list(named or (about.sender,)), flags, "", "", ""))
+        self._notifications.append(
+            JournalRecord(ACCEPT, number, self.now_ms, item.node, header, outcome.bounce_bytes, cause=about.number)
+        )
 
     def _operate(self, item: Command, op: int, header: OperatorHeader) -> tuple[object, bytes]:
         """Apply an operator command. The result is (messages changed, number to resume after or 0 if finished)."""
@@ -308,12 +332,14 @@ class Queue:
         else:
             numbers = list(dict.fromkeys(header.numbers))
         self._fetch(numbers)
-        count = 0
+        changed = []
         for number in numbers:
             message = self._messages.get(number)
-            if message is not None:
-                count += self._operate_one(item, op, message)
-        return (count, resume_after), _COUNT.pack(count)
+            if message is not None and self._operate_one(item, op, message):
+                changed.append(number)
+        if changed:
+            self._note(op, item, commands.encode_header(OperatorHeader(changed)))
+        return (len(changed), resume_after), _COUNT.pack(len(changed))
 
     def _operate_one(self, item: Command, op: int, message: QueuedMessage) -> bool:
         changes, number = self._changes, message.number
@@ -362,6 +388,7 @@ class Queue:
         message.held = HELD_AS_POISON
         self.counters.add(message)
         self._change(message, message.note(POISON_STATUS, header.reason, self.now_ms))
+        self._note(HOLD_POISON, item, commands.encode_header(header))
         return True, _COUNT.pack(1)
 
     def _change(self, message: QueuedMessage, recipients: Sequence[Recipient]) -> None:
@@ -582,7 +609,7 @@ def _is_double_bounce(item: Command, message: QueuedMessage, outcome: OutcomeHea
     return (
         item.level >= DOUBLE_BOUNCES
         and message.flags & (FLAG_BOUNCE | FLAG_DOUBLE_BOUNCE) == FLAG_BOUNCE
-        and isinstance(outcome, AddressedOutcomeHeader)
+        and isinstance(outcome, FullOutcomeHeader)
         and bool(outcome.bounce_recipients)
     )
 

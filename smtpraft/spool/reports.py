@@ -52,7 +52,9 @@ _Waiting = tuple[_Report, int, OutcomeHeader, bytes, int]
 class Reports:
     """Proposes outcomes with `replicate` until the cluster has taken them or the node stops."""
 
-    def __init__(self, replicate: Replicate) -> None:
+    def __init__(self, replicate: Replicate, names_servers: Callable[[], bool] = lambda: False) -> None:
+        """`names_servers` returns True if the cluster's level allows a result to name its server."""
+        self._names_servers = names_servers
         self._replicate = replicate
         self._waiting: deque[_Waiting] = deque()
         self._task: asyncio.Task[None] | None = None
@@ -65,8 +67,11 @@ class Reports:
             raise Stopped("the queue's client is closed")
         if not outcomes:
             return []
-        headers = commands.outcome_headers(outcomes)
+        headers = commands.outcome_headers(outcomes, names_servers=self._names_servers())
         sizes = [commands.outcome_bytes(header) for header in headers]
+        if max(sizes) > COMMAND_BYTES_MAX:  # the names of the servers are optional
+            headers = commands.outcome_headers(outcomes)
+            sizes = [commands.outcome_bytes(header) for header in headers]
         if max(sizes) > COMMAND_BYTES_MAX:
             raise ValueError(f"an outcome of {max(sizes)} bytes: at most {COMMAND_BYTES_MAX}")
         report = _Report(len(outcomes), asyncio.get_running_loop().create_future(), committed)

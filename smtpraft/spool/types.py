@@ -22,6 +22,7 @@ MESSAGE_ID_CHARS: Final = 12
 ORDINAL_BITS: Final = 12
 ORDINAL_MAX: Final = (1 << ORDINAL_BITS) - 1
 INDEX_MAX: Final = (1 << (5 * MESSAGE_ID_CHARS - ORDINAL_BITS)) - 1  # 2**48: ninety years at 100,000 entries a second
+NUMBER_END: Final = (INDEX_MAX + 1) << ORDINAL_BITS  # above the number of every message
 
 CHUNK_BYTES: Final = 960 * 1024
 """A larger body is split across entries, so that each stays below 1 MiB and does not delay heartbeats."""
@@ -156,6 +157,12 @@ class Envelope(msgspec.Struct, frozen=True, gc=False):
 
     May be set only from cluster level `queue.QUARANTINE` on.
     """
+    trace: str = ""
+    """The id in our `Received:` line. This and the next fields may be set only from level `queue.DETAILS` on."""
+    tls: str = ""
+    """The version and cipher of the client's TLS."""
+    message_id: str = ""
+    """The `Message-ID:` field; see `mail.messageid`. It and `tls` are replicated only if `trace` is set."""
 
 
 class RecipientState(enum.StrEnum):
@@ -272,6 +279,9 @@ class Result(msgspec.Struct, frozen=True, gc=False):
     """For DEFERRED only: the time from recording this result to the next attempt."""
     status: str = ""
     reply: str = ""
+    server: str = ""
+    """The server that replied, or the destination if none did. For the history, like `tls`."""
+    tls: str = ""
 
 
 def delivered(recipient: Recipient, reply: str = "", status: str = "2.0.0") -> Result:

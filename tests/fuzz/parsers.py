@@ -183,6 +183,7 @@ def _srs(text: str) -> None:
 def _on_the_loop(message: bytes) -> None:
     """What a node does with any message, whatever its next server offers."""
     trace.count_received([message])
+    trace.message_id_of([message])
     completion_of([message], True)
     author_domain(message)
     suits_all([message])

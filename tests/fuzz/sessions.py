@@ -89,6 +89,14 @@ _CONTENT: Final = (
     b"MESSAGE-ID: <1@b>",
     b"date: today\r\nMessage-Id: <2@b>",
     b"Date : today",
+    b"Message-ID:\r\n <folded@b>",
+    b"Message-ID : <old@b>",
+    b"Message-ID-Hash: x",
+    b"Message-ID: <>",
+    b"Message-ID: <a b@c> d",
+    b"Message-ID: <" + b"i" * 498 + b">",
+    b"Message-ID: <" + b"i" * 499 + b">",
+    "Message-ID: <grüße@b>".encode(),
     b"From a@b today",
     b"From: a@b",
     b"From: Somebody <other@b>",
@@ -268,6 +276,7 @@ class Side:
         submission=False,
         ready=lambda: True,
         ready_cache_s=0.0,
+        has_details=True,
         **settings,
     ) -> None:
         self.proposals = proposals = Proposals(ME, max_pending_bytes=1 << 24)
@@ -276,6 +285,7 @@ class Side:
         proposals.lane.want_turn = lambda: None  # type: ignore[method-assign, assignment]
         self.replies = CommitReplies(ME, proposals)
         self.payloads: list[bytes] = []
+        self.refusals: list[bytes] = []
         self.index = 10
         client = SpoolClient(_Node(proposals), _machine())  # type: ignore[arg-type]
         front = server.Front
@@ -287,6 +297,8 @@ class Side:
                 Services(
                     submit=client.submit,
                     ready=ready,
+                    takes_held=lambda: has_details,
+                    record_refusal=self.refusals.append,
                     ready_cache_s=ready_cache_s,
                     clock=lambda: 0.0,
                     instance="t",
@@ -364,6 +376,7 @@ async def compare(first: Sequence[bytes], second: Sequence[bytes], host: str, ch
             side.session.connection_lost(None)
     assert lane.transport.said == rules.transport.said
     assert lane.payloads == rules.payloads
+    assert lane.refusals == rules.refusals
     assert lines[lane] == lines[rules]
     assert lane.server.host.memory.used_bytes == rules.server.host.memory.used_bytes == 0
     ours, theirs = lane.server.statistics, rules.server.statistics

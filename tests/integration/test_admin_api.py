@@ -16,6 +16,7 @@ from smtpraft.admin.metrics import queue_metrics, raft_metrics
 from smtpraft.admin.server import Admin
 from smtpraft.admin.views import QUEUE_STATES
 from smtpraft.cli import queue, status
+from smtpraft.cli.parser import build_parser
 from smtpraft.client.api import ApiClient, HttpResponse
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.cluster.base.status import NodeStatus, PeerStatus
@@ -271,7 +272,8 @@ class Bench:
         return await asyncio.to_thread(client.ask, client.endpoints[0], method, path, body)
 
     async def command(self, run: Callable[[ApiClient, Namespace], int], **arguments: object) -> int:
-        return await asyncio.to_thread(run, self.client(), Namespace(**{"write_out": "simple"} | arguments))
+        defaults = vars(build_parser().parse_args(["queue", "flush"]))
+        return await asyncio.to_thread(run, self.client(), Namespace(**defaults | arguments))
 
     async def raw(self, request: str) -> str:
         reader, writer = await asyncio.open_connection(*self.admin.address)

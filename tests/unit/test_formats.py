@@ -10,6 +10,7 @@ from typing import Final
 from smtpraft import _logformat, _purecodec
 from smtpraft.cluster.base import envelope
 from smtpraft.cluster.network import wire
+from smtpraft.mail import messageid
 from smtpraft.spool import commands, digest, queue, types
 from smtpraft.spool.database import store
 
@@ -53,6 +54,11 @@ def test_every_compiled_constant_equals_its_python_definition() -> None:
         "ACCEPT_FIELDS": len(commands.AcceptHeader.__struct_fields__),
         "OUTCOME_FIELDS": len(commands.OutcomeHeader.__struct_fields__),
         "RESULT_FIELDS": len(commands.ResultHeader.__struct_fields__),
+        "FULL_VERSION": commands._FULL_VERSION,
+        "FULL_ACCEPT_FIELDS": len(commands.FullAcceptHeader.__struct_fields__),
+        "FULL_OUTCOME_FIELDS": len(commands.FullOutcomeHeader.__struct_fields__),
+        "FULL_RESULT_FIELDS": len(commands.FullResultHeader.__struct_fields__),
+        "FIELD_ID_BYTES_MAX": messageid.ID_BYTES_MAX,
         "STATE_DELIVERED": commands.STATE_NUMBERS[types.RecipientState.DELIVERED],
     }
     assert constants("_formats.pxd") == expected

@@ -31,7 +31,7 @@ from smtpraft.smtp.completion import FIELDS_BYTES_MAX
 from smtpraft.smtp.handler import Reception
 from smtpraft.smtp.session import OVERDUE_COMMIT_S, RESERVE_BYTES, command_methods
 from smtpraft.smtp.state import SessionState
-from smtpraft.smtp.trace import protocol_of, received_line
+from smtpraft.smtp.trace import message_id_of, protocol_of, received_line
 from smtpraft.spool import commands
 from smtpraft.spool.messagelog import RECEPTION, USER_RECEPTION, MessageEvent, event_writer
 from smtpraft.spool.types import BodyPart, Envelope, MessageInfo, Recipient
@@ -85,6 +85,7 @@ cdef enum:
     CONTENT_BYTES_MAX = 900000  # a larger message is unlikely to fit in one entry
     HEADER_BYTES_SCANNED = 131072  # as in `trace`
     ORIGINS_CACHED_MAX = 1024
+    HEAD_SLACK_BYTES = 128  # so that a Message-ID that is longer than the last one rarely needs a new buffer
 
 cdef double OVERDUE_COMMIT = OVERDUE_COMMIT_S
 cdef double CONTENT_S = 1.0  # slower content goes to Python, which enforces the time limits
@@ -111,6 +112,7 @@ cdef class Front:
     cdef Py_ssize_t _entry_bytes_max
     cdef double _deadline_s
     cdef Py_ssize_t _trace_bytes  # the length of the last transaction id
+    cdef Py_ssize_t _id_bytes  # the length of the last Message-ID; -1 until the cluster's level allows it in the log
     cdef dict _origins
     cdef bint _ready  # the last verdict of `mail_refusal`
     cdef double _asked_at, _ready_cache_s
@@ -134,6 +136,7 @@ cdef class Front:
         self._origins = {}
         self._asked_at = self._second = -1
         self._trace_bytes = 10
+        self._id_bytes = -1
 
     cdef bint accepts_mail(self, double now) except -1:
         """True if the node accepts mail. Asks Python at most once per pass of the loop, whose time is `now`."""
@@ -141,6 +144,8 @@ cdef class Front:
             self._asked_at = now
             self._ready = False  # in case the call raises
             self._ready = not self._handler.mail_refusal()
+            if self._id_bytes < 0 and self._handler.keeps_details():
+                self._id_bytes = 0
             self._log_event = event_writer(reception_log)
             self.update_date()
         return self._ready
@@ -498,7 +503,7 @@ cdef class FrontSession(SmtpSession):
             return 0
         if text.block == NULL:
             step = self._chunk_left if is_chunk else min(self._declared_bytes, <Py_ssize_t>CONTENT_BYTES_MAX) + 8
-            text.open(self._head_bytes(self._front._trace_bytes), max(wanted, step))
+            text.open(self._head_bytes(), max(wanted, step) + HEAD_SLACK_BYTES)
         text.make_room(wanted)
         if is_chunk:
             done = text.take_verbatim(at, wanted)
@@ -529,8 +534,10 @@ cdef class FrontSession(SmtpSession):
         self._hand_over()
         return count
 
-    cdef Py_ssize_t _head_bytes(self, Py_ssize_t trace_bytes) except -1:
-        return self._origin.head_bytes(self._sender, self._recipients, trace_bytes, self._front._date)
+    cdef Py_ssize_t _head_bytes(self) except -1:
+        """Return the size of the payload before the content, if the ids are as long as those of the last message."""
+        cdef Front front = self._front
+        return self._origin.head_bytes(self._sender, self._recipients, front._trace_bytes, front._date, front._id_bytes)
 
     # The message.
 
@@ -561,7 +568,7 @@ cdef class FrontSession(SmtpSession):
         cdef Py_ssize_t size = text.size()
         cdef uint8_t *content = text.at(text.start)
         cdef Py_ssize_t added_bytes_max = 0
-        cdef bytes trace, added = b""
+        cdef bytes trace, added = b"", message_id = None
         cdef uint8_t *head_end
         cdef ProposedMessage message
         if size and (content[0] == 32 or content[0] == 9):
@@ -575,7 +582,7 @@ cdef class FrontSession(SmtpSession):
             if completion.offset:
                 return False
             added_bytes_max = FIELDS_BYTES_MAX
-        if self._head_bytes(front._trace_bytes) + added_bytes_max + size > front._entry_bytes_max:
+        if self._head_bytes() + added_bytes_max + size > front._entry_bytes_max:
             return False  # it may need several entries
         message = ProposedMessage.__new__(ProposedMessage)
         message._trace = front._handler.next_trace()
@@ -583,10 +590,16 @@ cdef class FrontSession(SmtpSession):
         front._trace_bytes = PyBytes_GET_SIZE(trace)
         if completion is not None:
             added = completion.fields(front._date.decode(), message._trace, front._hostname)
-        # This moves the content if there are added fields, or if the id is longer than the last one.
-        message.payload = text.with_head(self._head_bytes(front._trace_bytes) + PyBytes_GET_SIZE(added))
+        message._message_id = read_message_id(text, header) or (message_id_of([added]) if added else "")
+        if front._id_bytes >= 0:
+            message_id = message._message_id.encode()
+            front._id_bytes = PyBytes_GET_SIZE(message_id)
+        # This moves the content if there are added fields, or if an id has another length than the last one.
+        message.payload = text.with_head(self._head_bytes() + PyBytes_GET_SIZE(added))
         message._flags = self._flags | (fmt.FLAG_8BITMIME if text.high else 0)
-        head_end = self._origin.put_head(text.at(0), self._sender, self._recipients, message._flags, trace, front._date)
+        head_end = self._origin.put_head(
+            text.at(0), self._sender, self._recipients, message._flags, trace, front._date, message_id
+        )
         put(head_end, added)
         message.deadline_s = front._deadline_s
         message._session = self
@@ -644,7 +657,7 @@ cdef class FrontSession(SmtpSession):
         cdef Front front = self._front
         self._give_transaction()
         envelope = self.envelope
-        envelope.size_bytes = message._size_bytes
+        envelope.size_bytes, envelope.message_id = message._size_bytes, message._message_id
         envelope.handed_over = True
         mail = Envelope(
             sender=envelope.mail_from,

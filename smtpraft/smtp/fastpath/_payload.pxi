@@ -41,7 +41,8 @@ cdef inline uint8_t *put(uint8_t *to, bytes text) noexcept:
 cdef class Origin:
     """The parts of the payload that depend only on the client's address, EHLO name, cipher and user."""
     cdef str client_host, helo, user
-    cdef bytes envelope_end  # the last fields of the ACCEPT header, encoded
+    cdef bytes envelope_end  # the last fields of `commands.AcceptHeader`, encoded
+    cdef bytes tls  # encoded
     cdef list with_recipient, without  # the `Received:` line, split at id, recipient and date
 
     def __init__(self, session, str hostname, bint hides_client):
@@ -49,6 +50,7 @@ cdef class Origin:
         self.helo = session.host_name
         self.user = session.user
         self.envelope_end = encode(self.client_host) + encode(self.helo) + encode(self.user) + b"\0\0\0"
+        self.tls = encode(session.tls)
         protocol = protocol_of(
             is_extended=session.extended_smtp, is_utf8=False, is_secure=session.tls != "", has_login=self.user != ""
         )
@@ -71,8 +73,13 @@ cdef class Origin:
         )
         assert (len(self.with_recipient), len(self.without)) == (4, 3)
 
-    cdef Py_ssize_t head_bytes(self, bytes sender, list recipients, Py_ssize_t trace_bytes, bytes date) except -1:
-        """Return the size of the payload before the content, for a transaction id of `trace_bytes`."""
+    cdef Py_ssize_t head_bytes(
+        self, bytes sender, list recipients, Py_ssize_t trace_bytes, bytes date, Py_ssize_t id_bytes
+    ) except -1:
+        """Return the size of the payload before the content, for a transaction id of `trace_bytes`.
+
+        `id_bytes` is the length of the Message-ID, or -1 for the version of ACCEPT that has none.
+        """
         cdef Py_ssize_t size = fmt.COMMAND_HEADER_BYTES + fmt.PREFIX_BYTES + 1 + text_bytes(PyBytes_GET_SIZE(sender))
         cdef Py_ssize_t count = len(recipients)
         cdef bytes each
@@ -80,6 +87,8 @@ cdef class Origin:
         for each in recipients:
             size += text_bytes(PyBytes_GET_SIZE(each))
         size += 1 + PyBytes_GET_SIZE(self.envelope_end) + trace_bytes + PyBytes_GET_SIZE(date)
+        if id_bytes >= 0:
+            size += 3 + text_bytes(trace_bytes) + PyBytes_GET_SIZE(self.tls) + text_bytes(id_bytes)
         if count == 1:
             size += PyBytes_GET_SIZE(<bytes>recipients[0])
         for each in self.with_recipient if count == 1 else self.without:
@@ -87,15 +96,18 @@ cdef class Origin:
         return size
 
     cdef uint8_t *put_head(
-        self, uint8_t *start, bytes sender, list recipients, int flags, bytes trace, bytes date
+        self, uint8_t *start, bytes sender, list recipients, int flags, bytes trace, bytes date, bytes message_id
     ) except NULL:
-        """Write the part of the payload that precedes the content, and return its end."""
+        """Write the part of the payload that precedes the content, and return its end.
+
+        If `message_id` is None, the header is a `commands.AcceptHeader`, and else a `commands.FullAcceptHeader`.
+        """
         cdef Py_ssize_t count = len(recipients)
         cdef uint8_t *header = start + fmt.COMMAND_HEADER_BYTES + fmt.PREFIX_BYTES
         cdef uint8_t *to = header
         cdef bytes each
         cdef list line = self.with_recipient if count == 1 else self.without
-        to[0] = 0x90 | fmt.ACCEPT_FIELDS  # an array: `commands.AcceptHeader`
+        to[0] = 0x90 | (fmt.ACCEPT_FIELDS if message_id is None else fmt.FULL_ACCEPT_FIELDS)  # an array
         to = put_text(to + 1, sender)
         if count < 16:
             to[0] = <uint8_t>(0x90 | count)
@@ -109,9 +121,12 @@ cdef class Origin:
             to = put_text(to, each)
         to[0] = <uint8_t>flags
         to = put(to + 1, self.envelope_end)
+        if message_id is not None:
+            to = put(to, b"\xc0\xc0\xa0")  # no DSN parameters, not forwarded, not held
+            to = put_text(put(put_text(to, trace), self.tls), message_id)
         start += fmt.COMMAND_HEADER_BYTES
         start[0] = fmt.ACCEPT
-        start[fmt.PREFIX_VERSION_AT] = fmt.ACCEPT_VERSION
+        start[fmt.PREFIX_VERSION_AT] = fmt.ACCEPT_VERSION if message_id is None else fmt.FULL_VERSION
         store_u32(start + fmt.PREFIX_HEADER_SIZE_AT, <uint32_t>(to - header))
         to = put(put(put(to, <bytes>line[0]), trace), <bytes>line[1])
         if count == 1:
@@ -130,7 +145,7 @@ cdef class ProposedMessage(LaneProposal):
     cdef int _flags
     cdef Py_ssize_t _size_bytes, _body_offset, _body_bytes
     cdef uint64_t _index
-    cdef str _trace
+    cdef str _trace, _message_id
 
     cdef object commit(self, uint64_t index):
         """Reply to the client, then announce the message to delivery and log it. Return its queue id."""
@@ -167,9 +182,9 @@ cdef class ProposedMessage(LaneProposal):
             message, self._trace, origin.client_host, origin.helo, sender, count, self._size_bytes, waited_ms, left
         )
         if origin.user:
-            self._session._front._log_event(MessageEvent(USER_RECEPTION, (*values, origin.user)))
+            self._session._front._log_event(MessageEvent(USER_RECEPTION, (*values, origin.user, self._message_id)))
         else:
-            self._session._front._log_event(MessageEvent(RECEPTION, values))
+            self._session._front._log_event(MessageEvent(RECEPTION, (*values, self._message_id)))
         return 0
 
     def info(self):
@@ -213,6 +228,7 @@ cdef inline Py_ssize_t header_bytes(bytes payload) noexcept:
 cdef struct HeaderFacts:
     int received  # the number of `Received:` lines, as `trace.count_received` counts them
     bint has_date, has_message_id  # in the usual syntax; Python knows the obsolete one too
+    Py_ssize_t id_line  # the offset of the first line that begins with "Message-ID"; -1 if there is none
     Py_ssize_t size  # of the header section with its empty line; of the whole content if no such line was found
 
 
@@ -224,19 +240,39 @@ cdef HeaderFacts scan_header(const uint8_t *content, Py_ssize_t size) noexcept n
     """Scan the first `HEADER_BYTES_SCANNED` bytes of the header section. Every line of `content` ends with CRLF."""
     cdef const uint8_t *at = content
     cdef const uint8_t *end = content + min(size, <Py_ssize_t>HEADER_BYTES_SCANNED)
-    cdef HeaderFacts facts = HeaderFacts(0, False, False, size)
+    cdef HeaderFacts facts = HeaderFacts(0, False, False, -1, size)
     while at < end:
         if at[0] == 13:
             facts.size = at + 2 - content
             break
         facts.received += begins(at, end, "received:", 9)
         facts.has_date |= begins(at, end, "date:", 5)
-        facts.has_message_id |= begins(at, end, "message-id:", 11)
+        if begins(at, end, "message-id", 10):
+            facts.has_message_id |= begins(at, end, "message-id:", 11)
+            if facts.id_line < 0:
+                facts.id_line = at - content
         at = <const uint8_t *>memchr(at, 10, end - at)
         if at == NULL:
             break
         at += 1
     return facts
+
+
+cdef str read_message_id(Content text, HeaderFacts header):
+    """Return `message_id_of` the content. Only the form `Message-ID: <…>`, in printable ASCII, is read here."""
+    if header.id_line < 0:
+        return ""
+    cdef const uint8_t *content = text.at(text.start)
+    cdef const uint8_t *end = content + min(header.size, <Py_ssize_t>HEADER_BYTES_SCANNED)
+    cdef const uint8_t *start = content + header.id_line + 12
+    cdef const uint8_t *at = start + 1
+    if begins(content + header.id_line, end, "message-id: <", 13):
+        end = min(end, start + fmt.FIELD_ID_BYTES_MAX)
+        while at < end and 32 < at[0] < 127 and at[0] != c">":
+            at += 1
+        if start + 1 < at < end and at[0] == c">":
+            return PyUnicode_DecodeASCII(<const char *>start, at + 1 - start, NULL)
+    return message_id_of([text.copy_start(header.size)])
 
 
 cdef bint read_options(const char *text, Py_ssize_t size, Py_ssize_t *declared_bytes, int *flags) noexcept nogil:

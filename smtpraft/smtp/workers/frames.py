@@ -11,7 +11,7 @@ layout is shown.
     ANSWERS   [[number, outcome, text], …]           END       number u64: that message is complete
     DRAIN     seconds, a float                       REQUEST   see `rpc`
     RESPONSE  see `rpc`                              REPORT    statistics; also the worker's heartbeat
-    DOMAINS   `MemberDomains`, whenever it changes
+    DOMAINS   `MemberDomains`, whenever it changes   REFUSED   an encoded `RefusedMail`, for the history
 
 A worker numbers its messages. Each SUBMIT and each END is answered once, in any order. A message that fits in one log
 entry is sent as the finished command, so the node encodes nothing. A longer one is sent in parts, and short messages
@@ -70,6 +70,7 @@ class FrameKind(enum.IntEnum):
     END = 20
     REPORT = 21
     REQUEST = 22
+    REFUSED = 23
     CALL = 32
     CONTENT = 33
 

@@ -179,6 +179,8 @@ class _LinkToWorker(WorkerLink):
                 self._workers.services.submit(SubmissionCall(upload.envelope, upload.content, upload.deadline_s, done))
             case FrameKind.REQUEST:
                 self._responder.take(body)
+            case FrameKind.REFUSED:
+                self._workers.services.record_refusal(bytes(body))
             case FrameKind.REPORT:
                 self.report = decode_report(body)
                 self.reported_at = monotonic()

@@ -113,6 +113,11 @@ class LinkToNode(WorkerLink):
         self._long.append(frame(FrameKind.END, own))
         self.send()
 
+    def record_refusal(self, refusal: bytes) -> None:
+        """Send a refusal to the node's history. It is dropped if the node does not keep up with the link."""
+        if not self._writing_paused:
+            self.send(frame(FrameKind.REFUSED, refusal))
+
     def ready(self) -> bool:
         """True if a message could be committed now."""
         return self.state.ready
@@ -229,6 +234,7 @@ class Worker:
             share(begin.configuration.settings, begin.workers),
             Services(
                 submit=link.submit,
+                record_refusal=link.record_refusal,
                 ready=link.ready,
                 full=link.full,
                 takes_dsn=link.takes_dsn,

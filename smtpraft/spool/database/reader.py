@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import os
 import threading
+from bisect import bisect_left
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Concatenate, Final, ParamSpec, TypeVar, cast
 
@@ -23,7 +24,17 @@ from smtpraft.spool.errors import SpoolDamaged
 from smtpraft.spool.keyvalues import KeyInfo, KeyValue
 from smtpraft.spool.listing import read_listing
 from smtpraft.spool.records import read_records
-from smtpraft.spool.types import TIME_MAX_MS, BodyPart, EndedMessage, MessageInfo, Recipient, Record, id_of_number
+from smtpraft.spool.selection import MailQuery, Selected, register_functions, select
+from smtpraft.spool.types import (
+    NUMBER_END,
+    TIME_MAX_MS,
+    BodyPart,
+    EndedMessage,
+    MessageInfo,
+    Recipient,
+    Record,
+    id_of_number,
+)
 from smtpraft.types import NodeId
 
 log = logging.getLogger("smtpraft.spool.reader")
@@ -68,6 +79,7 @@ class Reader:
         connection = apsw.Connection(self._path, flags=apsw.SQLITE_OPEN_READONLY)
         connection.set_busy_timeout(10_000)
         connection.execute("PRAGMA trusted_schema = OFF").fetchall()
+        register_functions(connection)
         self._connection = connection
         self._go_on.set()
 
@@ -147,11 +159,32 @@ class Reader:
 
     @_verified
     def listing(
-        self, after: int, to: int, limit: int, recipients_max: int, bytes_max: int
+        self, after: int, to: int, limit: int, recipients_max: int, bytes_max: int, numbers: Sequence[int] | None = None
     ) -> tuple[list[bytes], int | None]:
         """Return messages as JSON; see `read_listing`."""
         assert self._connection is not None, "the reader is open"
-        return read_listing(self._connection, after, to, limit, recipients_max, bytes_max)
+        return read_listing(self._connection, after, to, limit, recipients_max, bytes_max, numbers)
+
+    @_verified
+    def select(self, wanted: MailQuery, after: int, before: int, limit: int, is_search: bool) -> Selected:
+        """Scan a part of the queue; see `selection.select`."""
+        assert self._connection is not None, "the reader is open"
+        return select(self._connection, wanted, after, before, limit, is_search=is_search)
+
+    @_verified
+    def first_after(self, at_ms: int) -> int:
+        """Return a number that is above the messages accepted up to `at_ms`, and not above any later one."""
+        connection = self._connection
+        assert connection is not None, "the reader is open"
+
+        def is_later(number: int) -> bool:
+            statement = "SELECT accepted_ms > ? FROM messages WHERE id >= ? ORDER BY id LIMIT 1"
+            return connection.execute(statement, (at_ms, number)).fetchall() != [(0,)]
+
+        number: int
+        with connection:
+            number = bisect_left(range(NUMBER_END), True, key=is_later)
+        return number
 
     @_verified
     def recipient_counts(self, numbers: Sequence[int]) -> list[tuple[int, int]]:

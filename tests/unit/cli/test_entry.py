@@ -20,7 +20,7 @@ from smtpraft.node import compiled_parts
 
 
 @pytest.mark.parametrize(
-    "argv", [[], ["sreve"], ["queue"], ["queue", "delete"], ["demo", "--nodes", "2"], ["status", "-w", "xml"]]
+    "argv", [[], ["sreve"], ["queue"], ["queue", "show"], ["demo", "--nodes", "2"], ["status", "-w", "xml"]]
 )
 def test_a_wrong_command_line_is_64(argv: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as caught:

@@ -70,7 +70,7 @@ def test_any_other_event_is_the_same_line_or_declined(form, event):
 
 
 def letter(number, helo="client.test"):
-    return MessageEvent(RECEPTION, (message_id(number), "a-1", "192.0.2.1", helo, "a@b", 1, 9, 0.5, "false"))
+    return MessageEvent(RECEPTION, (message_id(number), "a-1", "192.0.2.1", helo, "a@b", 1, 9, 0.5, "false", "<1@b>"))
 
 
 def test_lines_of_both_ways_keep_their_order_and_none_is_lost(tmp_path):

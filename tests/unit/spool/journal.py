@@ -122,9 +122,10 @@ class Bench:
         return self.report(Outcome(message, epoch, results, bounce), node=node)[0]
 
 
-def outcomes_command(*outcomes: Outcome) -> bytes:
+def outcomes_command(*outcomes: Outcome, names_servers: bool = False) -> bytes:
     return commands.encode_outcomes(
-        [commands.outcome_header(outcome) for outcome in outcomes], [o.bounce for o in outcomes if o.bounce]
+        [commands.outcome_header(outcome, names_servers=names_servers) for outcome in outcomes],
+        [o.bounce for o in outcomes if o.bounce],
     )
 
 

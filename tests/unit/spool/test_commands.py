@@ -50,6 +50,13 @@ def golden_commands() -> dict[str, bytes]:
             [b"\r\nbody\r\n"],
         ),
         "accept-held": commands.encode_accept(msgspec.structs.replace(envelope, held="a virus"), [b"\r\nbody\r\n"]),
+        "accept-full": commands.encode_accept(
+            msgspec.structs.replace(envelope, trace="5be2-1", tls="TLSv1.3 C", message_id="<1@a>"), [b"\r\nbody\r\n"]
+        ),
+        "outcomes-full": outcomes_command(
+            Outcome(message_id(78), 9, (Result(0, 1, RecipientState.DELIVERED, 0, "2.0.0", "250", "mx", "plain"),)),
+            names_servers=True,
+        ),
         "accept-chunked": commands.encode_accept(envelope, [b"end\r\n"], upload=7, chunk_count=2, chunk_bytes=99),
         "chunk": commands.encode_chunk(7, 1, [b"part"]),
         "forget-upload": commands.encode_forget_upload(7),

@@ -15,6 +15,7 @@ from typing import Final
 
 import apsw
 import pytest
+from msgspec.structs import replace
 
 from smtpraft import fastlog
 from smtpraft.cluster.base import envelope
@@ -24,6 +25,7 @@ from smtpraft.cluster.state.applier import LAZY_S, Applier, ApplyResult, Batch
 from smtpraft.cluster.state.members import Member, encode_found
 from smtpraft.spool import commands
 from smtpraft.spool import machine as spool_machine
+from smtpraft.spool.journal import JournalBatch
 from smtpraft.spool.machine import SpoolMachine
 from smtpraft.spool.types import (
     Changes,
@@ -46,6 +48,7 @@ pytestmark = pytest.mark.skipif(not spool_machine.COMPILED, reason="the fast pat
 NODES: Final = (A, B, C)
 DELIVERED: Final = RecipientState.DELIVERED
 PLAIN: Final = Envelope("alice@example.org", ("bob@example.net",), client_host="192.0.2.1", helo="mail.example.org")
+FULL: Final = replace(PLAIN, trace="5f1c09e2-12", tls="TLSv1.3 some cipher", message_id="<1@example.org>")
 UNUSUAL: Final = (
     Envelope("alice@example.org", ("bob@example.net", "carol@example.net")),
     Envelope("zoë@example.org", ("bob@example.net",), smtputf8=True),
@@ -53,6 +56,10 @@ UNUSUAL: Final = (
     Envelope("alice@example.org", ("bob@example.net",), dsn=DsnRequest("HDRS", "id", (("SUCCESS", ""),))),
     Envelope("alice@example.org", ("bob@example.net",), forwarded=Forwarded("SRS0=x@example.com", (0,))),
     Envelope("alice@example.org", ("bob@example.net",), held="quarantined"),
+    replace(FULL, message_id="<zoë@example.org>"),
+    replace(FULL, held="quarantined"),
+    replace(FULL, dsn=DsnRequest("HDRS", "id", (("SUCCESS", ""),))),
+    replace(FULL, forwarded=Forwarded("SRS0=x@example.com", (0,))),
 )
 REPLIES: Final = (
     *("250 2.0.0 Ok: queued as 4F", "250 ok", "", '250 "done" \\o/'),
@@ -93,7 +100,8 @@ class Writer:
         seq = self.seqs[node]
         return self.put(envelope.encode_command(self.sessions[node], seq, max(0, seq - 3), command))
 
-    def accept(self, node: NodeId, mail: Envelope = PLAIN) -> None:
+    def accept(self, node: NodeId, mail: Envelope | None = None) -> None:
+        mail = mail or self.random.choice((PLAIN, FULL))
         body = self.random.randbytes(self.random.choice((0, 1, 300)))
         self.under_way.append(id_of_entry(self.say(node, commands.encode_accept(mail, [body]))))
 
@@ -105,11 +113,12 @@ class Writer:
             if info is not None and len(info.recipients) == 1 and not info.recipients[0].attempts:
                 reply = self.random.choice(replies)
                 by_owner[info.owner].append(
-                    Outcome(message, info.epoch, (Attempt(0, 1, DELIVERED, 0, "2.0.0", reply),))
+                    Outcome(message, info.epoch, (Attempt(0, 1, DELIVERED, 0, "2.0.0", reply, "mx[::1]", "plain"),))
                 )
         del self.under_way[:count]
         for node, outcomes in by_owner.items():
-            self.say(node, outcomes_command(*outcomes, *outcomes[: self.random.random() < 0.1]))  # one of them twice
+            repeated = outcomes[: self.random.random() < 0.1]
+            self.say(node, outcomes_command(*outcomes, *repeated, names_servers=self.random.random() < 0.5))
 
     def unusual(self) -> None:
         """Do something that the ledger leaves to the queue, or that it must take into account."""
@@ -174,6 +183,7 @@ class Node:
         self.path, self.name, self.compiled = path, name, compiled
         self.results: list[ApplyResult] = []
         self.changes: list[Changes] = []
+        self.journals: list[JournalBatch] = []
         self.index = 0
         self.start()
 
@@ -183,6 +193,7 @@ class Node:
             self.machine = SpoolMachine(self.path, self.name, background=False)
         assert (self.machine.read_run is not None) == self.compiled
         self.machine.on_changes = self.changes.append
+        self.machine.on_journal = self.journals.append
         self.applier = Applier(
             self.machine,
             self.name,
@@ -227,6 +238,7 @@ def test_both_ways_make_the_same_of_a_log(tmp_path: Path, seed: int) -> None:
             assert compiled.machine.counts() == plain.machine.counts()
             assert tables(compiled.path) == tables(plain.path)
             assert compiled.changes == plain.changes
+            assert compiled.journals == plain.journals
             if chance.random() < 0.2:
                 compiled.restart()
                 plain.restart()
@@ -363,13 +375,13 @@ def test_damaged_headers_are_to_both_the_same(tmp_path: Path, seed: int) -> None
     for number in range(1, 1500):
         index = len(payloads) + 1
         if chance.random() < 0.5:
-            command = bytearray(commands.encode_accept(chance.choice((PLAIN, *UNUSUAL[:3])), [b"body"]))
+            command = bytearray(commands.encode_accept(chance.choice((PLAIN, FULL, FULL, *UNUSUAL[:3])), [b"body"]))
         else:
             reported = [
                 Outcome(id_of_entry(at), at, (Attempt(0, 1, DELIVERED, 0, "2.0.0", chance.choice(REPLIES[:6])),))
                 for at in range(max(2, index - chance.randrange(1, 9)), index)
             ]
-            command = bytearray(outcomes_command(*reported))
+            command = bytearray(outcomes_command(*reported, names_servers=chance.random() < 0.5))
         for _ in range(chance.choice((0, 0, 1, 1, 2))):
             at = chance.randrange(2, len(command))  # not the version: there a newer release would be seen
             command[at] = chance.choice((command[at] ^ 1 << chance.randrange(8), 0, 0x91, 0xC0, 0xCB, 0xDC, 0xFF))

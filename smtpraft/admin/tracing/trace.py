@@ -1,9 +1,10 @@
 """The routes that trace a message.
 
     where   which members have the message: in the log, synced, applied, in the queue. Each member reports for itself.
-    trace   the same, and the message's history from the replicated state: accepted, taken over, attempted, finished.
+    trace   the same, and the message's story: accepted, taken over, attempted, finished.
 
-Both take a queue id, or the id in the message's `Received:` line.
+Both take a queue id, or the id in the message's `Received:` line. The story comes from the history; without that, from
+the queue, which has only the last attempt for each recipient.
 """
 
 from __future__ import annotations
@@ -21,22 +22,27 @@ from msgspec.structs import asdict
 
 from smtpraft.admin.answers import ApiError, stream, to_json
 from smtpraft.admin.routes import ALL_NODES_S, JSON, AccessRole, Handlers, get
-from smtpraft.admin.views import MessageView, Time, doc, from_member
+from smtpraft.admin.tracing.steps import TraceStepView, ended_steps, story_steps
+from smtpraft.admin.views import MessageView, doc, from_member
 from smtpraft.cluster.base.status import NodeStatus
 from smtpraft.cluster.network.rpc import Arguments
 from smtpraft.errors import NotReplicated
+from smtpraft.history.accepted import Story
+from smtpraft.history.search import FoundMessage, MailSearch
 from smtpraft.spool import commands
 from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.commands import AcceptHeader, ChunkHeader, NewerCommand, Refusal
+from smtpraft.spool.selection import MailQuery
 from smtpraft.spool.types import (
     ORDINAL_BITS,
     EndedMessage,
     MessageId,
     MessageInfo,
     MessageNotFound,
-    Recipient,
     id_of_entry,
+    id_of_number,
     index_of,
+    number_of,
     parse_message_id,
 )
 from smtpraft.types import NodeId, node_order
@@ -97,17 +103,6 @@ class WhereView(Struct):
     nodes: list[MemberCopyView]
 
 
-class TraceStepView(Struct):
-    """One event in the history of a message."""
-
-    time: Time | None
-    what: str
-    node: str | None
-    text: str
-    index: Annotated[int, doc("The log entry that recorded the event.")] | UnsetType = UNSET
-    attempts: Annotated[int, doc("For a delivery attempt: the number of attempts so far.")] | UnsetType = UNSET
-
-
 class TraceView(WhereView):
     """The copies and the history of a message."""
 
@@ -120,7 +115,8 @@ class Tracing(Handlers):
 
     tag = "queue"
 
-    def __init__(self, node: TracingNode, client: SpoolClient) -> None:
+    def __init__(self, node: TracingNode, client: SpoolClient, search: MailSearch) -> None:
+        self._search = search
         self._node = node
         self._client = client
 
@@ -138,15 +134,16 @@ class Tracing(Handlers):
         timeout_s=ALL_NODES_S,
     )
     async def trace_message(self, request: web.Request) -> web.StreamResponse:
-        """Get the history of a queued message, or of one of the last 10,000 that left the queue."""
+        """Get the story of a message that is in the queue or in the history."""
         message = await self._resolve(request.match_info["id"])
         where = await self._where(message)
         info = await self._client.get(message, linearizable=False)
         ended = None if info else await self._client.ended(message)
-        if info is None and ended is None:
-            raise ApiError(404, "neither in the queue nor among the last 10,000 that left it", "no-such-message")
+        story = await self._search.story(number_of(message))
+        if info is None and ended is None and story.acceptance is None and not story.events:
+            raise ApiError(404, "neither in the queue nor in the history", "no-such-message")
         shown = await self._client.shown(message, linearizable=False) if info else None
-        return await stream(request, [await asyncio.to_thread(_encode_trace, where, shown, info, ended)], JSON)
+        return await stream(request, [await asyncio.to_thread(_encode_trace, where, shown, story, info, ended)], JSON)
 
     async def _resolve(self, text: str) -> MessageId:
         """Return the queue id for `text`, which is a queue id or the id in a `Received:` line.
@@ -154,7 +151,10 @@ class Tracing(Handlers):
         Raises:
             MessageNotFound: it is neither, or no message with that `Received:` line was found.
         """
-        if _is_received_id(text.strip()):
+        if is_received_id(text.strip()):
+            for position, result in (await self._search.search(MailQuery(trace=text.strip()), limit=5)).results:
+                if isinstance(result, FoundMessage):
+                    return id_of_number(position.number)
             status = self._node.status()
             first, last = status.first_index, status.commit_index
             found = await _find_received(self._node, self._client, text.strip(), first, last)
@@ -211,52 +211,19 @@ class Tracing(Handlers):
         )
 
 
-def _encode_trace(where: WhereView, shown: bytes | None, info: MessageInfo | None, ended: EndedMessage | None) -> bytes:
+def _encode_trace(
+    where: WhereView, shown: bytes | None, story: Story, info: MessageInfo | None, ended: EndedMessage | None
+) -> bytes:
     """Return a `TraceView` as JSON. Runs on a thread: a message may have thousands of recipients, each with steps.
 
     `shown` is the JSON of the message. It replaces the null in the last field without being parsed.
     """
-    steps = _ended_steps(ended) if ended else _queued_steps(info) if info else []
-    steps.sort(key=lambda step: (step.time is None, step.time or 0))
+    steps = ended_steps(ended) if ended and not (story.acceptance and story.end) else story_steps(story, info)
     text = to_json(TraceView(**asdict(where), steps=steps, message=None)).encode()
     return text.removesuffix(b"null}") + (shown or b"null") + b"}"
 
 
-def _queued_steps(info: MessageInfo) -> list[TraceStepView]:
-    steps = [
-        _step(info.accepted_ms, "accepted", info.accepted_by, f"from <{info.sender}> by {info.client_host or 'itself'}")
-    ]
-    if info.owner != info.accepted_by:
-        steps.append(
-            _step(0, "taken over", info.owner, f"owned by {info.owner} since index {info.epoch}", index=info.epoch)
-        )
-    steps += [_attempt_step(recipient, info.owner) for recipient in info.recipients if recipient.last_attempt_ms]
-    if info.held:
-        steps.append(_step(0, "held", info.owner, "not delivered until it is released"))
-    for recipient in info.recipients:
-        if not recipient.state.final and recipient.next_attempt_ms:
-            text = f"<{recipient.address}>: attempt {recipient.attempts + 1} is due"
-            steps.append(_step(recipient.next_attempt_ms, "next", info.owner, text))
-    return steps
-
-
-def _ended_steps(ended: EndedMessage) -> list[TraceStepView]:
-    steps = [_step(ended.accepted_ms, "accepted", None, f"from <{ended.sender}>")]
-    steps += [_attempt_step(recipient, ended.node) for recipient in ended.recipients if recipient.last_attempt_ms]
-    text = "left the queue" if ended.how == "done" else "deleted by an operator"
-    return [*steps, _step(ended.ended_ms, ended.how, ended.node, text, index=ended.ended_index)]
-
-
-def _attempt_step(recipient: Recipient, node: NodeId) -> TraceStepView:
-    text = f"<{recipient.address}>: {recipient.last_status} {recipient.last_reply}".rstrip()
-    return _step(recipient.last_attempt_ms, str(recipient.state.value), node, text, attempts=recipient.attempts)
-
-
-def _step(time_ms: int, what: str, node: NodeId | None, text: str, **details: int) -> TraceStepView:
-    return TraceStepView(time_ms / 1000 if time_ms else None, what, node, text, **details)
-
-
-def _is_received_id(text: str) -> bool:
+def is_received_id(text: str) -> bool:
     """True if `text` has the format of the id in our `Received:` lines."""
     return _RECEIVED_ID.fullmatch(text) is not None
 
@@ -267,8 +234,8 @@ async def _find_received(
     """Return the queue id of the message whose `Received:` line has the id `received`, or None if not found.
 
     That id is assigned before the queue id exists. The line is part of the committed content, so any node can search:
-    first the log, from index `last` back to `first`, then the queued messages that are older than the log. For a
-    message that has left both, only the log line written by `Reception` connects the two ids.
+    first the log, from index `last` back to `first`, then the queued messages that are older than the log. This
+    finds messages that the history does not have.
     """
     wanted = re.compile(rb"^Received: [^;]{0,1000}? id %s(;|\r\n)" % re.escape(received.encode()))
     try:

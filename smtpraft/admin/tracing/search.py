@@ -1,0 +1,244 @@
+"""The route that searches the mail of the cluster, and the filter that it shares with the routes of the queue."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from typing import Annotated, Final
+
+from aiohttp import web
+from msgspec import UNSET, Meta, Struct, UnsetType
+from msgspec.structs import replace
+
+from smtpraft.admin.answers import ApiError, stream, to_json
+from smtpraft.admin.requests import FieldRule, decimal, empty_as_absent
+from smtpraft.admin.routes import ALL_NODES_S, JSON, AccessRole, Handlers, get
+from smtpraft.admin.tracing.steps import TraceStepView, refusal_step, story_steps
+from smtpraft.admin.tracing.trace import is_received_id
+from smtpraft.admin.views import Cursor, Time, choices, doc
+from smtpraft.history.refusals import RECIPIENTS_MAX, RefusedMail
+from smtpraft.history.scanning import NEWEST, Position
+from smtpraft.history.search import FILTER_STATES, RESULT_STATES, RESULTS_MAX, FoundMessage, MailSearch, SearchResults
+from smtpraft.mail.messageid import normal_message_id
+from smtpraft.spool.commands import FLAG_BOUNCE
+from smtpraft.spool.selection import NULL_SENDER, MailQuery, address_key
+from smtpraft.spool.types import TIME_MAX_MS, id_of_number, number_of, parse_message_id
+from smtpraft.types import node_order
+
+TEXT_CHARS_MAX: Final = 1000
+_TIME_MAX_S: Final = 253_402_300_799  # the year 9999
+_CURSOR: Final = re.compile(r"([0-9]{1,18}):([A-Za-z0-9._-]{0,64}):([0-9]{1,18})")
+
+_Text = Annotated[str, Meta(max_length=TEXT_CHARS_MAX)]
+_Seconds = Annotated[float, Meta(ge=0, le=_TIME_MAX_S)]
+_TIME: Final = FieldRule("$name must be a time in seconds since 1970", before=empty_as_absent)
+_LIMIT: Final = FieldRule(f"limit must be 1 to {RESULTS_MAX}", before=lambda text: decimal(text, 5) if text else UNSET)
+
+
+class FilterView(Struct, kw_only=True, forbid_unknown_fields=True):
+    """Conditions that mail must all meet. Addresses are compared without regard to case."""
+
+    message_id: Annotated[_Text, doc("The Message-ID, with or without angle brackets.")] | UnsetType = UNSET
+    sender: Annotated[_Text, doc("An address, `@domain`, or `<>` for the null sender.")] | UnsetType = UNSET
+    recipient: Annotated[_Text, doc("An address, or `@domain`.")] | UnsetType = UNSET
+    domain: Annotated[_Text, doc("The domain of the sender or of a recipient.")] | UnsetType = UNSET
+    since: Annotated[_Seconds, doc("Arrived at or after this time, in seconds since 1970."), _TIME] | UnsetType = UNSET
+    until: Annotated[_Seconds, doc("Arrived before this time."), _TIME] | UnsetType = UNSET
+    state: Annotated[str, choices(*FILTER_STATES), doc("`waiting` is `queued` or `deferred`.")] | UnsetType = UNSET
+
+    def mail_query(self, states: tuple[str, ...]) -> MailQuery:
+        """Return the filter in its normal form. Empty values are no condition.
+
+        Raises:
+            ApiError: 400, a value is invalid, or the state is not one of `states`.
+        """
+        if self.state and self.state not in states:
+            raise ApiError(400, f"state must be one of {', '.join(states)}")
+        message_id = normal_message_id(self.message_id).lower() if self.message_id else ""
+        if self.message_id and not message_id:
+            raise ApiError(400, "message_id has nothing between its angle brackets")
+        return MailQuery(
+            sender=_address("sender", self.sender) if self.sender else "",
+            recipient=_address("recipient", self.recipient) if self.recipient else "",
+            domain=_domain(self.domain) if self.domain else "",
+            since_ms=0 if self.since is UNSET else round(self.since * 1000),
+            until_ms=TIME_MAX_MS if self.until is UNSET else round(self.until * 1000),
+            state=self.state or "",
+            message_id=message_id,
+        )
+
+
+class SearchQuery(FilterView, kw_only=True):
+    """The query of a search. An empty parameter counts as absent."""
+
+    q: Annotated[_Text, doc("A queue id, the id in a `Received:` line, a Message-ID, an address or a domain.")] = ""
+    after: Annotated[str, doc("`next` of the previous page.")] = ""
+    limit: Annotated[int, Meta(ge=1, le=RESULTS_MAX, description="The maximum number of results."), _LIMIT] = 20
+
+
+class SearchResultView(Struct, kw_only=True):
+    """A message that was accepted, or a refusal."""
+
+    id: Annotated[str | None, doc("The queue id; null for a refusal.")]
+    state: Annotated[str, choices(*RESULT_STATES), doc("`unknown`: it left the queue during a gap of the history.")]
+    time: Time
+    node: Annotated[str | None, doc("The node that accepted or refused it.")] = None
+    message_id: str | None = None
+    received_id: Annotated[str | None, doc("The id in our `Received:` line.")] = None
+    sender: str = ""
+    recipients: Annotated[list[str], doc(f"The first {RECIPIENTS_MAX}.")] = []
+    recipient_count: int = 0
+    size_bytes: int | None = None
+    client: str = ""
+    helo: str = ""
+    user: str | None = None
+    tls: str | None = None
+    is_bounce: bool = False
+    rule: Annotated[str | None, doc("The rule or filter that refused it.")] = None
+    steps: list[TraceStepView]
+
+
+class HistoryProblemView(Struct):
+    """Why the history of a node lacks something."""
+
+    node: str
+    text: str
+    time: Annotated[float | None, doc("When it last happened; null if it lasts.")]
+
+
+class HistoryGapView(Struct):
+    """A period of which no answering node has the history."""
+
+    since: Time
+    until: Time
+
+
+class SearchView(Struct):
+    """A page of results, newest first. A page may be short, or empty, although more follow."""
+
+    next: Cursor
+    unanswered: Annotated[list[str], doc("Nodes that are down, slow or of an older release. Their refusals lack.")]
+    problems: list[HistoryProblemView]
+    gaps: list[HistoryGapView]
+    since: Annotated[float | None, doc("The beginning of the history; null if no answering node has any.")]
+    results: list[SearchResultView]
+
+
+class SearchHandlers(Handlers):
+    """Searches the mail of the cluster."""
+
+    tag = "queue"
+
+    def __init__(self, search: MailSearch) -> None:
+        self._search = search
+
+    @get("/v1/search", AccessRole.READ, answers={200: {JSON: SearchView}}, timeout_s=ALL_NODES_S)
+    async def search_mail(self, request: web.Request, query: SearchQuery) -> web.StreamResponse:
+        """Find waiting, held, delivered, returned, deleted and refused mail on all nodes, each with its story."""
+        wanted = _with_text(query.mail_query(FILTER_STATES), query.q.strip())
+        found = await self._search.search(wanted, query.limit, _position(query.after) if query.after else NEWEST)
+        return await stream(request, await asyncio.to_thread(_encode, found, wanted), JSON)
+
+
+def _address(name: str, text: str) -> str:
+    text = text.strip()
+    address = text[1:-1] if text.startswith("<") and text.endswith(">") else text
+    if text == NULL_SENDER and name == "sender":
+        return NULL_SENDER
+    if ("@" not in address and address.lower() != "postmaster") or address.endswith("@"):
+        raise ApiError(400, f"{name} must be an address, or @ and a domain")
+    return address_key(address)
+
+
+def _domain(text: str) -> str:
+    name = text.strip().removeprefix("@").removesuffix(".")
+    if not name or "@" in name:
+        raise ApiError(400, "domain must be a domain, such as example.org")
+    return address_key("@" + name)
+
+
+def _with_text(wanted: MailQuery, text: str) -> MailQuery:
+    """Return `wanted` with the condition that the text of a search box stands for."""
+    if not text:
+        return wanted
+    if is_received_id(text):
+        return replace(wanted, trace=text)
+    try:
+        return replace(wanted, number=number_of(parse_message_id(text)))
+    except ValueError:
+        address = text[1:-1] if text.startswith("<") and text.endswith(">") else text
+    key = address_key(address if "@" in address or not address else "@" + address.removesuffix("."))
+    return replace(wanted, any_address=key, any_message_id=normal_message_id(text).lower())
+
+
+def _position(cursor: str) -> Position:
+    if (found := _CURSOR.fullmatch(cursor)) is None:
+        raise ApiError(400, "after must be `next` of the previous page")
+    return Position(int(found[1]), found[2], int(found[3]))
+
+
+def _encode(found: SearchResults, wanted: MailQuery) -> list[bytes]:
+    """Return a `SearchView` as JSON. Runs on a thread, and encodes one result at a time to let the loop run."""
+    page = SearchView(
+        next=None if found.following is None else ":".join(map(str, found.following)),
+        unanswered=sorted(found.unanswered, key=node_order),
+        problems=[
+            HistoryProblemView(node, problem.text, problem.at_ms / 1000 or None)
+            for node in sorted(found.problems, key=node_order)
+            for problem in found.problems[node]
+        ],
+        gaps=[HistoryGapView(since / 1000, until / 1000) for since, until in found.gaps if until >= wanted.since_ms],
+        since=found.spans[0].first_ms / 1000 if found.spans else None,
+        results=[],
+    )
+    pieces = [to_json(page).removesuffix("]}").encode()]
+    for position, result in found.results:
+        view = _refusal_view(position, result) if isinstance(result, RefusedMail) else _message_view(position, result)
+        pieces.append(b", " * (len(pieces) > 1) + to_json(view).encode())
+    return [*pieces, b"]}"]
+
+
+def _message_view(position: Position, message: FoundMessage) -> SearchResultView:
+    story, info = message
+    view = SearchResultView(
+        id=id_of_number(story.number), state=message.state, time=position.at_ms / 1000, steps=story_steps(story, info)
+    )
+    recipients = []
+    if (accepted := story.acceptance) is not None:
+        header = accepted.header
+        view.node, view.size_bytes, view.is_bounce = accepted.node, accepted.size_bytes, header.flags & FLAG_BOUNCE > 0
+        view.sender, view.client, view.helo, view.user = header.sender, header.client_host, header.helo, header.auth
+        view.message_id, view.received_id, view.tls = header.message_id, header.trace, header.tls
+        recipients = header.recipients
+    elif info is not None:
+        view.node, view.size_bytes, view.is_bounce = info.accepted_by, info.size_bytes, info.is_bounce
+        view.sender, view.client, view.helo, view.user = info.sender, info.client_host, info.helo, info.auth
+        recipients = [recipient.address for recipient in info.recipients]
+    view.recipients, view.recipient_count = recipients[:RECIPIENTS_MAX], len(recipients)
+    return _without_empty_texts(view)
+
+
+def _refusal_view(position: Position, refusal: RefusedMail) -> SearchResultView:
+    view = SearchResultView(
+        id=None,
+        state="refused",
+        time=position.at_ms / 1000,
+        node=position.node,
+        message_id=refusal.message_id,
+        received_id=refusal.trace,
+        sender=refusal.sender,
+        recipients=refusal.recipients,
+        recipient_count=refusal.recipient_count,
+        size_bytes=refusal.size_bytes or None,
+        client=refusal.client_host,
+        helo=refusal.helo,
+        user=refusal.user,
+        tls=refusal.tls,
+        rule=refusal.rule,
+        steps=[refusal_step(position, refusal)],
+    )
+    return _without_empty_texts(view)
+
+
+def _without_empty_texts(view: SearchResultView) -> SearchResultView:
+    return replace(view, **{name: getattr(view, name) or None for name in ("message_id", "received_id", "user", "tls")})

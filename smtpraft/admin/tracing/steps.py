@@ -1,0 +1,173 @@
+"""Turns the story of a message, or a refusal, into the steps that the API shows."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Annotated, Final
+
+from msgspec import UNSET, Struct, UnsetType
+
+from smtpraft.admin.views import Time, doc
+from smtpraft.history.accepted import Acceptance, Story, StoryEvent
+from smtpraft.history.refusals import RefusedMail
+from smtpraft.history.scanning import Position
+from smtpraft.spool.types import (
+    ORDINAL_BITS,
+    EndedMessage,
+    MessageInfo,
+    Recipient,
+    id_of_number,
+)
+from smtpraft.types import NodeId
+
+STEP_RECIPIENTS_MAX: Final = 10  # named in one step
+_OPERATOR_TEXTS: Final = {
+    "held": "held by an operator",
+    "released": "released by an operator",
+    "flushed": "an operator has made it due",
+    "deleted": "deleted by an operator",
+    "done": "left the queue",
+}
+_STAGES: Final = {"mail": "MAIL", "rcpt": "RCPT", "data": "the end of the message"}
+
+
+class TraceStepView(Struct):
+    """One event in the history of a message."""
+
+    time: Time | None
+    what: str
+    node: str | None
+    text: str
+    index: Annotated[int, doc("The log entry that recorded the event.")] | UnsetType = UNSET
+    attempts: Annotated[int, doc("For a delivery attempt: the number of attempts so far.")] | UnsetType = UNSET
+    recipients: Annotated[list[str], doc(f"Up to {STEP_RECIPIENTS_MAX} that had this result.")] | UnsetType = UNSET
+    server: Annotated[str, doc("The server that was tried, as `name[address]`.")] | UnsetType = UNSET
+    tls: Annotated[str, doc("The TLS version, and how the server was verified.")] | UnsetType = UNSET
+    status: Annotated[str, doc("The enhanced status code (RFC 3463).")] | UnsetType = UNSET
+    reply: str | UnsetType = UNSET
+
+
+def story_steps(story: Story, info: MessageInfo | None) -> list[TraceStepView]:
+    """Return the steps of a message in order. `info` is its state in the queue, which fills gaps of the history."""
+    info = None if story.end else info
+    accepted = story.acceptance
+    steps: list[TraceStepView] = []
+    addresses: Sequence[str] = ()
+    owner, epoch = "", story.number >> ORDINAL_BITS
+    if accepted is not None:
+        steps += _accepted_steps(accepted)
+        addresses, owner = accepted.header.recipients, accepted.node
+    elif info is not None:
+        text = f"from <{info.sender}> by {info.client_host or 'itself'}"
+        steps.append(_step(info.accepted_ms, "accepted", info.accepted_by, text))
+        addresses, owner = [recipient.address for recipient in info.recipients], info.accepted_by
+    omitted_count = story.omitted_count
+    for event in story.events:
+        if omitted_count and event.index >= story.omitted_index:
+            steps.append(_step(0, "omitted", None, f"{omitted_count} steps are not shown"))
+            omitted_count = 0
+        if event.epoch > epoch:
+            steps += _taken_over_steps(owner, event.node, event.epoch)
+            owner, epoch = event.node, event.epoch
+        steps.append(_event_step(event, addresses))
+    if info is not None:
+        steps += _taken_over_steps(owner, info.owner, info.epoch)
+        steps += _queued_steps(story, info)
+    return steps
+
+
+def refusal_step(position: Position, refusal: RefusedMail) -> TraceStepView:
+    """Return the only step of refused mail."""
+    client = _client_text(refusal.client_host, refusal.helo, refusal.tls, refusal.user)
+    text = f"by {refusal.rule} at {_STAGES.get(refusal.stage, refusal.stage)}: {refusal.reply} (client {client})"
+    what = "discarded" if refusal.reply.startswith("2") else "refused"
+    return TraceStepView(position.at_ms / 1000, what, position.node, text, reply=refusal.reply)
+
+
+def _accepted_steps(accepted: Acceptance) -> list[TraceStepView]:
+    header = accepted.header
+    text = f"from <{header.sender}> by {_client_text(header.client_host, header.helo, header.tls, header.auth)}"
+    if accepted.cause:
+        text += f": a notification about {id_of_number(accepted.cause)}"
+    steps = [_step(accepted.at_ms, "accepted", accepted.node, text)]
+    if header.reason:
+        steps.append(_step(accepted.at_ms, "held", accepted.node, header.reason))
+    return steps
+
+
+def _client_text(client_host: str, helo: str, tls: str, user: str) -> str:
+    details = (helo and f"helo {helo}", tls, user and f"user {user}")
+    return ", ".join(filter(None, (client_host or "itself", *details)))
+
+
+def _taken_over_steps(before: str, owner: str, epoch: int) -> list[TraceStepView]:
+    if before in ("", owner):
+        return []
+    return [_step(0, "taken over", owner, f"owned by {owner} since index {epoch}", index=epoch)]
+
+
+def _event_step(event: StoryEvent, addresses: Sequence[str]) -> TraceStepView:
+    step = _step(event.at_ms, event.what, event.node, event.reply, index=event.index)
+    if event.notification:
+        step.text = f"the notification is {id_of_number(event.notification)}"
+    elif not event.ordinals:
+        step.text = event.reply or _OPERATOR_TEXTS[event.what]
+    else:
+        shown = event.ordinals[:STEP_RECIPIENTS_MAX]
+        step.recipients = [addresses[at] if at < len(addresses) else f"recipient {at + 1}" for at in shown]
+        step.attempts, step.status = event.attempt, event.status
+        step.reply = event.reply.removesuffix(f" [{event.tls}]")
+        step.server, step.tls = event.server or UNSET, event.tls or UNSET
+        more = f" and {len(event.ordinals) - len(shown)} more" if len(event.ordinals) > len(shown) else ""
+        server = f" (at {', '.join(filter(None, (event.server, event.tls)))})" if event.server else ""
+        reply = f"{event.status} {step.reply if server else event.reply}".rstrip()
+        step.text = f"<{'>, <'.join(step.recipients)}>{more}: {reply}{server}"
+    return step
+
+
+def _queued_steps(story: Story, info: MessageInfo) -> list[TraceStepView]:
+    """Return what the queue knows of a message beyond its story: last attempts, a hold, and the next attempts."""
+    known = {(ordinal, event.attempt) for event in story.events for ordinal in event.ordinals}
+    is_told = story.acceptance is not None
+    missing = [
+        recipient
+        for recipient in info.recipients
+        if recipient.last_attempt_ms
+        and (recipient.ordinal, recipient.attempts) not in known
+        and not (is_told and (story.omitted_count or not recipient.attempts or recipient.state.final))
+    ]
+    steps = [_attempt_step(recipient, info.owner) for recipient in sorted(missing, key=lambda r: r.last_attempt_ms)]
+    due: dict[tuple[int, int], list[str]] = {}
+    for recipient in info.open_recipients:
+        if recipient.next_attempt_ms:
+            due.setdefault((recipient.next_attempt_ms, recipient.attempts + 1), []).append(recipient.address)
+    for (at_ms, attempt), addresses in sorted(due.items()):
+        more = f" and {len(addresses) - STEP_RECIPIENTS_MAX} more" if len(addresses) > STEP_RECIPIENTS_MAX else ""
+        text = f"<{'>, <'.join(addresses[:STEP_RECIPIENTS_MAX])}>{more}: attempt {attempt} is due"
+        steps.append(_step(at_ms, "next", info.owner, text))
+    holds = [event.what for event in story.events if event.what in ("held", "released")]
+    is_quarantined = not holds and story.acceptance is not None and story.acceptance.header.reason != ""
+    if info.held and holds[-1:] != ["held"] and not is_quarantined:
+        steps.append(_step(0, "held", info.owner, "not delivered until it is released"))
+    return steps
+
+
+def ended_steps(ended: EndedMessage) -> list[TraceStepView]:
+    """Return the steps that the queue keeps of the last messages that left it."""
+    attempted = sorted((one for one in ended.recipients if one.last_attempt_ms), key=lambda r: r.last_attempt_ms)
+    return [
+        _step(ended.accepted_ms, "accepted", None, f"from <{ended.sender}>"),
+        *(_attempt_step(recipient, ended.node) for recipient in attempted),
+        _step(ended.ended_ms, ended.how, ended.node, _OPERATOR_TEXTS[ended.how], index=ended.ended_index),
+    ]
+
+
+def _attempt_step(recipient: Recipient, node: NodeId) -> TraceStepView:
+    text = f"<{recipient.address}>: {recipient.last_status} {recipient.last_reply}".rstrip()
+    return TraceStepView(
+        recipient.last_attempt_ms / 1000, recipient.state.value, node, text, attempts=recipient.attempts
+    )
+
+
+def _step(time_ms: int, what: str, node: str | None, text: str, *, index: int | UnsetType = UNSET) -> TraceStepView:
+    return TraceStepView(time_ms / 1000 if time_ms else None, what, node, text, index)

@@ -1,0 +1,42 @@
+"""Connects the history of mail to a node: its journal and refusals, and the search."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+from smtpraft.cluster.node import Node
+from smtpraft.config import Config
+from smtpraft.history.keeper import DiskLimits, HistoryKeeper
+from smtpraft.history.search import OPERATION, MailSearch
+from smtpraft.spool.client import SpoolClient
+from smtpraft.spool.machine import SpoolMachine
+
+
+class NodeHistory:
+    """The history of one node. Create it before the node starts, so that it gets the entries that are replayed."""
+
+    def __init__(self, config: Config, data_dir: Path, node: Node, machine: SpoolMachine, client: SpoolClient) -> None:
+        limits = disk_limits(config.cluster.disk_reserve_bytes, config.cluster.segment_bytes)
+        self.keeper = keeper = HistoryKeeper(config.history, data_dir / "history", node.id, machine.now_ms, limits)
+        self.search = MailSearch(node, client, keeper)
+        machine.on_journal = keeper.add_journal if keeper.is_on else None
+        node.member_facts.answer(OPERATION, self.search.answer)
+
+    async def close(self) -> None:
+        """Write what is pending. Call it after the node has stopped."""
+        try:
+            await asyncio.to_thread(self.keeper.close)
+        except RuntimeError:  # the system has no thread left
+            self.keeper.close()
+
+
+def disk_limits(reserve_bytes: int, segment_bytes: int) -> DiskLimits:
+    """Return the limits that keep the history out of the log's way; compare `cluster/upkeep/disk_health.py`.
+
+    It stops growing one segment before the disk counts as nearly full. It is deleted while the log could not begin
+    another segment without using the reserve.
+    """
+    return DiskLimits(
+        write_bytes=2 * (reserve_bytes + segment_bytes), keep_bytes=reserve_bytes * 5 // 4 + segment_bytes
+    )

@@ -1,0 +1,280 @@
+"""Searches the mail of the whole cluster: the histories of all nodes, and the queue.
+
+    1. Each node returns the positions of the messages that match, and its own refusals.
+    2. The queue adds the messages that are older than the histories, and says what state a message is in.
+    3. The stories come from this node's history, and from the others where that has a gap.
+
+Nodes ask each other with `member_facts` queries. A request and its answer are MessagePack. An answer is sent in pages:
+
+    {"find" or "stories": request}   ─▶   [key, size, first page]
+    {"key": key, "at": offset}       ─▶   [key, size, that page]
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import secrets
+from collections.abc import Awaitable, Callable, Sequence
+from itertools import pairwise
+from typing import Final, NamedTuple, Protocol, TypeVar
+
+import msgspec
+
+from smtpraft.cluster.base.status import NodeStatus
+from smtpraft.cluster.network.rpc import Arguments, Declined
+from smtpraft.errors import NotReplicated, OutcomeUnknown
+from smtpraft.history.accepted import Story
+from smtpraft.history.archive import NUMBER_MAX, Span, joined
+from smtpraft.history.keeper import HistoryKeeper, HistoryProblem, NodeFindings, NodeStories
+from smtpraft.history.refusals import RefusedMail
+from smtpraft.history.scanning import NEWEST, SCAN_S, Position, Scan
+from smtpraft.spool.client import SpoolClient
+from smtpraft.spool.selection import STATES_IN_QUEUE, MailQuery
+from smtpraft.spool.types import MessageInfo, number_of
+from smtpraft.types import NodeId, node_order
+
+OPERATION: Final = "history"
+RESULT_STATES: Final = ("waiting", "held", "delivered", "returned", "deleted", "refused", "unknown")
+FILTER_STATES: Final = (*STATES_IN_QUEUE, "delivered", "returned", "deleted", "refused")
+RESULTS_MAX: Final = 200
+PAGE_BYTES: Final = 11 * 1024  # below `rpc.ANSWER_BYTES_MAX`
+ANSWERS_KEPT: Final = 8  # for their further pages
+STORIES_PER_REQUEST: Final = 10  # a story can take 2 MB
+READ_INDEX_S: Final = 1.0
+ASK_S: Final = 4.0  # for all requests to a node in one step; its two archives may each take `SCAN_S`
+SEARCH_S: Final = 3.0  # no further round begins after this time
+
+_T = TypeVar("_T")
+_NO_ANSWER: Final = (Declined, NotReplicated, OutcomeUnknown, TimeoutError, msgspec.DecodeError)
+
+
+class SearchNode(Protocol):
+    """The part of `cluster.Node` that a search uses."""
+
+    def status(self) -> NodeStatus: ...
+
+    async def read_index(self, *, deadline_s: float = 10.0) -> int: ...
+
+    async def ask_member(self, member: NodeId, operation: str, arguments: Arguments, *, timeout_s: float) -> object: ...
+
+
+class FoundMessage(NamedTuple):
+    """An accepted message. `info` is None unless it is in the queue."""
+
+    story: Story
+    info: MessageInfo | None
+
+    @property
+    def state(self) -> str:
+        """One of `RESULT_STATES`. It is `unknown` if the message left the queue during a gap of the history."""
+        if end := self.story.end:
+            return end
+        return "unknown" if self.info is None else "held" if self.info.held else "waiting"
+
+    def has_state(self, state: str) -> bool:
+        """True if the filter `state` matches. `returned` also matches while other recipients still wait."""
+        in_queue = self.info.state if self.info is not None and not self.story.end else ""
+        return state in ("", self.state, in_queue) or (state == "returned" and self.story.has_failure)
+
+
+class SearchResults(msgspec.Struct):
+    """A page of results, newest first, and what it may lack."""
+
+    results: list[tuple[Position, FoundMessage | RefusedMail]] = []
+    following: Position | None = None
+    """The position to continue below; None if there are no more results."""
+    unanswered: set[NodeId] = set()
+    problems: dict[NodeId, list[HistoryProblem]] = {}
+    spans: list[Span] = []
+    """The parts of the log of which an answering node has the history."""
+
+    @property
+    def gaps(self) -> list[tuple[int, int]]:
+        """The periods between the spans, as (from, to) in cluster time."""
+        return [(before.last_ms, after.first_ms) for before, after in pairwise(self.spans)]
+
+
+class _FindRequest(msgspec.Struct):
+    scan: Scan
+    accepted: bool
+    refused: bool
+
+
+class MailSearch:
+    """Searches from this node, and answers the searches of the others. Event loop only."""
+
+    def __init__(self, node: SearchNode, client: SpoolClient, keeper: HistoryKeeper) -> None:
+        self._node = node
+        self._client = client
+        self._keeper = keeper
+        self._me = client.node_id
+        self._answers: dict[bytes, bytes] = {}
+
+    async def search(self, wanted: MailQuery, limit: int, below: Position = NEWEST) -> SearchResults:
+        """Return up to `limit` results below a position. Without a majority, they are those that can be found."""
+        loop = asyncio.get_running_loop()
+        end = loop.time() + SEARCH_S
+        with contextlib.suppress(*_NO_ANSWER):
+            await self._node.read_index(deadline_s=READ_INDEX_S)
+        page = SearchResults(following=below)
+        # One result more than asked for shows whether there is another page.
+        while page.following is not None and len(page.results) <= limit:
+            await self._add_round(page, Scan(wanted, page.following, limit + 1))
+            if loop.time() >= end:
+                break
+        if len(page.results) > limit:
+            del page.results[limit:]
+            page.following = page.results[-1][0]
+        return page
+
+    async def story(self, number: int) -> Story:
+        """Return the story of one message."""
+        return (await self._stories([number], set()))[number]
+
+    async def _add_round(self, page: SearchResults, scan: Scan) -> None:
+        """Add the next results to `page`, as far down as all sources have looked."""
+        wanted = scan.wanted
+        needs_history = bool(wanted.message_id or wanted.trace)
+        is_in_queue = wanted.state in STATES_IN_QUEUE
+        request = _FindRequest(
+            scan,
+            accepted=wanted.state != "refused" and (not is_in_queue or needs_history or wanted.any_message_id != ""),
+            refused=wanted.state in ("", "refused") and not wanted.number,
+        )
+        answers = await self._from_each(self._members(), page.unanswered, lambda node: self._find(node, request))
+        page.problems |= {node: answer.problems for node, answer in answers.items() if answer.problems}
+        page.spans = joined([span for answer in answers.values() for span in answer.spans])
+        found: dict[Position, RefusedMail | None] = {}
+        for answer in answers.values():
+            found |= dict.fromkeys(answer.messages) | dict(answer.refusals)
+        floors = [answer.floor for answer in answers.values()]
+        if (is_in_queue or not wanted.state) and not needs_history:
+            is_covered = page.spans and not is_in_queue and self._me in answers and self._me not in page.problems
+            queued, floor = await self._find_queued(scan, page.spans[-1].first_ms if is_covered else NUMBER_MAX)
+            found |= dict.fromkeys(queued)
+            floors.append(floor)
+        page.following = floor = max(filter(None, floors), default=None)
+        positions = sorted((position for position in found if floor is None or position >= floor), reverse=True)
+        if len(positions) > scan.limit:
+            del positions[scan.limit :]
+            page.following = positions[-1]
+        numbers = [position.number for position in positions if not position.node]
+        # The queue first: the history already has the end of a message that has left it.
+        infos = {number_of(info.id): info for info in await self._client.numbered(numbers)}
+        stories = await self._stories(numbers, page.unanswered)
+        for position in positions:
+            if (refusal := found[position]) is not None:
+                page.results.append((position, refusal))
+            elif (message := FoundMessage(stories[position.number], infos.get(position.number))).has_state(
+                wanted.state
+            ):
+                page.results.append((position, message))
+
+    async def _find_queued(self, scan: Scan, newest_ms: int) -> tuple[list[Position], Position | None]:
+        """Like `find_accepted`, for the queued messages that were accepted at `newest_ms` or before."""
+        loop = asyncio.get_running_loop()
+        end = loop.time() + SCAN_S
+        before = await self._client.first_after(min(newest_ms, scan.below.at_ms, scan.wanted.until_ms))
+        if not scan.below.node:
+            before = min(before, scan.below.number)
+        found: list[Position] = []
+        while True:
+            part = await self._client.select(scan.wanted, 0, before, scan.limit - len(found), is_search=True)
+            found += [Position(at_ms, "", number) for at_ms, number in part.messages]
+            if part.last_scanned is None or part.last_scanned[0] < scan.wanted.since_ms:
+                return found, None
+            at_ms, before = part.last_scanned
+            if len(found) == scan.limit or loop.time() >= end:
+                return found, Position(at_ms, "", before)
+
+    async def _stories(self, numbers: Sequence[int], unanswered: set[NodeId]) -> dict[int, Story]:
+        stories = {number: Story(number) for number in numbers}
+
+        async def collect(node: NodeId, wanted: Sequence[int]) -> int:
+            whole_from = 0
+            step = len(wanted) if node == self._me else STORIES_PER_REQUEST
+            for at in range(0, len(wanted), step):
+                answer = await self._stories_of(node, wanted[at : at + step])
+                whole_from = max(whole_from, answer.whole_from)
+                for story in answer.stories:
+                    stories[story.number].merge(story)
+            return whole_from
+
+        if numbers:
+            own = await self._from_each([self._me], unanswered, lambda node: collect(node, numbers))
+            whole_from = own.get(self._me, NUMBER_MAX)
+            if others := [number for number in numbers if number < whole_from or not stories[number].acceptance]:
+                peers = [node for node in self._members() if node != self._me]
+                await self._from_each(peers, unanswered, lambda node: collect(node, others))
+        return stories
+
+    # Asking the nodes.
+
+    def _members(self) -> list[NodeId]:
+        status = self._node.status()
+        return sorted({self._me, *status.voters, *(peer.id for peer in status.peers)}, key=node_order)
+
+    async def _from_each(
+        self, nodes: Sequence[NodeId], unanswered: set[NodeId], ask: Callable[[NodeId], Awaitable[_T]]
+    ) -> dict[NodeId, _T]:
+        """Return `ask(node)` by node. A node that fails is added to `unanswered`, and those in it are not asked."""
+        answers: dict[NodeId, _T] = {}
+
+        async def one(node: NodeId) -> None:
+            try:
+                async with asyncio.timeout(ASK_S):
+                    answers[node] = await ask(node)
+            except _NO_ANSWER:
+                unanswered.add(node)
+
+        await asyncio.gather(*(one(node) for node in nodes if node not in unanswered))
+        return answers
+
+    async def _find(self, node: NodeId, request: _FindRequest) -> NodeFindings:
+        if node != self._me:
+            return await self._fetch(node, "find", request, NodeFindings)
+        found = self._keeper.find(request.scan, accepted=request.accepted, refused=request.refused)
+        return await asyncio.wrap_future(found)
+
+    async def _stories_of(self, node: NodeId, numbers: Sequence[int]) -> NodeStories:
+        if node != self._me:
+            return await self._fetch(node, "stories", numbers, NodeStories)
+        return await asyncio.wrap_future(self._keeper.stories(numbers))
+
+    async def _fetch(self, node: NodeId, name: str, request: object, kind: type[_T]) -> _T:
+        arguments: Arguments = {name: msgspec.msgpack.encode(request)}
+        data = bytearray()
+        while True:
+            answer = await self._node.ask_member(node, OPERATION, arguments, timeout_s=ASK_S)
+            key, size_bytes, page = msgspec.convert(answer, tuple[bytes, int, bytes])
+            data += page
+            if len(data) >= size_bytes or not page:
+                return msgspec.msgpack.decode(data, type=kind)
+            arguments = {"key": key, "at": len(data)}
+
+    async def answer(self, arguments: Arguments) -> object:
+        """Answer a query of another node.
+
+        Raises:
+            Declined, KeyError, ValueError: the history is busy, the pages are gone, or the request is not valid.
+        """
+        if "key" in arguments:
+            key, at = arguments["key"], arguments["at"]
+            data = self._answers.pop(key)
+        else:
+            key, at = secrets.token_bytes(8), 0
+            data = msgspec.msgpack.encode(await self._own_answer(arguments))
+        if at + PAGE_BYTES < len(data):
+            self._answers[key] = data
+            if len(self._answers) > ANSWERS_KEPT:
+                del self._answers[next(iter(self._answers))]
+        return key, len(data), data[at : at + PAGE_BYTES]
+
+    async def _own_answer(self, arguments: Arguments) -> NodeFindings | NodeStories:
+        try:
+            if "find" in arguments:
+                return await self._find(self._me, msgspec.msgpack.decode(arguments["find"], type=_FindRequest))
+            return await self._stories_of(self._me, msgspec.msgpack.decode(arguments["stories"], type=list[int]))
+        except msgspec.DecodeError as error:
+            raise Declined(f"not a search: {error}") from None

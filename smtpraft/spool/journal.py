@@ -1,0 +1,45 @@
+"""The journal: the commands that changed a message, as the state machine hands them to this node's history.
+
+It is not part of the replicated state, and never affects it. A record holds the command's header as it is in the log,
+so making one decodes and encodes nothing. `queue.py` and `_fastapply.pyx` make the same records.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import msgspec
+
+
+class JournalRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """One applied command, or a notification that one queued.
+
+    op                                 header
+    ACCEPT                             the command's; for a notification, one that is made for it
+    OUTCOMES, HOLD_POISON              the command's
+    HOLD, RELEASE, DELETE, FLUSH       an `OperatorHeader` with the messages that changed
+    """
+
+    op: int
+    number: int
+    """`log index << 12 | ordinal`: for ACCEPT, the message's number. It rises from record to record."""
+    at_ms: int
+    node: str
+    """The node that proposed the command."""
+    header: bytes
+    size_bytes: int = 0
+    """For ACCEPT: the size of the message."""
+    effects: bytes = b""
+    """For OUTCOMES: the `EFFECT_` bits of each outcome; 0 if it was ignored."""
+    cause: int = 0
+    """For a notification: the number of the message that it is about."""
+
+
+class JournalBatch(NamedTuple):
+    """The records of the log entries from `first_index` to `last_index`, which may be none."""
+
+    first_index: int
+    last_index: int
+    first_ms: int
+    last_ms: int
+    records: list[JournalRecord]

@@ -1,0 +1,205 @@
+"""`smtpraft trace` and the filters of `smtpraft queue` on real nodes."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import smtplib
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from smtpraft.client.api import ApiClient
+from smtpraft.client.exits import Exit
+from smtpraft.cluster.base.level import LEVEL
+from smtpraft.demo.nodes import DemoNode
+from tests.waiting import until
+
+from .cluster import PATIENT, Stage, log_of
+
+pytestmark = [pytest.mark.fault, pytest.mark.timeout(300)]
+
+HANDLER = """
+class Picky:
+    async def handle_DATA(self, server, session, envelope):
+        return "554 5.7.1 Not this one"
+"""
+
+
+async def run(node: DemoNode, *arguments: str) -> tuple[int | None, str, str]:
+    command = (sys.executable, "-m", "smtpraft", *arguments, "--endpoints", f"127.0.0.1:{node.admin_port}")
+    pipe = asyncio.subprocess.PIPE
+    process = await asyncio.create_subprocess_exec(*command, stdout=pipe, stderr=pipe, env=os.environ | {"TZ": "UTC"})
+    out, errors = await process.communicate()
+    return process.returncode, out.decode(), errors.decode()
+
+
+async def send(node: DemoNode, sender: str, recipient: str, message_id: str) -> str:
+    """Return the reply that ends the transaction."""
+
+    def talk() -> str:
+        with smtplib.SMTP("127.0.0.1", node.smtp_port, local_hostname="client.example", timeout=30) as client:
+            client.ehlo()
+            client.mail(sender)
+            code, text = client.rcpt(recipient)
+            if code == 250:
+                code, text = client.data(f"Message-ID: {message_id}\r\nDate: today\r\n\r\ntext\r\n")
+            return f"{code} {text.decode()}"
+
+    return await asyncio.to_thread(talk)
+
+
+async def search(stage: Stage, node: DemoNode, query: str) -> list[dict[str, Any]]:
+    return list(json.loads(await stage.cluster.ask(node, f"/v1/search?{query}"))["results"])
+
+
+async def wait_level(stage: Stage) -> None:
+    """Wait until every node's SMTP server puts Message-IDs into the log."""
+    stage.witness.arrived = lambda *_: None  # this mail is not in the journal
+
+    async def is_raised() -> bool:
+        return all(status and status["level"] == LEVEL for _, status in await stage.cluster.statuses())
+
+    await until(is_raised, "the level")
+    for node in stage.cluster.nodes:
+
+        async def is_found(node: DemoNode = node) -> bool:
+            await send(node, "probe@example.com", "probe@bench.invalid", f"<probe@{node.id}>")
+            return bool(await search(stage, node, f"message_id=probe@{node.id}"))
+
+        await until(is_found, f"a Message-ID from {node.id}")
+    await stage.settle()
+
+
+@pytest.mark.parametrize("worker_count", [0, 1])
+async def test_the_story_of_a_message_outlives_the_node_that_took_it(directory: Path, worker_count: int) -> None:
+    (directory / "picky.py").write_text(HANDLER)
+    settings = {**PATIENT, "CLUSTER__LEASE_MS": "2500", "SMTP__WORKERS": str(worker_count)}
+    async with Stage(directory, settings=settings | {"DELIVERY__RETRY_S": "[3600]"}, start=False) as stage:
+        cluster = stage.cluster
+        first, second, third = cluster.nodes
+        for node in cluster.nodes:
+            cluster.launch(node)
+        for node in cluster.nodes:
+            await cluster.wait_ready(node)
+        await wait_level(stage)
+
+        await stage.witness.close()
+        queued = (await send(first, "ann@example.org", "bob@example.net", "<order-1@example.org>")).split()[-1]
+        await until(lambda: search(stage, third, "state=deferred"), "the first attempt")
+        await until(lambda: "message_id='<order-1@example.org>'" in log_of(first), "the line of the reception")
+        stage.kill(first)
+        await stage.witness.open()
+
+        async def is_taken_over() -> bool:
+            return await cluster.owners(third) == {second.id: 1}
+
+        await until(is_taken_over, "node 2 has the message")
+        assert (await run(third, "queue", "flush", "example.net"))[:2] == (
+            0,
+            "Scheduled for immediate delivery: 1 message\n",
+        )
+        await until(lambda: search(stage, third, "state=delivered&recipient=bob@example.net"), "the delivery")
+
+        status, out, errors = await run(third, "trace", "<order-1@example.org>", "-w", "json")
+        (found,) = json.loads(out)["results"]
+        assert (status, found["id"], found["state"], found["client"]) == (0, queued, "delivered", "127.0.0.1")
+        assert [(step["what"], step["node"]) for step in found["steps"]] == [
+            ("accepted", first.id),
+            ("deferred", first.id),
+            ("flushed", third.id),
+            ("taken over", second.id),
+            ("delivered", second.id),
+            ("done", second.id),
+        ]
+        deferral, delivery = found["steps"][1], found["steps"][4]
+        assert "refused" in deferral["reply"].lower()
+        assert (delivery["reply"][:3], delivery["tls"], delivery["server"][:9]) == ("250", "plain", "127.0.0.1")
+        assert f"no answer from {first.id}" in errors
+        by_id = json.loads(await cluster.ask(third, f"/v1/queue/{found['received_id']}/trace"))
+        assert (by_id["id"], by_id["steps"]) == (queued, found["steps"])
+
+        # Node 2 becomes the server of a domain, with a filter.
+        stage.kill(second)
+        strict = {"SMTP__RELAY_NETWORKS": "[]", "SMTP__LOCAL_DOMAINS": '["example.org"]'}
+        cluster.launch(second, **strict, SMTP__HANDLERS=f'[{{use = "{directory}/picky.py:Picky"}}]')
+        await cluster.wait_ready(second)
+        assert (await send(second, "eve@example.com", "carl@example.net", "<1@eve>")).startswith("5")
+        assert (await send(second, "eve@example.com", "ann@example.org", "<\x1b[2J@eve>")).startswith("554")
+        await until(lambda: search(stage, third, "state=refused&recipient=ann@example.org"), "the refusal")
+        refusals = await search(stage, third, "q=eve@example.com")
+        assert [(each["state"], each["node"], each["rule"], each["recipients"]) for each in refusals] == [
+            ("refused", second.id, f"{directory}/picky.py:Picky", ["ann@example.org"]),
+            ("refused", second.id, "relay", ["carl@example.net"]),
+        ]
+        status, out, _ = await run(third, "trace", "--sender", "eve@example.com", "--since", "1h")
+        assert (status, "\x1b" in out) == (0, False)
+        assert "refused  <\\x1b[2J@eve>\nfrom <eve@example.com> to <ann@example.org>" in out
+        assert "by relay at RCPT: 5" in out
+
+
+async def test_queue_commands_act_on_a_filter(directory: Path) -> None:
+    async with Stage(directory, count=1, settings={"DELIVERY__RETRY_S": "[3600]"}) as stage:
+        (node,) = stage.cluster.nodes
+        await wait_level(stage)
+        await stage.witness.close()
+        envelopes = [
+            ("ann@example.org", "bob@example.net"),
+            ("Eve@example.com", "bob@example.net"),
+            ("", "c@d.example"),
+        ]
+        ann, eve, null = [(await send(node, *each, f"<{at}@x>")).split()[-1] for at, each in enumerate(envelopes)]
+
+        async def states() -> dict[object, object]:
+            return {message["id"]: message["state"] for message in await stage.cluster.queue(node)}
+
+        async def listed(query: str) -> list[str]:
+            return [each["id"] for each in json.loads(await stage.cluster.ask(node, f"/v1/queue?{query}"))["messages"]]
+
+        async def post(action: str, body: dict[str, Any]) -> tuple[int, dict[str, Any]]:
+            endpoint = f"127.0.0.1:{node.admin_port}"
+            answer = await asyncio.to_thread(
+                ApiClient([], timeout_s=30).ask, endpoint, "POST", f"/v1/queue/{action}", body
+            )
+            return answer.status, answer.json()
+
+        async def are_deferred() -> bool:
+            return await states() == dict.fromkeys((ann, eve, null), "deferred")
+
+        await until(are_deferred, "the first attempts")
+        assert await listed("sender=eve@example.com") == await listed("message_id=1@x&state=waiting") == [eve]
+        assert (await listed("sender=<>"), await listed("domain=example.org"), await listed("until=1")) == (
+            [null],
+            [ann],
+            [],
+        )
+        status, out, _ = await run(node, "queue", "list", "--recipient", "@example.net", "--limit", "1")
+        assert (status, ann in out, eve in out, out.splitlines()[-1]) == (
+            0,
+            True,
+            False,
+            "-- 1 of 2 messages are shown.",
+        )
+
+        for arguments in ((), ("--sender", "", "--state", "deferred"), ("example.net",), ("ALL", "--state", "held")):
+            assert (await run(node, "queue", "delete", *arguments))[0] == Exit.USAGE, arguments
+        for wrong in ({}, {"since": 0}, {"sender": "", "state": "deferred"}, {"recipent": "a@b", "state": "deferred"}):
+            assert (await post("delete", {"filter": wrong}))[0] == 400, wrong
+        assert (await post("delete", {"all": True, "filter": {"state": "held"}}))[0] == 400
+        assert (await post("delete", {"all": True, "dry_run": "yes"}))[0] == 400
+        for body, count in (({"all": True}, 3), ({"ids": [ann]}, 1), ({"filter": {"domain": "example.net"}}, 2)):
+            _, answer = await post("delete", body | {"dry_run": True})
+            assert (answer["matched"], answer["changed"]) == (count, 0)
+        status, out, _ = await run(node, "queue", "delete", "--sender", "@example.com", "--dry-run")
+        assert (status, eve in out, out.splitlines()[-1]) == (0, True, "Dry run: delete would apply to 1 message")
+        assert await are_deferred()
+
+        assert (await run(node, "queue", "hold", "example.net"))[1] == "Placed on hold: 2 messages\n"
+        assert (await post("release", {"filter": {"message_id": "<0@x>"}}))[1]["changed"] == 1
+        assert (await run(node, "queue", "delete", "--state", "held"))[1] == "Deleted: 1 message\n"
+        assert await states() == dict.fromkeys((ann, null), "deferred")
+        assert [each["id"] for each in await search(stage, node, "state=deleted")] == [eve]
+        assert (await run(node, "trace", "nobody@example.net"))[0] == Exit.NO_SUCH

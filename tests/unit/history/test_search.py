@@ -1,0 +1,191 @@
+"""A search finds the mail of the whole cluster, and tells each message's story."""
+
+from __future__ import annotations
+
+import pytest
+
+from smtpraft.admin.tracing.steps import story_steps
+from smtpraft.history import accepted, scanning
+from smtpraft.history.search import FoundMessage
+from smtpraft.spool import commands, selection
+from smtpraft.spool.selection import address_key
+from smtpraft.spool.types import DsnRequest, id_of_number, number_of
+from tests.unit.spool.journal import A, B
+
+from .conftest import Cluster, Member
+
+
+async def steps_of(member: Member, message: str) -> list[tuple[str, str]]:
+    ((_, found),) = (await member.page(number=number_of(message))).results
+    assert isinstance(found, FoundMessage)
+    return [(step.what, step.text) for step in story_steps(*found)]
+
+
+async def test_each_filter_finds_its_mail(cluster: Cluster) -> None:
+    first = cluster.accept("Bob@Example.NET", "zoë@bücher.example", smtputf8=True)
+    second_ms = cluster.journal.stamp + 1
+    second = cluster.accept("ann@example.org", sender="")
+    third = cluster.accept(
+        "carl@example.org", sender="bob@example.net", dsn=DsnRequest("", "", (("", "rfc822;a+2Bb@c"),))
+    )
+    cluster.report(first, "delivered")
+    cluster.report(first, "delivered", ordinal=1)
+    find = cluster.b.find
+    assert await find() == [third, second, first]
+    assert await find(message_id="<2@example.org>") == await find(trace="abcd-2") == [first]
+    assert await find(recipient="bob@example.net") == await find(recipient="@xn--bcher-kva.example") == [first]
+    assert await find(recipient=address_key("ZOË@Bücher.example")) == [first]
+    assert await find(recipient="a+b@c") == [third], "the address of an alias"
+    assert await find(sender="<>") == [second]
+    assert await find(domain="@example.net") == await find(any_address="bob@example.net") == [third, first]
+    assert await find(any_address="3@example.org", any_message_id="<3@example.org>") == [second]
+    assert await find(sender="bob@example.net", recipient="bob@example.net") == await find(domain="@net") == []
+    assert (await find(since_ms=second_ms), await find(until_ms=second_ms)) == ([third, second], [first])
+
+
+async def test_each_state_finds_its_mail(cluster: Cluster) -> None:
+    names = ("queued", "deferred", "held", "delivered", "returned", "deleted")
+    ids = {name: cluster.accept(f"{name}@example.net") for name in names}
+    cluster.report(ids["deferred"], "deferred")
+    cluster.report(ids["delivered"], "delivered")
+    cluster.report(ids["returned"], "failed")
+    cluster.do(commands.encode_operator(commands.HOLD, [number_of(ids["held"])]))
+    cluster.do(commands.encode_operator(commands.DELETE, [number_of(ids["deleted"])]))
+    cluster.b.refuse("refused@example.net")
+    for name, found in (ids | {"refused": "refused@example.net"}).items():
+        assert await cluster.a.find(state=name) == await cluster.a.find(state=name, domain="@example.net") == [found]
+    assert await cluster.a.find(state="waiting") == [ids["deferred"], ids["queued"]]
+    assert await cluster.a.find(state="held", message_id="<4@example.org>") == [ids["held"]]
+
+
+async def test_a_story_has_each_attempt_and_what_operators_did(cluster: Cluster) -> None:
+    message = cluster.accept("bob@example.net", client_host="192.0.2.1", helo="c", tls="TLSv1.2 X", auth="ann")
+    cluster.report(message, "deferred")
+    cluster.report(message, "deferred")  # a repeated report, which the queue ignores
+    for op in (commands.HOLD, commands.HOLD, commands.RELEASE):
+        cluster.do(commands.encode_operator(op, [number_of(message)]), B)
+    cluster.report(message, "failed", 2, bounce=b"returned")
+    notification = id_of_number(len(cluster.journal.items) << 12 | 1)
+    assert await steps_of(cluster.b, message) == [
+        ("accepted", "from <ann@example.org> by 192.0.2.1, helo c, TLSv1.2 X, user ann"),
+        ("deferred", "<bob@example.net>: 4.0.0 reply 1 (at mx[::1], TLSv1.3)"),
+        ("held", "held by an operator"),
+        ("released", "released by an operator"),
+        ("failed", "<bob@example.net>: 4.0.0 reply 2 (at mx[::1], TLSv1.3)"),
+        ("notified", f"the notification is {notification}"),
+        ("done", "left the queue"),
+    ]
+    assert await cluster.b.find(recipient="ann@example.org") == [notification]
+    assert await steps_of(cluster.b, notification) == [
+        ("accepted", f"from <> by itself: a notification about {message}")
+    ]
+
+
+async def test_a_long_story_keeps_its_beginning_its_end_and_its_state(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(accepted, "EVENTS_MAX", 24)
+    message = cluster.accept("bob@example.net", "carl@example.net")
+    for attempt in range(1, 30):
+        cluster.report(message, "deferred", attempt)
+        if attempt == 21:
+            cluster.report(message, "failed", ordinal=1)
+    cluster.report(message, "delivered", 30)
+    steps = [what for what, _ in await steps_of(cluster.a, message)]
+    assert steps == ["accepted", *["deferred"] * 20, "omitted", "deferred", "deferred", "delivered", "done"]
+    assert await cluster.a.find(state="returned") == [message]
+
+
+async def test_the_nodes_fill_each_others_gaps(cluster: Cluster) -> None:
+    """Neither node has the whole story."""
+    cluster.b.stop()
+    message = cluster.accept("bob@example.net")
+    cluster.report(message, "deferred")
+    cluster.b.start()
+    cluster.report(message, "deferred", 2)
+    cluster.a.stop()
+    cluster.report(message, "delivered", 3)
+    cluster.a.start()
+    cluster.accept("carl@example.net")
+    for member in (cluster.a, cluster.b):
+        assert await member.find(recipient="bob@example.net", state="delivered") == [message]
+        whats = [what for what, _ in await steps_of(member, message)]
+        assert whats == ["accepted", "deferred", "deferred", "delivered", "done"]
+        assert (await member.page()).gaps == []
+    cluster.b.is_up = False
+    page = await cluster.a.page(recipient="bob@example.net")
+    assert [found.state for _, found in page.results if isinstance(found, FoundMessage)] == ["unknown"]
+    assert (page.unanswered, len(page.gaps)) == ({B}, 1)
+
+
+async def test_waiting_mail_is_found_without_any_history(cluster: Cluster) -> None:
+    message = cluster.accept("bob@example.net")
+    cluster.report(message, "deferred")
+    await cluster.a.find()
+    for member in (cluster.a, cluster.b):
+        member.restart(keep_s=0)
+        member.keeper._thread.join()
+        assert list(member.directory.iterdir()) == [], "turning it off deletes it"
+    assert [what for what, _ in await steps_of(cluster.a, message)] == ["accepted", "deferred", "next"]
+    page = await cluster.a.page(recipient="bob@example.net")
+    assert (len(page.results), set(page.problems)) == (1, {A, B})
+
+
+async def test_a_held_message_is_found_after_its_history_has_expired(cluster: Cluster) -> None:
+    old, gone = cluster.accept("bob@example.net", held="a virus"), cluster.accept("bob@example.net")
+    cluster.report(gone, "delivered")
+    await cluster.a.find()
+    cluster.journal.stamp += 8 * 86_400_000
+    new = cluster.accept("bob@example.net")
+    assert await cluster.a.find(recipient="bob@example.net") == [new, old]
+
+
+@pytest.mark.parametrize("scan_s", [1.0, 0.0], ids=["in time", "out of time"])
+async def test_pages_have_each_result_once_and_in_order(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, scan_s: float
+) -> None:
+    """Many results have the same time, on both nodes."""
+    monkeypatch.setattr(scanning, "SCAN_S", scan_s)
+    monkeypatch.setattr("smtpraft.history.search.SCAN_S", scan_s)
+    monkeypatch.setattr(scanning, "BLOCK_BYTES", 300)
+    monkeypatch.setattr(selection, "SCANNED_MESSAGES", 4)
+    expected: list[str] = []
+    for second in range(3):
+        cluster.journal.stamp += 1000
+        for _ in range(5):
+            cluster.journal.stamp -= 1000
+            expected.append(cluster.propose("bob@example.net"))
+        cluster.apply()
+        for member in (cluster.a, cluster.b):
+            for number in range(4):
+                expected.append(f"{member.name}{second}{number}@example.net")
+                member.refuse(expected[-1])
+    assert await cluster.a.find(3) == await cluster.b.find(7, domain="@example.net") == expected[::-1]
+    assert await cluster.a.find(2, state="queued") == [each for each in expected[::-1] if "@" not in each]
+
+
+async def test_a_long_answer_comes_in_pages(cluster: Cluster) -> None:
+    cluster.a.restart(keep_s=0)
+    message = cluster.accept(*(f"recipient-{number}@example.net" for number in range(1500)))
+    cluster.report(message, "failed", ordinal=1400)
+    assert (await steps_of(cluster.a, message))[1][1].startswith("<recipient-1400@example.net>: ")
+    assert cluster.b.asked > 4
+    assert cluster.b.search._answers == {}
+
+
+async def test_a_search_reads_only_the_blocks_that_the_index_names(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(scanning, "BLOCK_BYTES", 1000)
+    ids = [cluster.propose(f"user{number}@example.net") for number in range(500)]
+    cluster.apply()
+    cluster.report(ids[7], "failed")
+    cluster.b.is_up = False
+    await cluster.a.page(1)
+    decoded: list[bytes] = []
+    decode = accepted._decode_block
+    monkeypatch.setattr(accepted, "_decode_block", lambda data: decoded.append(data) or decode(data))  # type: ignore[func-returns-value]
+    for wanted in ({"recipient": "user7@example.net"}, {"message_id": "<9@example.org>"}, {"state": "returned"}):
+        decoded.clear()
+        assert await cluster.a.find(100, **wanted) == [ids[7]]
+        assert len(decoded) <= 5, "of more than 40"
