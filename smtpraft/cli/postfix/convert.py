@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from smtpraft.cli.postfix.certificates import carry_certificates
-from smtpraft.cli.postfix.domains import Routing, classify_domains
+from smtpraft.cli.postfix.domains import AddressClass, Routing, classify_domains
 from smtpraft.cli.postfix.folder import Folder
 from smtpraft.cli.postfix.leftovers import report_leftovers
 from smtpraft.cli.postfix.limits import carry_limits
@@ -50,6 +50,8 @@ def plan_from_postfix(directory: Path, mailboxes: Sequence[str] = ()) -> Cluster
     transports = Transports(main, services, plan, mailboxes)
     plan.routes = Routing(main, domains, transports).routes()
     transports.report_unused()
+    if AddressClass.ALIAS in domains.values():
+        plan.comments["delivery.routes"] = "The first match is used. A local domain with `mx:` has only its aliases."
     RecipientTables(main, domains, plan).carry(virtual, listeners)
     carry_milters(main, listeners, plan)
     carry_limits(main, plan)

@@ -86,12 +86,7 @@ class Routing:
         names = dict.fromkeys([*self._domains, *self._table, *policies])
         names.pop("*", None)
         routes = [self._route(name) for name in sorted(names, key=lambda name: -len(name) if name[0] == "." else -1000)]
-        routes += self._by_sender()
-        if self._transports.command(transport) == "error":
-            self._main.report.different(self._resolved("*")[2], "there is no route for other domains; their mail waits")
-        else:
-            routes.append(self._route("*"))
-        return routes
+        return [*routes, *self._by_sender(), self._route("*")]
 
     def _route(self, domain: str) -> RouteSettings:
         if self._domains.get(domain) is AddressClass.ALIAS:

@@ -181,6 +181,7 @@ def test_mail_without_a_counterpart_waits(convert: Convert) -> None:
         (".example.com", "smtp://a.example:25"),
         ("*", "mx:"),
     ]
+    assert convert("default_transport = error").routes == [("*", UNSET_RELAY)]
     assert convert(main, files=files, mailboxes=["lmtp://store"]).config.delivery.routes[0].urls == ["lmtp://store"]
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import subprocess
 from pathlib import Path
@@ -42,6 +43,7 @@ TABLE: Final = 'Ann@Example.org  first\n\tsecond\n  # comment\nann@example.org  
 def read(directory: Path, main: str = MAIN) -> Parameters:
     for name, text in (("main.cf", main), ("master.cf", MASTER), ("table", TABLE)):
         (directory / name).write_text(text)
+        os.utime(directory / name, (0, 0))  # Postfix's tools wait for a new file to cool down
     return read_main(Folder(directory, Report()), Report())
 
 
