@@ -38,7 +38,7 @@ LEVEL: Final = 3
      outcomes that name the recipients of their notification, and double bounces (`spool/queue.py`); messages that are
      accepted as held, the Message-ID and TLS of a message, and the server and TLS of an attempt (`spool/commands.py`);
      every node discards mail for `bench.invalid` (`mail/benchdomain.py`); alias
-     domains (`recipients/aliases.py`); further SCRAM keys in accounts (`logins/users.py`)
+     domains (`recipients/aliases.py`); further SCRAM keys and imported hashes in accounts (`logins/users.py`)
 
 Nothing may be added to a level that was released, because its nodes would not know the addition.
 """
