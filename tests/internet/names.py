@@ -64,6 +64,7 @@ server:
   infra-cache-max-rtt: 5000
   local-zone: "test." nodefault
   local-zone: "100.51.198.in-addr.arpa." nodefault
+  local-zone: "113.0.203.in-addr.arpa." nodefault
   local-zone: "refused.test." refuse
 stub-zone:
   name: "."
@@ -88,9 +89,12 @@ class Kind(Enum):
 
 @contextmanager
 def name_service(
-    directory: Path, domains: Iterable[tuple[str, str, Kind]], hidden: Sequence[str] = ()
+    directory: Path, domains: Iterable[tuple[str, str, Kind]], hidden: Sequence[str] = (), public: str = ""
 ) -> Iterator[None]:
-    """Answer for these domains, each with its records, from now on; `directory` exists and is empty."""
+    """Answer for these domains, each with its records, from now on; `directory` exists and is empty.
+
+    `public`: a further address of the resolver, for other machines.
+    """
     root = [f"$TTL 60\n@ SOA {_SOA}\n@ NS ns.test.\nns.test. A 127.0.0.2\nunheard.test. A {SILENT}"]
     knot = _KNOT.format(directory=directory)
     for domain, records, kind in domains:
@@ -115,8 +119,10 @@ def name_service(
         for address, denied in ((RESOLVER, ()), (LIAR, hidden)):
             if address == RESOLVER or denied:
                 lies = "".join(f'server:\n  local-zone: "{name}." always_nxdomain\n' for name in denied)
+                more = f"server:\n  interface: {public}\n  access-control: 0.0.0.0/0 allow\n"
                 file = directory / f"{address}.conf"
-                file.write_text(_UNBOUND.format(directory=directory, address=address) + lies)
+                text = _UNBOUND.format(directory=directory, address=address) + lies
+                file.write_text(text + (more if public and address == RESOLVER else ""))
                 stack.enter_context(_running(directory, ["unbound", "-p", "-c", str(file)], address))
         yield
 

@@ -1,8 +1,8 @@
 """The commands of the manual, typed as they stand there: every block that is marked `sh`.
 
 On machines with addresses, disks and a network of their own, but without the internet: pip finds packages that were
-fetched before, and builds smtpraft without its compiled half. `systemctl`, `apt-get` and `make deb` are what a page
-needs of them; `test_systemd.py` has the real ones.
+fetched before, and builds smtpraft without its compiled half. `systemctl` and `apt-get` are what a page
+needs of them; `test_systemd.py` and `test_domain.py` have the real ones.
 """
 
 from __future__ import annotations
@@ -32,10 +32,6 @@ AT_ONE_NODE: Final = ("api.md", "internet.md", "metrics.md", "people.md")
 APT_GET: Final = """\
 #!/bin/sh
 for name; do case $name in /*.deb) dpkg --install "$name" || exit ;; esac; done
-"""
-MAKE: Final = """\
-#!/bin/sh
-[ "$*" = deb ] && mkdir -p dist && cp /backup/*.deb dist
 """
 SYSTEMCTL: Final = """\
 #!/bin/bash
@@ -194,11 +190,10 @@ def test_three_machines_are_set_up_from_the_first_line(tmp_path: Path, package: 
     with network(tmp_path, 3) as made:
         (tmp_path / "backup" / package.name).write_bytes(package.read_bytes())
         for number in (1, 2, 3):
-            for name, text in (("apt-get", APT_GET), ("make", MAKE), ("systemctl", SYSTEMCTL)):
-                made.run(number, written(f"/root/bin/{name}", text))
+            made.run(number, written("/root/bin/systemctl", SYSTEMCTL) + f"dpkg --install /backup/{package.name}")
         made.run(1, f"{given}{first}cp -r /etc/smtpraft /backup/etc")
         for number in (2, 3):
-            made.run(number, f"{given}cp -r /backup/etc/. /etc/smtpraft; apt-get install -y /backup/{package.name}")
+            made.run(number, f"{given}cp -r /backup/etc/. /etc/smtpraft")
         for number in (1, 2, 3):
             made.run(number, written(f"/etc/smtpraft/node-{number}.toml", settings_of(number)) + given + start)
         assert "you@example.org" in made.run(1, given + send + lose + "smtpraft queue list")
@@ -217,5 +212,6 @@ def test_a_command_that_is_not_typed_here_says_so() -> None:
 
 @pytest.mark.quick
 def test_every_page_with_commands_is_typed_here() -> None:
+    """Or in test_domain.py."""
     with_commands = {page for page in PAGES if any(sections(page).values())}
-    assert with_commands == {*FROM_THE_START, *AT_ONE_NODE, "runbooks.md", "three-machines.md"}
+    assert with_commands == {*FROM_THE_START, *AT_ONE_NODE, "runbooks.md", "three-machines.md", "domain.md"}

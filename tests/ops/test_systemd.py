@@ -126,6 +126,24 @@ def test_what_no_repetition_changes_is_not_repeated(booted: Machine) -> None:
     booted.run("systemctl", "reset-failed", NODE)
 
 
+def test_the_node_reads_a_new_key_at_its_start_and_a_copied_one_at_a_reload(booted: Machine) -> None:
+    """`dkim new` gives its key to the unit's group, and the unit does so with the files in /etc/smtpraft/keys."""
+    good = booted.run("cat", "/etc/smtpraft/node-1.toml").stdout
+    setting = '[dkim]\nkeys = [{{ domain = "example.org", selector = "{}", key_file = "/etc/smtpraft/{}" }}]\n'
+    booted.run("smtpraft", "dkim", "new", "example.org")
+    booted.write("/etc/smtpraft/node-1.toml", good + setting.format("s1", "dkim-example.org-s1.pem"))
+    booted.run("systemctl", "start", NODE)
+    booted.run("install", "-d", "-m", "700", "/etc/smtpraft/keys")
+    booted.run("install", "-m", "600", "/etc/smtpraft/dkim-example.org-s1.pem", "/etc/smtpraft/keys/s2.pem")
+    booted.write("/etc/smtpraft/node-1.toml", good + setting.format("s2", "keys/s2.pem"))
+    booted.run("systemctl", "reload", NODE)
+    ask = "curl -s --unix-socket /var/lib/smtpraft/node-1/admin.sock http://localhost/v1/identities"
+    until_blocking(lambda: "s2._domainkey" in booted.run(*ask.split()).stdout, lambda: booted.journal(NODE))
+    assert booted.run("runuser", "-u", "nobody", "--", "cat", "/etc/smtpraft/keys/s2.pem", check=False).returncode
+    booted.run("systemctl", "stop", NODE)
+    booted.write("/etc/smtpraft/node-1.toml", good)
+
+
 def test_clients_wait_in_a_socket_of_systemds(booted: Machine) -> None:
     """`smtpraft@.socket`: port 25 is open while no node runs; who connects then is served once it does."""
     booted.run("systemctl", "start", "smtpraft@node-1.socket")
@@ -167,3 +185,48 @@ def test_the_package_goes_and_leaves_queue_and_settings(booted: Machine) -> None
     assert booted.run("test", "-e", "/usr/lib/smtpraft", check=False).returncode == 1
     booted.run("test", "-e", "/var/lib/private/smtpraft/node-1/identity.json")
     booted.run("test", "-e", "/etc/smtpraft/node-1.toml")
+
+
+def test_setup_installs_a_node_without_the_package(package: Path, tmp_path: Path) -> None:
+    """With what pip installs, in /opt/smtpraft: the unit and the group come from `setup --install`."""
+    with machine(tmp_path) as made:
+        shutil.copy(package, made.share / "smtpraft.deb")
+        made.run("dpkg-deb", "--extract", "/mnt/smtpraft.deb", "/opt/unpacked")
+        made.run("/usr/bin/python3", "-m", "venv", "--without-pip", "/opt/smtpraft")
+        made.run("sh", "-c", "cd /opt/smtpraft/lib/*/site-packages; echo /opt/unpacked/usr/lib/smtpraft > all.pth")
+        program = ("sh", "-c", 'cd; umask 077; exec /opt/smtpraft/bin/python -m smtpraft "$@"', "sh", "setup")
+        made.run("ip", "addr", "add", "203.0.113.1/32", "dev", "lo")
+        common = ("--domain", "example.org", "--mailboxes", "127.0.0.1", "--acme", "https://127.0.0.1:1/")
+        for directory, address in (("here", "203.0.113.1"), ("again", "203.0.113.1"), ("other", "203.0.113.2")):
+            made.run(*program, directory, *common, "--node", f"mx1={address}")
+
+        def refusal(folder: str) -> str:
+            refused = made.run(*program, "--install", folder, check=False)
+            assert refused.returncode == 78
+            return refused.stderr
+
+        assert "name one of here/mx1" in refusal("here")
+        assert "this machine does not have 203.0.113.2" in refusal("other/mx1")
+        made.run("systemd-run", "--unit=other", "--socket-property=ListenStream=25", "true")
+        assert "port 25 is in use" in refusal("here/mx1")
+        made.run("systemctl", "stop", "other.socket")
+        assert made.run("test", "-e", "/etc/smtpraft", check=False).returncode == 1
+
+        made.run(*program, "--install", "here/mx1")
+        unit = "smtpraft@mx1.service"
+        assert (made.shown(unit, "ActiveState"), made.shown(unit, "UnitFileState")) == ("active", "enabled")
+        listing = made.run("find", "/etc/smtpraft", "-printf", "%P:%g:%m\n").stdout.split()
+        assert sorted(listing) == [
+            ":root:755",
+            "admin-token:root:600",
+            "keys/dkim-example.org-s1.pem:smtpraft-keys:640",
+            "keys/tls.pem:smtpraft-keys:640",
+            "keys:smtpraft-keys:750",
+            "mx1.toml:root:644",
+            "secret:root:600",
+        ]
+        pid = made.shown(unit, "MainPID")
+        made.run(*program, "--install", "here/mx1")
+        assert "/etc/smtpraft/secret exists with other content" in refusal("again/mx1")
+        made.run("cmp", "/root/here/mx1/secret", "/etc/smtpraft/secret")
+        assert made.shown(unit, "MainPID") == pid

@@ -1,0 +1,78 @@
+"""docs/domain.md on three booted machines: its commands give a domain whose mail flows, also with one machine off."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Iterator
+from email.message import Message
+from pathlib import Path
+
+import pytest
+
+from tests.waiting import until_blocking
+
+from .domain import NODES, WAIT_S, Domain, commands_of_page, domain
+
+pytestmark = [pytest.mark.ops, pytest.mark.timeout(900)]
+
+
+@pytest.fixture(scope="module")
+def installed(package: Path) -> Iterator[Domain]:
+    with domain(package) as made:
+        yield made
+
+
+def verdicts(message: Message, judge: str) -> dict[str, str]:
+    """Return the results in the Authentication-Results fields that the server `judge` has added, by method."""
+    fields = [field for field in message.get_all("Authentication-Results", []) if field.startswith(f"{judge};")]
+    return dict(re.findall(r"\b(spf|dkim|dmarc)=(\w+)", " ".join(fields)))
+
+
+def assert_mail_flows(installed: Domain, nodes: list[str], label: str) -> None:
+    """A stranger's message reaches Dovecot, and the user's passes all checks elsewhere from each of `nodes`."""
+    incoming = installed.send_as_stranger(f"from a stranger {label}")
+    assert verdicts(incoming, "example.org") == {"spf": "pass", "dkim": "none", "dmarc": "pass"}
+    for node in nodes:
+        outgoing = installed.send_as_user(node, f"through {node} {label}")
+        assert verdicts(outgoing, "mx.example.net") == {"spf": "pass", "dkim": "pass", "dmarc": "pass"}, outgoing
+
+
+@pytest.mark.quick
+def test_the_page_has_five_commands_for_the_first_machine_and_three_for_each_other() -> None:
+    commands = commands_of_page()
+    assert Counter(node for node, _ in commands) == {"mx1": 5, "mx2": 3, "mx3": 3}
+    for _, command in commands:
+        assert command.split()[0] in ("apt-get", "scp", "smtpraft"), "no editor"
+        assert not re.search(r"[;&|<>`]|\$\(", command), "one command a line, and none that writes a file"
+
+
+@pytest.mark.nodes
+def test_check_setup_finds_nothing(installed: Domain) -> None:
+    installed.type(*commands_of_page()[-1])
+    assert {node: len(commands) for node, commands in installed.typed.items()} == {"mx1": 5, "mx2": 3, "mx3": 3}
+
+
+@pytest.mark.nodes
+def test_dns_has_all_that_a_running_node_looks_for(installed: Domain) -> None:
+    installed.machines["mx2"].run("smtpraft", "dns")
+
+
+@pytest.mark.nodes
+def test_mail_flows_in_both_directions(installed: Domain) -> None:
+    assert_mail_flows(installed, list(NODES), "with all on")
+
+
+@pytest.mark.nodes
+@pytest.mark.parametrize("node", NODES)
+def test_mail_flows_with_one_machine_off_and_its_node_returns_at_boot(installed: Domain, node: str) -> None:
+    others = [other for other in NODES if other != node]
+    installed.machines[node].switch_off()
+    try:
+        assert_mail_flows(installed, others, f"with {node} off")
+    finally:
+        installed.machines[node].switch_on()
+    quorum = ("smtpraft", "check", "quorum")
+    made = installed.machines[node]
+    until_blocking(lambda: made.run(*quorum, check=False).returncode == 0, installed.journals, WAIT_S)
+    assert installed.has_certificate(node)
