@@ -96,7 +96,8 @@ class DestinationQueue:
         """The number of workers that have left a working server, to offer one message to another."""
         self.overdue_mark = 0
         """Until `ready.popped` reaches this, the jobs in `ready` have waited long enough to get new connections."""
-        self.evidence = Evidence(lambda: min(self._probe_s, probe_s_min()))
+        self._probe_s = probe_s = min(max(probe_s, PROBE_S_MIN), PROBE_S_MAX)
+        self.evidence = Evidence(lambda: min(probe_s, probe_s_min()))  # `self` there would be a reference cycle
         self.idle: list[Callable[[], None]] = []
         """One callback per idle worker with an open connection; calling it wakes the worker."""
         self.outage: Outage | None = None
@@ -113,7 +114,6 @@ class DestinationQueue:
         self._connections_max = connections_max
         self._crowded_at = 0
         self._crowded_until = 0.0
-        self._probe_s = min(max(probe_s, PROBE_S_MIN), PROBE_S_MAX)
         self._probe_s_min = probe_s_min
         self._jitter = jitter
 

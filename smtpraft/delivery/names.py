@@ -10,17 +10,22 @@ import _thread
 import asyncio
 import contextlib
 import socket
-import threading
+import weakref
 from typing import Any, Final
 
 LOOKUPS_MAX: Final = 500
-"""Concurrent lookups; each blocks a thread."""
+"""Concurrent lookups; each blocks a thread. Further ones wait in order."""
 
 Found = list[tuple[Any, ...]]
 """The result of `socket.getaddrinfo`."""
 
-_room: Final = threading.BoundedSemaphore(LOOKUPS_MAX)
-_WAIT_S: Final = 0.1
+_Failure = tuple[type[OSError], tuple[object, ...]]
+"""An exception's type and arguments. The exception itself would form a reference cycle with the future that holds it."""
+
+_places: Final[weakref.WeakValueDictionary[asyncio.AbstractEventLoop, asyncio.Semaphore]] = (
+    weakref.WeakValueDictionary()
+)
+"""The free threads of each loop that has lookups running."""
 
 
 async def look_up(host: str, port: int) -> Found:
@@ -33,35 +38,35 @@ async def look_up(host: str, port: int) -> Found:
         with contextlib.suppress(socket.gaierror):
             return socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
     loop = asyncio.get_running_loop()
-    answer: asyncio.Future[Found] = loop.create_future()
+    places = _places.setdefault(loop, asyncio.Semaphore(LOOKUPS_MAX))
+    answer: asyncio.Future[Found | _Failure] = loop.create_future()
 
-    def tell(found: Found | None, error: OSError | None) -> None:
-        if answer.done():
-            return  # the caller was cancelled
-        if found is not None:
-            answer.set_result(found)
-        else:
-            answer.set_exception(error or OSError("no answer"))
+    def finish(result: Found | _Failure) -> None:
+        places.release()
+        if not answer.done():  # otherwise the caller was cancelled
+            answer.set_result(result)
 
     def ask() -> None:
-        found, problem = None, None
+        result: Found | _Failure = (OSError, ("no answer",))
         try:
-            found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+            result = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
         except OSError as error:
-            problem = error
+            result = (type(error), error.args)
         except UnicodeError as error:  # a label of more than 63 bytes
-            problem = OSError(str(error))
+            result = (OSError, (str(error),))
         finally:
-            _room.release()
-        with contextlib.suppress(RuntimeError):  # the loop is closed
-            loop.call_soon_threadsafe(tell, found, problem)
+            with contextlib.suppress(RuntimeError):  # the loop is closed
+                loop.call_soon_threadsafe(finish, result)
 
-    while not _room.acquire(blocking=False):  # noqa: ASYNC110  # released by other threads
-        await asyncio.sleep(_WAIT_S)
+    await places.acquire()
     # A pool would join its threads at exit, and `Thread.start` blocks until the thread runs.
     try:
         _thread.start_new_thread(ask, ())
     except RuntimeError as error:  # out of threads
-        _room.release()
+        places.release()
         raise OSError(str(error)) from None
-    return await answer
+    result = await answer
+    if isinstance(result, tuple):
+        kind, arguments = result
+        raise kind(*arguments)
+    return result

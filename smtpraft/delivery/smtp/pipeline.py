@@ -126,7 +126,7 @@ class Pipeline:
             self._begin()
             await self._over
         finally:
-            connection.on_event = None
+            connection.on_event = connection.on_late = None  # or the two would be a reference cycle
             self._source.taken_ahead -= self._next is not None
             self._end_idling()
         return [attempt for attempt in (self._current, self._next) if attempt is not None]

@@ -109,7 +109,7 @@ class OutgoingSession(asyncio.Protocol):
         """A future that the owner of an idle connection sets. It completes when the server replies or disconnects."""
         self.on_event: Callable[[], None] | None = None
         """An alternative to a waiting coroutine: called on a reply, a disconnect or a timeout."""
-        self.on_late: Callable[[], bool] = lambda: False
+        self.on_late: Callable[[], bool] | None = None
         """With `on_event`: called on a timeout. To keep waiting, it calls `expect` again and returns True."""
 
     # --- Opening and closing
@@ -427,7 +427,7 @@ class OutgoingSession(asyncio.Protocol):
         if self._loop.time() < self._deadline:
             self._set_timer(self._deadline)
             return
-        if self.on_event is not None and self.on_late():
+        if self.on_late is not None and self.on_late():
             return
         self._break("timed out")
         self.abort()

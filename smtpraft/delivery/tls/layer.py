@@ -51,17 +51,11 @@ class ClientLayer(TlsLayer):
             ConnectionError: the server closed the connection.
         """
         over: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-
-        def agreed(error: Exception | None) -> None:
-            if over.done():
-                return  # the caller was cancelled
-            if error is None:
-                over.set_result(None)
-            else:
-                over.set_exception(error)
-
-        self.begin(transport, threads, agreed)
-        await over
+        self.begin(transport, threads, partial(_settle, over))
+        try:
+            await over
+        finally:
+            del over  # an error's traceback has this frame, so the future would be in a reference cycle
 
     @property
     def chain(self) -> list[bytes]:
@@ -109,6 +103,20 @@ class ClientLayer(TlsLayer):
         self._is_sealed = False
         self._flush()
 
+    def connection_lost(self, exc: Exception | None) -> None:
+        """Notify the session, and drop the reference to it: it keeps this layer, and a cycle would not be freed."""
+        super().connection_lost(exc)
+        self._session = asyncio.Protocol()
+
     def _flush(self) -> None:
         if not self._is_sealed:
             super()._flush()
+
+
+def _settle(over: asyncio.Future[None], error: Exception | None) -> None:
+    if over.done():
+        return  # the caller was cancelled
+    if error is None:
+        over.set_result(None)
+    else:
+        over.set_exception(error)

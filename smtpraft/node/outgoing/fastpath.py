@@ -44,12 +44,13 @@ class OfferedJobs:
         self._waiting: dict[Job, asyncio.TimerHandle] = {}
         """The jobs that `Pipeline` has not taken yet, in order, each with the timer that returns it."""
         self._tickets: dict[Job, int] = {}
-        self._contents: dict[str, list[bytes]] = {}
+        contents: dict[str, list[bytes]] = {}
+        self._contents = contents
         self._stops = 0
         self.settings = settings
         self.draining = True  # so `Pipeline` returns when it has no job: the node keeps idle connections
         self.taken_ahead = 0
-        self.body_in_memory: Callable[[MessageInfo], list[bytes] | None] = lambda info: self._contents.get(info.id)
+        self.body_in_memory: Callable[[MessageInfo], list[bytes] | None] = lambda info: contents.get(info.id)
         self.in_contact = permits.in_contact
 
     def add(self, offer: calls.Offer, content: list[bytes]) -> bool:
