@@ -20,7 +20,7 @@ Found = list[tuple[Any, ...]]
 """The result of `socket.getaddrinfo`."""
 
 _Failure = tuple[type[OSError], tuple[object, ...]]
-"""An exception's type and arguments. The exception itself would form a reference cycle with the future that holds it."""
+"""An exception's type and arguments. The exception itself would form a reference cycle with its future."""
 
 _places: Final[weakref.WeakValueDictionary[asyncio.AbstractEventLoop, asyncio.Semaphore]] = (
     weakref.WeakValueDictionary()
