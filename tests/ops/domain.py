@@ -8,6 +8,8 @@
 
 The test's thread is in that network too, which no packet leaves. The commands differ from the page in two options:
 `setup` gets pebble's URL, and `user add` reads the password from stdin.
+
+python -m tests.ops.domain      installs the programs that are missing, as root on Debian; none of them is started
 """
 
 from __future__ import annotations
@@ -26,6 +28,7 @@ from email.message import Message
 from pathlib import Path
 from typing import Final
 
+from benches.system import debian
 from tests.internet.dovecot import Dovecot
 from tests.internet.names import SILENT, Kind, name_service
 from tests.internet.namespace import own_network
@@ -262,3 +265,7 @@ def _start_elsewhere(made: Machine) -> None:
 def _message(sender: str, recipient: str, subject: str) -> str:
     head = f"From: {sender}\nTo: {recipient}\nSubject: {subject}\nDate: Mon, 5 Jan 2026 12:00:00 +0000\n"
     return f"{head}Message-ID: <{subject.replace(' ', '.')}.{sender}>\n\nIt works.\n"
+
+
+if __name__ == "__main__":
+    debian.install([name for program, name in _PROGRAMS.items() if shutil.which(program) is None])
