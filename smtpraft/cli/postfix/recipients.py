@@ -121,6 +121,9 @@ class RecipientTables:
         if domains and unchecked == domains:
             self._plan.comments["smtp.recipients"] = "Postfix took every address of its relay domains."
             self._plan.settings["smtp.recipients"] = "auto"
+            if not self._aliases:
+                # Without any alias, "auto" may check nothing, and pass mail for the node's own name to a smart host.
+                self._aliases[f"postmaster@{domains[0]}"] = [f"postmaster@{domains[0]}"], where
             return
         self._plan.settings["smtp.recipients"] = "known"
         if has_list:

@@ -161,6 +161,12 @@ smtp_sasl_password_maps = inline:{ [unused.example]=me:hunter2 } pipemap:{static
     assert (result.config.smtp.blocklists, result.config.smtp.listen) == (["bl.example"], ["0.0.0.0:25"])
 
 
+def test_a_relay_domain_without_a_list_takes_every_address_but_others_are_checked(convert: Convert) -> None:
+    result = convert("relay_domains = example.net\nrelayhost = [a.example]")
+    assert result.config.smtp.recipients == "auto"
+    assert result.aliases == {"postmaster@example.net": ["postmaster@example.net"]}
+
+
 def test_a_block_list_does_not_refuse_the_clients_that_postfix_exempted(convert: Convert) -> None:
     result = convert("smtpd_client_restrictions = permit_dnswl_client good.example reject_rbl_client bad.example")
     assert result.config.smtp.blocklists == []
