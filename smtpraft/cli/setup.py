@@ -39,7 +39,9 @@ from smtpraft.cluster.base.addresses import is_loopback
 from smtpraft.config import Config
 from smtpraft.delivery.internet.reserved import is_reserved
 from smtpraft.delivery.routes import parse_destination
-from smtpraft.dkim.keys import load, record_of
+from smtpraft.dkim.keys import DkimKey
+from smtpraft.mail.mailbox import canonical_domain
+from smtpraft.node.signing import public_records
 from smtpraft.node.values import shown
 
 DIRECTORY: Final = "smtpraft-setup"
@@ -245,11 +247,12 @@ def _records(plan: ClusterPlan, config: Config) -> list[DnsRecord]:
     if not all(node.public for node in plan.nodes):
         return []
     hosts = [MailHost(node.hostname, (node.id,), node.public) for node in plan.nodes]
-    keys = {
-        f"{key.selector}._domainkey.{key.domain}": record_of(load(plan.key_files[Path(key.key_file).name]))
+    keys = [
+        DkimKey(canonical_domain(key.domain), key.selector, plan.key_files[Path(key.key_file).name])
         for key in plan.dkim
-    }
-    return planned_records(config, hosts, keys)
+        if key in config.dkim.keys
+    ]
+    return planned_records(config, hosts, public_records(keys))
 
 
 def _zone(records: Sequence[DnsRecord]) -> str:

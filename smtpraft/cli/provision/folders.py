@@ -66,7 +66,8 @@ def refuse_existing(paths: list[Path]) -> None:
         raise CommandError(
             Exit.CONFIG,
             f"already there: {', '.join(existing)}",
-            "nothing was written; for a new cluster with new keys, name another directory: smtpraft setup DIR …",
+            "nothing was written. To begin again with new keys, delete these if no node was installed from them, or "
+            "name another directory: smtpraft setup DIR …",
         )
 
 

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Final
 
 from smtpraft.cli.provision.folders import create_all
-from smtpraft.cli.provision.keys import KEY_GROUP, SECRET_FILES, share_with_unit
+from smtpraft.cli.provision.keys import KEY_GROUP, SECRET_FILES, share_key_folder
 from smtpraft.cli.provision.plan import KEYS
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.local_node import ETC
@@ -152,10 +152,9 @@ def _copy(files: dict[Path, bytes]) -> None:
     folders = {path.parent for path in new if not path.parent.exists()}
     create_all(new)
     for path in (*folders, *new):
-        if path.is_relative_to(ETC / KEYS):
-            share_with_unit(path)
-        elif path.name not in SECRET_FILES:
+        if not path.is_relative_to(ETC / KEYS) and path.name not in SECRET_FILES:
             path.chmod(0o755 if path in folders else 0o644)
+    share_key_folder()
 
 
 def _start(unit: str, file: Path) -> None:

@@ -5,10 +5,13 @@ from __future__ import annotations
 import grp
 import os
 import secrets
+import stat
 from pathlib import Path
 from typing import Final
 
+from smtpraft.cli.provision.plan import KEYS
 from smtpraft.client.exits import CommandError, Exit
+from smtpraft.client.local_node import ETC
 from smtpraft.dkim.keys import RSA_BITS, record_of
 
 KEY_GROUP: Final = "smtpraft-keys"
@@ -57,5 +60,13 @@ def share_with_unit(path: Path) -> bool:
         os.chown(path, -1, grp.getgrnam(KEY_GROUP).gr_gid)
     except (KeyError, OSError):
         return False
-    path.chmod(0o750 if path.is_dir() else 0o640)
+    path.chmod(stat.S_IMODE(path.stat().st_mode) & ~stat.S_IRWXG | (0o050 if path.is_dir() else 0o040))
     return True
+
+
+def share_key_folder() -> None:
+    """Let `KEY_GROUP` read /etc/smtpraft/keys, as the unit does before a start and before `systemctl reload`."""
+    if share_with_unit(ETC / KEYS):
+        for path in (ETC / KEYS).rglob("*"):
+            if not path.is_symlink():
+                share_with_unit(path)

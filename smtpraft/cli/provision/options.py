@@ -22,7 +22,7 @@ from smtpraft.node.values import value_of
 
 _LABEL: Final = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")  # RFC 1123 §2.1
 _NODE_FORM: Final = "write NAME=PUBLIC or NAME=PUBLIC,PRIVATE, as in mx1=203.0.113.1,10.0.0.1"
-_PER_NODE: Final = ("node.id", "cluster.listen", "cluster.advertise", "cluster.peers")
+_PER_NODE: Final = ("node.id", "cluster.listen", "cluster.advertise", "cluster.peers", "smtp.hostname")
 
 
 def parse_domain(text: str) -> str:

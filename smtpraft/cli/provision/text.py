@@ -32,7 +32,7 @@ def configuration_text(plan: ClusterPlan, node: PlannedNode) -> str:
     settings, comments = _settings(plan, node), _COMMENTS | plan.comments
     lines = [
         f"# Node {node.id}. To see all settings: smtpraft config show --effective {ETC / node.id}.toml",
-        f"# After a change, on every node: smtpraft config check, then systemctl reload smtpraft@{node.id}",
+        "# Change mail settings on all nodes alike, and run `smtpraft reload` on each.",
     ]
     assert settings.keys() <= SETTINGS.keys(), settings.keys() - SETTINGS.keys()
     for section in SECTIONS:
