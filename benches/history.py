@@ -1,0 +1,195 @@
+"""What the history costs, and how fast it is searched: `python -m benches.history cost | search | relay`.
+
+    cost     processor time per message of applying ordinary mail on one node, with and without the history
+    search   sends a million messages through three nodes, then times searches and counts the elections
+    relay    the real-mail row `relay`, with the history on and off in turn; needs what `make bench-peers` needs
+
+In `cost` and `search`, every message has its own Message-ID, sender and recipient, which is the worst for the index.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import random
+import shlex
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any, Final
+from urllib.parse import urlencode
+
+import uvloop
+
+from smtpraft import fastlog
+from smtpraft.bench.cluster import BenchCluster
+from smtpraft.client.api import ApiClient
+from smtpraft.cluster.base import envelope
+from smtpraft.cluster.state.applier import Applier, Batch
+from smtpraft.config import HistorySettings
+from smtpraft.history.keeper import DiskLimits, HistoryKeeper
+from smtpraft.spool import commands
+from smtpraft.spool.machine import SpoolMachine
+from smtpraft.spool.types import Envelope, Outcome, RecipientState, Result, id_of_entry
+from smtpraft.types import NodeId
+
+NODE: Final = NodeId("node-1")
+BATCH_MESSAGES: Final = 750  # what a node applies at once at 1,500 messages a second
+REPORT_MESSAGES: Final = 25
+CLIENTS: Final = 60
+SEARCHES: Final = 30
+LEVEL_S: Final = 3.0  # until the nodes put Message-IDs into the log
+
+
+def mail_of(number: int) -> tuple[str, str, str]:
+    """Return the sender, the recipient and the Message-ID of a message."""
+    unique = random.Random(number).getrandbits(64)
+    return f"bounce-{number}@example.org", f"user{number}@domain{number % 1000}.example", f"<{unique:x}@example.org>"
+
+
+def _batches(count: int) -> Iterator[Batch]:
+    """Yield the log of `count` messages that are accepted and delivered."""
+    index, payloads = 1, [envelope.encode_open(bytes(envelope.NONCE_BYTES), NODE)]
+    outcomes: list[Outcome] = []
+    for number in range(1, count + 1):
+        sender, recipient, message_id = mail_of(number)
+        mail = Envelope(
+            sender,
+            (recipient,),
+            client_host="192.0.2.1",
+            helo="mail.example.org",
+            trace=f"5f1c09e2-{number:x}",
+            message_id=message_id,
+        )
+        at = index + len(payloads)
+        payloads.append(envelope.encode_command(1, at, at, commands.encode_accept(mail, [b"text"])))
+        reply, server = f"250 2.0.0 Ok: queued as {number:X}", "mx.example.net[192.0.2.25]"
+        result = Result(0, 1, RecipientState.DELIVERED, 0, "2.0.0", reply, server, "TLSv1.3 verified")
+        outcomes.append(Outcome(id_of_entry(at), at, (result,)))
+        if len(outcomes) == REPORT_MESSAGES:
+            command = commands.encode_outcomes(commands.outcome_headers(outcomes, names_servers=True), [])
+            payloads.append(envelope.encode_command(1, at + 1, at + 1, command))
+            outcomes = []
+        if number % BATCH_MESSAGES == 0:
+            block = fastlog.encode_entries(1, index, 1_700_000_000_000 + number, fastlog.ENTRY_NORMAL, payloads)
+            yield Batch(index, index + len(payloads) - 1, len(block), [block])
+            index, payloads = index + len(payloads), []
+
+
+def _apply(directory: Path, batches: Sequence[Batch], *, has_history: bool) -> tuple[float, float]:
+    """Return the processor time in µs and the bytes of history, per message. Each batch is written by itself."""
+    machine = SpoolMachine(str(directory / "queue.db"), NODE, background=False)
+    keeper = HistoryKeeper(HistorySettings(), directory / "history", NODE, machine.now_ms, DiskLimits(0, 0))
+    applier = Applier(
+        machine,
+        NODE,
+        deliver=lambda act: act(),
+        on_result=lambda _: None,
+        on_failure=print,
+        read_entries=lambda *_: b"",
+    )
+    applier.open(background=False, summon=lambda: None)
+    machine.on_journal = keeper.add_journal if has_history else None
+    keeper.start()
+    began_s = time.process_time()
+    for batch in batches:
+        applier.submit(batch)
+        applier.work()
+        if has_history:
+            keeper.stories([]).result()
+    keeper.close()
+    took_s, count = time.process_time() - began_s, machine.counts()["delivered"]
+    machine.close()
+    assert count == len(batches) * BATCH_MESSAGES
+    assert not any(keeper.lost.values())
+    return took_s / count * 1e6, keeper.sizes["accepted"] / count
+
+
+def cost(directory: Path, count: int) -> None:
+    batches = list(_batches(count))
+    runs: dict[bool, list[tuple[float, float]]] = {False: [], True: []}
+    for number in range(6):
+        (place := directory / str(number)).mkdir()
+        runs[number % 2 == 1].append(_apply(place, batches, has_history=number % 2 == 1))
+    (off_us, _), (on_us, size_bytes) = (statistics.median_low(each) for each in runs.values())
+    print(f"applying a message: {off_us:.1f} µs without the history, {on_us:.1f} µs with it")
+    print(f"the history takes {on_us - off_us:.1f} µs and {size_bytes:.0f} bytes a message")
+
+
+async def _send(ports: Sequence[int], count: int) -> None:
+    numbers = iter(range(count))
+
+    async def client(port: int) -> None:
+        reader, writer = await asyncio.open_connection("127.0.0.1", port)
+        writer.write(b"EHLO bench.example\r\n" if await reader.readline() else b"")
+        await reader.readuntil(b"250 HELP\r\n")
+        for number in numbers:
+            sender, recipient, message_id = mail_of(number)
+            text = f"Message-ID: {message_id}\r\nDate: today\r\n\r\ntext\r\n"
+            writer.write(f"MAIL FROM:<{sender}>\r\nRCPT TO:<{recipient}>\r\nBDAT {len(text)} LAST\r\n{text}".encode())
+            for _ in range(3):
+                reply = await reader.readline()
+                assert reply.startswith(b"250"), reply
+        writer.close()
+
+    await asyncio.gather(*(client(ports[at % len(ports)]) for at in range(CLIENTS)))
+
+
+def search(directory: Path, count: int) -> None:
+    cluster = BenchCluster(directory, 1, environ={"SMTPRAFT_LOG__LEVEL": "warning"})
+    try:
+        cluster.begin()
+        time.sleep(LEVEL_S)
+        uvloop.run(_send([node.smtp_port for node in cluster.nodes], count))
+        cluster.wait_delivered()
+        changes = cluster.leader_changes()
+        client = ApiClient([f"127.0.0.1:{cluster.find_leader().admin_port}"], timeout_s=30)
+        chosen = [mail_of(number) for number in random.Random(1).sample(range(count), SEARCHES)]
+        queries = {
+            "Message-ID": (1, [{"message_id": message_id} for _, _, message_id in chosen]),
+            "sender": (1, [{"sender": sender} for sender, _, _ in chosen]),
+            "recipient": (1, [{"recipient": recipient} for _, recipient, _ in chosen]),
+            "unknown address": (0, [{"q": "x" + recipient} for _, recipient, _ in chosen]),
+            "domain, first page": (min(20, count // 1000), [{"domain": to.partition("@")[2]} for _, to, _ in chosen]),
+        }
+        for name, (expected, each) in queries.items():
+            times_ms = []
+            for query in each:
+                began_s = time.monotonic()
+                page: Any = client.request("GET", f"/v1/search?{urlencode(query)}").json()
+                times_ms.append((time.monotonic() - began_s) * 1000)
+                assert [result["state"] for result in page["results"]] == ["delivered"] * expected, (query, page)
+                assert page["unanswered"] == page["problems"] == page["gaps"] == [], page
+            print(f"{name:20} median {statistics.median(times_ms):6.1f} ms, slowest {max(times_ms):6.1f} ms")
+        print(f"{count} messages; changes of leader during the searches: {cluster.leader_changes() - changes}")
+        cluster.end()
+    finally:
+        cluster.kill()
+
+
+def relay(directory: Path, rounds: int) -> None:
+    program = directory / "smtpraft"
+    own = shlex.quote(str(Path(sys.executable).with_name("smtpraft")))
+    program.write_text(f'#!/bin/sh\nSMTPRAFT_HISTORY__KEEP_S=0 exec {own} "$@"\n')
+    program.chmod(0o755)
+    print("`before` is this build with the history turned off", flush=True)
+    options = ["--only", "real.relay", "--rounds", str(rounds), "--against", str(program)]
+    subprocess.run([sys.executable, "-m", "benches.system", *options], check=True)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("what", choices=("cost", "search", "relay"))
+    parser.add_argument("--count", type=int, help="messages, a multiple of 3000 for cost; for relay, rounds")
+    arguments = parser.parse_args()
+    run, count = {"cost": (cost, 150_000), "search": (search, 1_000_000), "relay": (relay, 15)}[arguments.what]
+    with tempfile.TemporaryDirectory(prefix="smtpraft-history-") as directory:
+        run(Path(directory), arguments.count or count)
+
+
+if __name__ == "__main__":
+    main()
