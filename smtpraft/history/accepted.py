@@ -108,7 +108,9 @@ class Story(msgspec.Struct, array_like=True):
 
 def append_journal(archive: Archive, batch: JournalBatch) -> None:
     """Add the records of `batch` that the archive does not have yet."""
-    span = Span(batch.first_index << ORDINAL_BITS, batch.last_index << ORDINAL_BITS | ORDINAL_MAX, *batch[2:4])
+    span = Span(
+        batch.first_index << ORDINAL_BITS, batch.last_index << ORDINAL_BITS | ORDINAL_MAX, batch.first_ms, batch.last_ms
+    )
     records = batch.records
     if (newest := archive.newest) is not None and span.first <= newest.last:
         if span.last <= newest.last:
@@ -120,9 +122,15 @@ def append_journal(archive: Archive, batch: JournalBatch) -> None:
 
 
 def is_of_another_log(archive: Archive, batch: JournalBatch) -> bool:
-    """True if the archive has entries at the indexes of `batch` that are older than it, as after a restored backup."""
+    """True if an entry of `batch` is newer than the archive's end although its index is not, as after a restore."""
     newest = archive.newest
-    return newest is not None and batch.first_index <= newest.last >> ORDINAL_BITS and batch.first_ms > newest.last_ms
+    if newest is None or batch.first_index > newest.last >> ORDINAL_BITS:
+        return False
+    times = [
+        *((record.number, record.at_ms) for record in batch.records),
+        (batch.last_index << ORDINAL_BITS, batch.last_ms),
+    ]
+    return any(number <= newest.last and at_ms > newest.last_ms for number, at_ms in times)
 
 
 def _block(records: Sequence[JournalRecord]) -> NewBlock:

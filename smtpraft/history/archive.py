@@ -169,7 +169,7 @@ class Archive:
         group_bytes = 0
         for block in blocks:
             if group and group_bytes + len(block.data) > file_bytes:
-                self._write(group, span._replace(last=block.span.first - 1, last_ms=group[-1].span.last_ms))
+                self._write(group, span._replace(last=block.span.first - 1, last_ms=block.span.first_ms))
                 span = span._replace(first=block.span.first, first_ms=block.span.first_ms)
                 group, group_bytes = [], 0
             group.append(block)

@@ -40,6 +40,7 @@ CLOSE_S: Final = 2.0
 QUERIES_MAX: Final = 16
 SPANS_MAX: Final = 100
 TURNED_OFF: Final = "its history is turned off"
+NEARLY_FULL: Final = "the disk is nearly full, so its history is not written"
 LOSS_REASONS: Final = ("backlog", "disk", "error")
 _OBJECT_BYTES: Final = 4 * RECORD_BYTES  # about what a record takes in memory besides its content
 
@@ -233,10 +234,9 @@ class HistoryKeeper:
             log.warning("the history did not keep up, mail is not affected records_lost=%d", overflow_count)
             self._note("backlog", "its history did not keep up")
         count = sum(len(batch.records) for batch in batches) + len(refusals)
-        has_input = bool(batches or refusals)
         try:
             if not self._make_room():
-                self._lose("disk", count, "the disk is nearly full, so its history is not written")
+                self._lose("disk", count, NEARLY_FULL)
                 self._is_current &= not batches
                 return
             for batch in _joined(batches):
@@ -249,8 +249,9 @@ class HistoryKeeper:
                 log.exception("the history failed; please report it")
             self._lose("error", count, f"its history cannot be written: {error}")
             self._is_current &= not batches
+            self._is_open = False  # its files may have been removed
             return
-        if self.problem and has_input:
+        if self.problem and (batches or refusals or self.problem == NEARLY_FULL):
             self.problem = ""
             log.info("the history is written again")
 

@@ -188,6 +188,8 @@ async def test_queue_commands_act_on_a_filter(directory: Path) -> None:
             assert (await run(node, "queue", "delete", *arguments))[0] == Exit.USAGE, arguments
         for wrong in ({}, {"since": 0}, {"sender": "", "state": "deferred"}, {"recipent": "a@b", "state": "deferred"}):
             assert (await post("delete", {"filter": wrong}))[0] == 400, wrong
+        for wrong in ({"sender": "\ud800@b"}, {"sender": "example.com"}, {"state": "delivered"}, {"message_id": "<>"}):
+            assert (await post("delete", {"filter": wrong}))[0] == 400, wrong
         assert (await post("delete", {"all": True, "filter": {"state": "held"}}))[0] == 400
         assert (await post("delete", {"all": True, "dry_run": "yes"}))[0] == 400
         for body, count in (({"all": True}, 3), ({"ids": [ann]}, 1), ({"filter": {"domain": "example.net"}}, 2)):

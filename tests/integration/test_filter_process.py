@@ -16,6 +16,7 @@ import msgspec
 import pytest
 
 from smtpraft.config import FilterSettings
+from smtpraft.history.refusals import RefusedMail
 from smtpraft.recipients.result import RecipientAnswer
 from smtpraft.smtp.external import process
 from smtpraft.spool.types import Forwarded
@@ -94,11 +95,16 @@ async def test_the_result_of_the_filters_is_what_is_committed(
     assert room.accepted[-1][0].sender == ""
 
     count = room.handed_over
+    recorded: list[bytes] = []
+    object.__setattr__(room.server.host.services, "record_refusal", recorded.append)
     assert await send(client, "to=") == b"250 2.0.0 Ok\r\n"
     for fault in ("to=x@@y", "to=x@y>z", "from=postmaster"):
         assert (await send(client, fault)).startswith(b"451 4.7.1 ")
     assert await client.ask(b"MAIL FROM:<a@b>", b"RCPT TO:<nobody@d>") == 550
     assert room.handed_over == count
+    discarded, *_, refused = [msgspec.msgpack.decode(each, type=RefusedMail) for each in recorded]
+    assert (discarded.rule, discarded.reply, discarded.recipients) == (FAULTY.use, "250 2.0.0 Ok", ["c@d"])
+    assert (refused.rule, refused.stage, refused.recipients) == (FAULTY.use, "rcpt", ["nobody@d"])
     verdicts = room.server.statistics.filter_verdicts
     assert (verdicts[FAULTY.use, "message", "discard"], verdicts[FAULTY.use, "rcpt", "refuse"]) == (1, 1)
     assert room.server.statistics.filter_processes == 1

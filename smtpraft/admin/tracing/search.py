@@ -8,7 +8,7 @@ from typing import Annotated, Final
 
 from aiohttp import web
 from msgspec import UNSET, Meta, Struct, UnsetType
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from smtpraft.admin.answers import ApiError, stream, to_json
 from smtpraft.admin.requests import FieldRule, decimal, empty_as_absent
@@ -27,6 +27,7 @@ from smtpraft.types import node_order
 
 TEXT_CHARS_MAX: Final = 1000
 _TIME_MAX_S: Final = 253_402_300_799  # the year 9999
+_SURROGATE: Final = re.compile("[\ud800-\udfff]")
 _CURSOR: Final = re.compile(r"([0-9]{1,18}):([A-Za-z0-9._-]{0,64}):([0-9]{1,18})")
 
 _Text = Annotated[str, Meta(max_length=TEXT_CHARS_MAX)]
@@ -52,6 +53,9 @@ class FilterView(Struct, kw_only=True, forbid_unknown_fields=True):
         Raises:
             ApiError: 400, a value is invalid, or the state is not one of `states`.
         """
+        for name, value in asdict(self).items():
+            if isinstance(value, str) and _SURROGATE.search(value):
+                raise ApiError(400, f"{name} is not UTF-8")
         if self.state and self.state not in states:
             raise ApiError(400, f"state must be one of {', '.join(states)}")
         message_id = normal_message_id(self.message_id).lower() if self.message_id else ""
@@ -117,7 +121,7 @@ class SearchView(Struct):
     """A page of results, newest first. A page may be short, or empty, although more follow."""
 
     next: Cursor
-    unanswered: Annotated[list[str], doc("Nodes that are down, slow or of an older release. Their refusals lack.")]
+    unanswered: Annotated[list[str], doc("Nodes that are down, slow or too old. Their refusals are missing.")]
     problems: list[HistoryProblemView]
     gaps: list[HistoryGapView]
     since: Annotated[float | None, doc("The beginning of the history; null if no answering node has any.")]

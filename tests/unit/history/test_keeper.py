@@ -29,10 +29,14 @@ async def problems(member: Member) -> str:
     return "; ".join(problem.text for problem in (await member.page()).problems.get(member.name, ()))
 
 
-def apply_again(member: Member, journal: Journal, *ends: int) -> None:
-    """Apply the log from its start to a new queue, in batches that end at these indexes."""
+def apply_again(member: Member, journal: Journal, *ends: int, skipped_count: int = 0) -> None:
+    """Apply the log from its start to a new queue, in batches that end at these indexes.
+
+    The first `skipped_count` entries are not given to the history.
+    """
     machine = SpoolMachine(str(member.directory / "rebuilt.db"), A, background=False)
     machine.open()
+    machine.apply(journal.items[:skipped_count], b"")
     machine.on_journal = member.keeper.add_journal
     for end in ends:
         machine.apply(journal.items[machine.digest_now()[1] : end], b"")
@@ -50,6 +54,18 @@ async def test_entries_that_are_applied_again_are_kept_once(cluster: Cluster) ->
     assert await cluster.a.find() == [second, first]
     assert [len(found.story.events) for _, found in page.results] == [0, 2]  # type: ignore[union-attr]
     assert (len(page.spans), page.problems) == (1, {})
+
+
+async def test_a_replay_that_begins_with_entries_without_mail_is_of_the_same_log(cluster: Cluster) -> None:
+    cluster.b.is_up = False
+    first = cluster.accept("bob@example.net")
+    cluster.report(first, "delivered")
+    cluster.journal.skipped()
+    cluster.apply()
+    cluster.a.restart()
+    second = cluster.propose("bob@example.net")
+    apply_again(cluster.a, cluster.journal, 5, skipped_count=3)
+    assert await cluster.a.find() == [second, first]
 
 
 async def test_the_history_of_another_log_is_deleted(cluster: Cluster) -> None:
@@ -138,6 +154,17 @@ async def test_writing_resumes_after_an_error(cluster: Cluster) -> None:
     message = cluster.accept("bob@example.net")
     cluster.report(message, "delivered")
     assert (await cluster.a.find(), cluster.a.keeper.problem, cluster.a.keeper.lost["error"]) == ([message], "", 2)
+
+
+async def test_an_operator_may_delete_the_history_of_a_running_node(cluster: Cluster) -> None:
+    cluster.b.is_up = False
+    await cluster.a.page()
+    shutil.rmtree(cluster.a.directory)
+    for _ in range(2):  # the first write finds the directory missing
+        cluster.report(message := cluster.accept("bob@example.net"), "delivered")
+        await cluster.a.page()
+    assert (await cluster.a.find())[0] == message
+    assert (cluster.a.keeper.problem, files(cluster.a) != []) == ("", True)
 
 
 @pytest.mark.parametrize("damage", ["header", "block", "truncated", "zeroed pages", "newer"])

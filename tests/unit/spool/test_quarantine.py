@@ -87,6 +87,6 @@ def test_any_reason_can_be_stored(bench: Bench) -> None:
     assert bench.there(message).recipients[0].last_reply == "?" + "ü" * (commands.REASON_CHARS_MAX - 1)
 
 
-def test_only_a_held_message_needs_the_new_version() -> None:
+def test_a_held_message_needs_the_new_version() -> None:
     """A node that does not know the field must stop at this entry rather than deliver the message."""
     assert [commands.encode_accept(envelope, [BODY])[1] for envelope in (ENVELOPE, HELD)] == [1, 4]
