@@ -249,6 +249,7 @@ class ProfileExchange:
                 await self._learn(peer, msgspec.convert(answer, _Stamps).stamps)
                 has_responded = True
             except (SmtpRaftError, ValueError) as error:
+                has_responded = isinstance(error, ValueError)  # a format that we cannot read must not hold up mail
                 log.debug("settings not fetched peer=%s reason=%r", peer, error)
         self._note_asked(peer, has_responded)
 

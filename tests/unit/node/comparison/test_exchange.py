@@ -185,3 +185,11 @@ async def test_nodes_of_an_older_release_are_unknown_and_do_not_hold_up_the_othe
     await until(lambda: network.nodes[A].member_domains().is_complete)
     assert network.states(A) == ["current", "unknown", "unknown"]
     assert network.nodes[A].differences == []
+
+
+async def test_a_member_whose_profile_cannot_be_read_is_unknown_too(network: Network) -> None:
+    await network.start(C, None)
+    await network.start(B, serving("b.example")._replace(data=b"a later format"))
+    await network.start(A, serving())
+    await until(lambda: network.nodes[A].member_domains().is_complete)
+    assert network.states(A) == ["current", "unknown", "unknown"]
