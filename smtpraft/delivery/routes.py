@@ -414,6 +414,19 @@ class Routes:
             address, is_taken_over=True
         )
 
+    def moved_since(self, before: Routes) -> list[str]:
+        """Return the local domains that had a server in `before`, and have none of the same now. Thread-safe."""
+
+        def servers(routes: Routes, domain: str) -> set[str]:
+            found = routes._find(domain, ())
+            return set() if found is None else {server.name for server in found.servers}
+
+        return [
+            domain
+            for domain in self._local | before._local
+            if (old := servers(before, domain)) and old.isdisjoint(servers(self, domain))
+        ]
+
     @property
     def patterns(self) -> list[str]:
         """The canonical `domain` settings of the routes that have no sender, except `*`."""

@@ -93,12 +93,12 @@ class Accounts:
     def _bans_changed(self) -> None:
         self._banned_until = 0.0
 
-    def reload(self, config: Config, routes: Routes) -> None:
-        """Apply new settings. `routes` are those of `config`."""
+    def reload(self, config: Config, routes: Routes, moved_domains: Sequence[str]) -> None:
+        """Apply new settings. `routes` are those of `config`; for `moved_domains`, see `AddressBook.reload`."""
         self._config = config
         self._mailboxes.configure(routes, hostname=config.smtp.hostname)
         self.logins.reload(config)
-        self.book.reload(config)
+        self.book.reload(config, moved_domains)
 
     def start(self) -> None:
         """Start the background work of logins."""

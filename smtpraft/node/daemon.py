@@ -553,7 +553,9 @@ class Daemon:
         """
         assert self._reread is not None
         wanted = await asyncio.to_thread(self._reread)
-        prepared = await asyncio.to_thread(prepare, self.config, wanted, self._keys, self._data_dir)
+        prepared = await asyncio.to_thread(
+            prepare, self.config, wanted, keys=self._keys, routes=self._own_routes, data_dir=self._data_dir
+        )
         self.delivery.prepare(prepared.routes)
         await self._certificates.reread(prepared.change.merged)  # last, because it installs them
         return prepared
@@ -575,7 +577,7 @@ class Daemon:
             self._own_routes = prepared.routes
             self._member_routes = self.comparison.member_routes(self._profile)
             self._configure_delivery()
-        self.accounts.reload(config, self._own_routes)
+        self.accounts.reload(config, self._own_routes, prepared.moved_domains)
         self.limits.configure(config.smtp)
         logs.configure(config.log.level, config.log.format, self._view.get_log_prefix)
         self.admin.set_token(prepared.token)

@@ -68,12 +68,16 @@ class Prepared:
     token: bytes
     keys: list[DkimKey]
     routes: Routes
+    moved_domains: list[str]
+    """The local domains that get another mail store."""
     profile: Packed
     warnings: list[str]
 
 
-def prepare(running: Config, wanted: Config, keys: Sequence[DkimKey], data_dir: Path) -> Prepared:
-    """Read the files and build the tables for a reload to `wanted`. `keys` are those in use. Call it on a thread.
+def prepare(running: Config, wanted: Config, *, keys: Sequence[DkimKey], routes: Routes, data_dir: Path) -> Prepared:
+    """Read the files and build the tables for a reload to `wanted`. Call it on a thread.
+
+    `keys` and `routes` are those in use.
 
     Raises:
         ConfigError: a file is invalid, or a new value conflicts with a setting that keeps its old one.
@@ -85,13 +89,14 @@ def prepare(running: Config, wanted: Config, keys: Sequence[DkimKey], data_dir: 
         raise ConfigError(*conflicts, remedy)
     _, token = read_secrets(config)
     new_keys, warnings = read_keys(config.dkim.keys, known=keys)
-    routes = routes_of(config.delivery, str(data_dir), [*config.smtp.local_domains, config.smtp.hostname])
-    load_libraries(routes)
+    new_routes = routes_of(config.delivery, str(data_dir), [*config.smtp.local_domains, config.smtp.hostname])
+    load_libraries(new_routes)
     if change.live:
         known = set(_warnings(running))
         warnings += [warning for warning in _warnings(config) if warning not in known]
     warnings += _credential_warnings(config)
-    return Prepared(change, token, new_keys, routes, profile_of(config, routes, new_keys), warnings)
+    profile = profile_of(config, new_routes, new_keys)
+    return Prepared(change, token, new_keys, new_routes, new_routes.moved_since(routes), profile, warnings)
 
 
 def _warnings(config: Config) -> list[str]:

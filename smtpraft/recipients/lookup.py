@@ -25,7 +25,7 @@ from __future__ import annotations
 import logging
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Final
 
@@ -93,8 +93,9 @@ class AddressBook:
         self.reload(config)
         records.subscribe(self._on_records)
 
-    def reload(self, config: Config) -> None:
-        """Apply new settings."""
+    def reload(self, config: Config, moved_domains: Iterable[str] = ()) -> None:
+        """Apply new settings. `moved_domains` are the canonical local domains that have got another mail store."""
+        self._mailboxes.forget(moved_domains)
         settings = config.smtp
         self._listed = tuple(map(canonical_domain, settings.local_domains))
         hostname = canonical_domain(settings.hostname)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import OrderedDict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Final, Protocol
 
@@ -52,10 +52,15 @@ class KnownMailboxes:
         self._clock = clock
         self._yes = _Answers(YES_BYTES_MAX)
         self._no = _Answers(NO_BYTES_MAX)
+        self._moved_at: dict[str, float] = {}
+
+    def forget(self, domains: Iterable[str]) -> None:
+        """Ignore the mailboxes that are cached for these canonical domains, because they have another store now."""
+        self._moved_at.update(dict.fromkeys(domains, self._clock()))
 
     def is_fresh(self, key: str) -> bool:
         """True if the store confirmed this mailbox so recently that `ask` would not query it again."""
-        return self._yes.get(key, self._clock() - YES_FRESH_S) is not None
+        return self._existing(key, self._clock() - YES_FRESH_S) is not None
 
     def ask(self, key: str, address: str, answered: Answered) -> None:
         """Like `MailStore.ask`, but cached. `key` is the canonical form of `address`.
@@ -63,7 +68,7 @@ class KnownMailboxes:
         A refusal is cached for this spelling only, because a store may be case-sensitive.
         """
         now = self._clock()
-        cached = self._yes.get(key, now - YES_S) or self._no.get(address, now - NO_S)
+        cached = self._existing(key, now - YES_S) or self._no.get(address, now - NO_S)
         if cached is not None:
             if not self.is_fresh(key):
                 self.recheck(key, address)
@@ -80,6 +85,11 @@ class KnownMailboxes:
         """Ask the store again in the background, if the mailbox is cached as existing."""
         if key in self._yes:
             self._store.ask(address, partial(self._remember, key, address))
+
+    def _existing(self, key: str, after: float) -> MailboxState | None:
+        if self._moved_at:
+            after = max(after, self._moved_at.get(key.rpartition("@")[2], after))
+        return self._yes.get(key, after)
 
     def _remember(self, key: str, address: str, state: MailboxState) -> None:
         if state is MailboxState.UNKNOWN:

@@ -8,9 +8,24 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from smtpraft.config import AdminSettings, Config, ConfigError, LogSettings, SmtpSettings, TlsSettings
+from smtpraft.config import (
+    AdminSettings,
+    Config,
+    ConfigError,
+    DeliverySettings,
+    LogSettings,
+    RouteSettings,
+    SmtpSettings,
+    TlsSettings,
+)
+from smtpraft.delivery.routes import routes_of
 from smtpraft.errors import Stopped
-from smtpraft.node.reload import Reloads, compare, prepare
+from smtpraft.node.reload import Prepared, Reloads, compare, prepare
+
+
+def prepared(running: Config, wanted: Config) -> Prepared:
+    routes = routes_of(running.delivery, "/data", running.smtp.local_domains)
+    return prepare(running, wanted, keys=[], routes=routes, data_dir=Path("/data"))
 
 
 def test_a_change_is_split_into_what_is_live_and_what_waits() -> None:
@@ -70,16 +85,27 @@ def test_a_change_that_is_valid_only_after_a_restart_is_refused(tmp_path: Path) 
     """The token would go at once, while the API stays on its public address."""
     running = Config(admin=AdminSettings(listen="192.0.2.1:8025", token_file=str(tmp_path / "token")))
     with pytest.raises(ConfigError, match=r"set admin\.token_file.*\nonly a restart changes admin\.listen"):
-        prepare(running, Config(), [], tmp_path)
+        prepared(running, Config())
 
 
 def test_a_reload_warns_of_what_is_new_and_of_keys_that_it_cannot_renew(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     open_relay = Config(smtp=SmtpSettings(relay_networks=["0.0.0.0/0"]))
-    assert any("may relay" in warning for warning in prepare(Config(), open_relay, [], tmp_path).warnings)
-    assert prepare(open_relay, open_relay, [], tmp_path).warnings == []
+    assert any("may relay" in warning for warning in prepared(Config(), open_relay).warnings)
+    assert prepared(open_relay, open_relay).warnings == []
     monkeypatch.setenv("CREDENTIALS_DIRECTORY", str(tmp_path))
     copied = Config(tls=TlsSettings(cert_file=str(tmp_path / "mail.pem")))
-    (warning,) = prepare(copied, copied, [], tmp_path).warnings
+    (warning,) = prepared(copied, copied).warnings
     assert "mail.pem is a copy that systemd made" in warning
+
+
+def test_a_domain_has_moved_only_if_it_keeps_none_of_its_servers() -> None:
+    def config(**stores: list[str]) -> Config:
+        routes = [RouteSettings(f"{name}.example", urls) for name, urls in stores.items()]
+        domains = [route.domain for route in routes]
+        return Config(smtp=SmtpSettings(local_domains=domains), delivery=DeliverySettings(routes=routes))
+
+    before = config(same=["lmtp://a"], wider=["lmtp://a"], moved=["lmtp://a"])
+    after = config(same=["lmtp://a"], wider=["lmtp://b", "lmtp://a"], moved=["lmtp://b"], new=["lmtp://b"])
+    assert prepared(before, after).moved_domains == ["moved.example"]
