@@ -435,7 +435,7 @@ class HistorySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """How long this node keeps the envelopes and delivery attempts of mail, and its refusals. 0: keep none, and delete
     what was kept."""
     max_bytes: Annotated[int, between(MIB, 1 << 40)] = 1024 * MIB
-    """Disk space for the history of accepted mail, which takes about 500 bytes a message. Beyond it, the oldest is
+    """Disk space for the history of accepted mail, which takes about 400 bytes a message. Beyond it, the oldest is
     deleted early."""
     refusals_max_bytes: Annotated[int, between(MIB, 1 << 40)] = 128 * MIB
     """The same for refused mail, so that a flood of spam does not displace accepted mail."""
