@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from argparse import Namespace
 
+from smtpraft.cli.provision.keys import share_key_folder
 from smtpraft.client.api import ApiClient, EndpointError, Json
 from smtpraft.client.exits import Exit
 from smtpraft.client.output import print_json, printable
@@ -12,6 +13,7 @@ from smtpraft.client.output import print_json, printable
 
 def reload(client: ApiClient, arguments: Namespace) -> int:
     """Reload the endpoints one after the other. The status is CONFIG if a node has refused its settings."""
+    share_key_folder()
     status = Exit.OK
     results: list[Json] = []
     for endpoint in client.endpoints:
