@@ -139,6 +139,9 @@ def test_the_node_reads_a_new_key_at_its_start_and_a_copied_one_at_a_reload(boot
     booted.run("systemctl", "reload", NODE)
     ask = "curl -s --unix-socket /var/lib/smtpraft/node-1/admin.sock http://localhost/v1/identities"
     until_blocking(lambda: "s2._domainkey" in booted.run(*ask.split()).stdout, lambda: booted.journal(NODE))
+    booted.run("install", "-m", "600", "/etc/smtpraft/dkim-example.org-s1.pem", "/etc/smtpraft/keys/s3.pem")
+    booted.write("/etc/smtpraft/node-1.toml", good + setting.format("s3", "keys/s3.pem"))
+    assert "changed: dkim.keys" in booted.run("smtpraft", "reload").stdout
     assert booted.run("runuser", "-u", "nobody", "--", "cat", "/etc/smtpraft/keys/s2.pem", check=False).returncode
     booted.run("systemctl", "stop", NODE)
     booted.write("/etc/smtpraft/node-1.toml", good)
