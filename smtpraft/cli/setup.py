@@ -63,6 +63,8 @@ def setup(arguments: Namespace) -> int:
             arguments.domain = _ask("Mail domain", parse_domain, is_optional=True)
         if not arguments.domain:
             return _make_secrets(Path(arguments.directory or ETC), arguments.write_out)
+    if "=" in (arguments.directory or ""):  # the second value in `--node a=… b=…` is parsed as DIR
+        raise CommandError(Exit.USAGE, f"{arguments.directory!r} lacks its option: write --node or --set before each")
     settings = dict(_parsed("set", parse_setting, arguments.set))
     if arguments.from_postfix is not None:
         _refuse_beside("from_postfix", _DOMAIN_OPTIONS, arguments)
@@ -94,6 +96,7 @@ def _make_secrets(directory: Path, style: str) -> int:
         state = "created" if new else "already exists, unchanged"
         print(f"{SECRET_FILES[name]} = {shown(str(directory / name))}  # {state}")
     print("Every node of the cluster needs the same two files. smtpraft@.service sets both; otherwise add these lines.")
+    print("To write the whole configuration for a mail domain instead: smtpraft setup --domain DOMAIN")
     return Exit.OK
 
 

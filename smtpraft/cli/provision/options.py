@@ -42,6 +42,8 @@ def parse_node(text: str, domain: str, *, is_behind_nat: bool = False) -> Planne
     name, _, rest = (part.strip() for part in text.partition("="))
     if not name or not rest.strip(", "):
         raise ValueError(f"{text!r} is not a node: {_NODE_FORM}")
+    if "=" in rest:
+        raise ValueError(f"{text!r} names several nodes: give one at a time")
     try:
         hostname = parse_domain(name if "." in name else f"{name}.{domain}")
     except ValueError:

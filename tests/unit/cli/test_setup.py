@@ -144,6 +144,8 @@ def test_further_settings_are_written_and_an_own_certificate_replaces_acme() -> 
         (DOMAIN, 64, "--node must be given too"),
         ([*THREE, "--mailboxes=10.0.0.9", "--domain=ann@example.org"], 64, "is not a public domain name"),
         ([*DOMAIN, "--node=mx1"], 64, "write NAME=PUBLIC"),
+        ([*DOMAIN, "--node", "a=203.0.113.1", "b=203.0.113.2"], 64, "write --node or --set before each"),
+        ([*DOMAIN, "--node=a=203.0.113.1,b=203.0.113.2"], 64, "names several nodes"),
         ([*DOMAIN, "--node=../x=203.0.113.1"], 64, "is not a host name"),
         ([*DOMAIN, "--node=mx1=203.0.113.1:25"], 64, "is not an IP address"),
         ([*DOMAIN, "--node=mx1=10.0.0.1,203.0.113.1"], 64, "203.0.113.1 is not a private address"),
