@@ -9,17 +9,22 @@ RUN python -m venv /opt/smtpraft \
     && SMTPRAFT_REQUIRE_EXTENSIONS=1 /opt/smtpraft/bin/python -m pip install --no-cache-dir .
 
 FROM python:3.13-slim-bookworm
-# Without trusted roots there is no MTA-STS, and no login at a smart host.
+# Without trusted roots there is no MTA-STS, no ACME, and no login at a smart host.
 # hadolint ignore=DL3008
-RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates && rm -rf /var/lib/apt/lists/*
+RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates libcap2-bin && rm -rf /var/lib/apt/lists/*
 COPY --from=build /opt/smtpraft /opt/smtpraft
+COPY deploy/docker/serve-low-ports /usr/local/bin/
+# The copy of setpriv is for serve-low-ports. No other program can gain a privilege.
 RUN useradd --system --uid 2525 --user-group --no-create-home --home-dir /var/lib/smtpraft smtpraft \
-    && install -d -o smtpraft -g smtpraft -m 0700 /var/lib/smtpraft
+    && install -d -o smtpraft -g smtpraft -m 0700 /var/lib/smtpraft \
+    && find /usr/bin /usr/sbin -type f -perm /6000 -exec chmod ug-s {} + \
+    && install -D /usr/bin/setpriv /usr/local/libexec/setpriv-bind \
+    && setcap cap_net_bind_service=ep /usr/local/libexec/setpriv-bind
 ENV PATH=/opt/smtpraft/bin:$PATH \
     SMTPRAFT_NODE__DATA_DIR=/var/lib/smtpraft
 USER 2525:2525
 VOLUME /var/lib/smtpraft
-EXPOSE 2525 5001 8025
+EXPOSE 25 80 465 587 2525 5001 8025
 STOPSIGNAL SIGTERM
 HEALTHCHECK --interval=5s --timeout=3s --start-period=60s \
     CMD ["python", "-c", "import urllib.request; urllib.request.urlopen('http://127.0.0.1:8025/livez', timeout=2)"]

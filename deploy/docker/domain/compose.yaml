@@ -1,0 +1,73 @@
+# One of the three machines of a mail domain: a node, its rspamd and, on one machine, Dovecot. See docs/containers.md.
+# /etc/smtpraft is this machine's folder from `smtpraft setup --domain`. The file .env, beside this one, has:
+#   NODE=mx1
+#   PRIVATE_ADDRESS=10.0.0.1
+#   COMPOSE_PROFILES=mailboxes      only on the machine with Dovecot
+name: smtpraft-mx
+
+x-container: &container
+  # No NAT and no proxy: the containers see the clients' addresses, and mail leaves from the machine's address.
+  network_mode: host
+  restart: unless-stopped
+  read_only: true
+  cap_drop: [ALL]
+
+services:
+  node:
+    <<: *container
+    build:
+      context: ../../..
+      dockerfile: deploy/docker/Dockerfile
+    image: smtpraft:latest
+    entrypoint: [serve-low-ports]
+    cap_add: [NET_BIND_SERVICE]
+    stop_grace_period: 30s
+    ulimits: {nofile: 65536}
+    environment:
+      SMTPRAFT_CONFIG: /etc/smtpraft/${NODE:?write NODE=mx1 or the like into .env}.toml
+    volumes:
+      - /etc/smtpraft:/etc/smtpraft:ro
+      - /var/lib/smtpraft:/var/lib/smtpraft
+    tmpfs: [/tmp]
+    healthcheck:
+      test:
+        - CMD
+        - python
+        - -c
+        - import urllib.request; urllib.request.urlopen('http://${PRIVATE_ADDRESS}:8025/livez', timeout=2)
+
+  rspamd:
+    <<: *container
+    build: ../../rspamd
+    image: smtpraft-rspamd:latest
+    security_opt: ["no-new-privileges:true"]
+    volumes: ["rspamd:/var/lib/rspamd"]
+    tmpfs: [/tmp]
+
+  dovecot:
+    <<: *container
+    profiles: [mailboxes]
+    build: ../../dovecot
+    image: smtpraft-dovecot:latest
+    cap_add: [CHOWN, DAC_OVERRIDE, FOWNER, KILL, NET_BIND_SERVICE, SETGID, SETUID, SYS_CHROOT]
+    security_opt: ["no-new-privileges:true"]
+    environment:
+      PRIVATE_ADDRESS: ${PRIVATE_ADDRESS:?write the private address of this machine into .env}
+    secrets:
+      - {source: tls-key, target: /etc/smtpraft/keys/tls.pem}
+    volumes:
+      - mail:/srv/mail
+      - type: bind
+        source: /var/lib/smtpraft/acme
+        target: /var/lib/smtpraft/acme
+        read_only: true
+        bind: {create_host_path: false}  # it would be root's, and the node could not store its certificate
+    tmpfs: [/run, /tmp, /var/lib/dovecot]
+
+volumes:
+  rspamd:
+  mail:
+
+secrets:
+  tls-key:
+    file: /etc/smtpraft/keys/tls.pem

@@ -1,0 +1,425 @@
+"""A domain with Dovecot and rspamd, set up as docs/containers.md and docs/dovecot-rspamd.md say, on booted machines.
+
+    203.0.113.1 to .3, 10.0.0.1 to .3    mx1 to mx3
+    203.0.113.9, 10.0.0.9                the store, where it has a machine of its own
+    203.0.113.25                         example.net: a stranger, and the server that users write to
+    203.0.113.53, 203.0.113.80           unbound, with the records that `setup` wrote; pebble
+    10.0.0.50                            a machine in the private network that is not a node
+
+The test's thread is in that network too, which no packet leaves.
+"""
+
+from __future__ import annotations
+
+import imaplib
+import re
+import shlex
+import shutil
+import smtplib
+import socket
+import ssl
+import subprocess
+import tempfile
+import uuid
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field
+from email.utils import formatdate
+from pathlib import Path
+from typing import Final
+
+import pytest
+from aiosmtpd.controller import Controller
+from aiosmtpd.smtp import SMTP, Envelope, Session
+
+from tests.internet.namespace import own_network
+from tests.pebble import Pebble
+from tests.waiting import until_blocking
+
+from .containers import HOST, ROOT, Container, build_images, compose_up, kubectl_apply
+from .machine import Machine, machine
+from .programs import needed
+
+pytestmark = [pytest.mark.ops, pytest.mark.nodes, pytest.mark.timeout(900)]
+
+ELSEWHERE: Final = "203.0.113.25"
+RESOLVER: Final = "203.0.113.53"
+AUTHORITY: Final = "203.0.113.80"
+NEIGHBOUR: Final = "10.0.0.50"
+ANN: Final = "ann@example.org"
+SAM: Final = "sam@example.net"
+PASSWORD: Final = " a pass:word with $HOME and \\n "
+GTUBE: Final = "XJS*C4JDBQADN1.NSBN3*2IDNEN*GTUBE-STANDARD-ANTI-UBE-TEST-EMAIL*C.34X"
+WAIT_S: Final = 120.0
+
+_PROGRAMS: Final = {
+    **{name: name for name in ("rspamd", "unbound", "certbot")},
+    "/usr/lib/dovecot/imap": "dovecot-imapd",
+    "/usr/lib/dovecot/lmtp": "dovecot-lmtpd",
+    "nft": "nftables",
+    "setcap": "libcap2-bin",
+    "ip": "iproute2",
+}
+# Without a cache directory, rspamd does not spend its first minute on compiling patterns.
+_NO_HYPERSCAN: Final = 'disable_hyperscan = true;\nhs_cache_dir = "/nonexistent";\n'
+_JOURNAL: Final = "journalctl -q -o cat | grep -v rspamd_ | tail -n 30"
+# The packages are installed already.
+_ROOT_SHELL: Final = "apt-get() { shift 2; dpkg --status $* > /dev/null; }; PATH=/usr/local/bin:$PATH; cd /mnt\n"
+_ZONE: Final = f"""\
+$TTL 60
+. SOA ns.test. hostmaster.test. 1 600 600 600 60
+imap.example.org. A 203.0.113.9
+example.net. MX 10 mx.example.net.
+example.net. TXT "v=spf1 mx -all"
+mx.example.net. A {ELSEWHERE}
+25.113.0.203.in-addr.arpa. PTR mx.example.net.
+1.113.0.203.in-addr.arpa. PTR mx1.example.org.
+2.113.0.203.in-addr.arpa. PTR mx2.example.org.
+3.113.0.203.in-addr.arpa. PTR mx3.example.org.
+"""
+_UNBOUND: Final = f"""\
+server:
+  interface: {RESOLVER}
+  access-control: 0.0.0.0/0 allow
+  chroot: ""
+  directory: "."
+  username: ""
+  use-syslog: no
+  local-zone: "113.0.203.in-addr.arpa." nodefault
+auth-zone:
+  name: "."
+  zonefile: "zone"
+"""
+
+
+@dataclass
+class Internet:
+    """The network around the machines. It is also the handler of example.net's mail server."""
+
+    directory: Path
+    stack: ExitStack
+    pebble: Pebble
+    trust: ssl.SSLContext
+    machines: list[Machine] = field(default_factory=list)
+    received: list[tuple[str, bytes]] = field(default_factory=list)
+    """The client's address and the message, for all mail that example.net got."""
+
+    async def handle_DATA(self, _: SMTP, session: Session, envelope: Envelope) -> str:  # noqa: N802
+        self.received.append((session.peer[0], envelope.original_content))
+        return "250 OK"
+
+    def boot(self, number: int) -> Machine:
+        """Boot the machine whose addresses end in `number`."""
+        (self.directory / str(number)).mkdir()
+        made = self.stack.enter_context(machine(self.directory / str(number)))
+        made.connect("wire", [f"203.0.113.{number}/24", f"10.0.0.{number}/24"])
+        made.write("/etc/resolv.conf", f"nameserver {RESOLVER}\n")
+        made.write("/etc/hosts", "127.0.0.1 localhost\n")
+        roots = self.pebble.ca_file.read_text() + self.pebble.root()
+        made.run("tee", "-a", "/etc/ssl/certs/ca-certificates.crt", given=roots)
+        made.write("/etc/rspamd/override.d/options.inc", _NO_HYPERSCAN)
+        self.machines.append(made)
+        return made
+
+    def publish(self, records: str) -> None:
+        """Start the name server, with the domain's `records`."""
+        (self.directory / "zone").write_text(_ZONE + records)
+        (self.directory / "unbound.conf").write_text(_UNBOUND)
+        command = ["setpriv", "--pdeathsig", "KILL", "unbound", "-d", "-p", "-c", "unbound.conf"]
+        self.stack.callback(self.stack.enter_context(subprocess.Popen(command, cwd=self.directory)).kill)
+        until_blocking(lambda: is_open(RESOLVER, 53))
+
+    def until(self, condition: Callable[[], object]) -> None:
+        """Wait until `condition` is true. A connection, a TLS handshake or a command that fails counts as false."""
+
+        def attempt() -> object:
+            try:
+                return condition()
+            except (OSError, imaplib.IMAP4.error):
+                return False
+
+        def journals() -> str:
+            return "\n".join(made.run("sh", "-c", _JOURNAL).stdout for made in self.machines)
+
+        until_blocking(attempt, journals, WAIT_S)
+
+
+@dataclass
+class Domain:
+    """A running domain with the user `ANN`."""
+
+    internet: Internet
+    nodes: list[str]
+    """Their public addresses."""
+    store: int
+    """The number of Dovecot's machine."""
+    imap_name: str
+    containers: dict[str, Container] = field(default_factory=dict)
+    """Those of mx1, by name."""
+    has_firewall: bool = True
+
+    def wait_ready(self) -> None:
+        """Wait until Ann can log in everywhere, with verified certificates, and rspamd lets her begin a message."""
+
+        def is_ready(node: str) -> bool:
+            with self.submission(node) as client:
+                return client.mail(ANN)[0] == 250
+
+        self.internet.until(lambda: self.inbox() is not None)
+        self.internet.until(lambda: all(map(is_ready, self.nodes)))
+
+    @contextmanager
+    def submission(self, node: str, user: str = ANN, password: str = PASSWORD) -> Iterator[smtplib.SMTP]:
+        """Log in at a node."""
+        with smtplib.SMTP(node, 587, "laptop.example.org", WAIT_S, (ELSEWHERE, 0)) as client:
+            client._host = "mail.example.org"  # the name that `starttls` verifies
+            client.starttls(context=self.internet.trust)
+            client.login(user, password)
+            yield client
+
+    def imap_socket(self, name: str) -> ssl.SSLSocket:
+        """Connect to Dovecot, and verify that its certificate has `name`."""
+        connection = socket.create_connection((f"203.0.113.{self.store}", 993), WAIT_S)
+        return self.internet.trust.wrap_socket(connection, server_hostname=name)
+
+    def inbox(self) -> list[bytes]:
+        """Read Ann's mail by IMAP."""
+        connection = self.imap_socket(self.imap_name)
+
+        class Client(imaplib.IMAP4):
+            def _create_socket(self, _: object) -> socket.socket:
+                return connection
+
+        with connection, Client() as client:
+            client.login(ANN, PASSWORD)
+            _, (count,) = client.select()
+            parts = client.fetch("1:*", "(BODY[])")[1] if count != b"0" else []
+            return [part[1] for part in parts if isinstance(part, tuple)]
+
+
+def is_open(address: str, port: int, source: str = "") -> bool:
+    try:
+        socket.create_connection((address, port), WAIT_S, (source, 0)).close()
+    except ConnectionRefusedError:
+        return False
+    return True
+
+
+def stranger(node: str, source: str = ELSEWHERE) -> smtplib.SMTP:
+    return smtplib.SMTP(node, 25, "mx.example.net", WAIT_S, (source, 0))
+
+
+def message(sender: str, recipient: str, body: str) -> str:
+    head = f"From: {sender}\nTo: {recipient}\nSubject: Hello\nDate: {formatdate()}\n"
+    return f"{head}Message-ID: <{uuid.uuid4().hex}.{sender}>\n\n{body}\n"
+
+
+def blocks(page: str) -> list[str]:
+    """Return the code blocks of a page, with continued lines joined."""
+    text = (ROOT / "docs" / page).read_text().replace("\\\n", "")
+    return re.findall(r"^```\w+\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
+
+
+@contextmanager
+def internet() -> Iterator[Internet]:
+    for program, name in _PROGRAMS.items():
+        needed(program, name)
+    addresses = [f"addr add {each}/24 dev wire" for each in (ELSEWHERE, RESOLVER, AUTHORITY, NEIGHBOUR)]
+    with ExitStack() as stack:
+        stack.enter_context(own_network([], ["link add name wire type bridge", *addresses, "link set wire up"]))
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="smtpraft-store-")))
+        pebble = stack.enter_context(Pebble(directory / "pebble", host=AUTHORITY, dns=f"{RESOLVER}:53"))
+        made = Internet(directory, stack, pebble, ssl.create_default_context(cadata=pebble.root()))
+        server = Controller(made, ELSEWHERE, 25, server_hostname="mx.example.net", ready_timeout=WAIT_S)
+        server.start()
+        stack.callback(server.stop)
+        yield made
+
+
+def in_containers(net: Internet, package: Path, runtime: str) -> Domain:
+    """Follow docs/containers.md."""
+    lines = [line for block in blocks("containers.md") for line in block.splitlines()]
+    machines = {number: net.boot(number) for number in (1, 2, 3)}
+    images = {number: build_images(made, package) for number, made in machines.items()}
+    (options,) = (line.partition(" setup ")[2] for line in lines if "setup --domain" in line)
+    machines[1].run("sh", "-c", f"cd /mnt; smtpraft setup {options} --acme {net.pebble.directory}")
+    folders = machines[1].share / "smtpraft-setup"
+    net.publish((folders / "dns.zone").read_text())
+    domain = Domain(net, [f"203.0.113.{number}" for number in machines], 1, "mx1.example.org")
+    for number, made in machines.items():
+        if number != 1:
+            shutil.copytree(folders, made.share / folders.name)
+        if runtime == "compose":
+            started = list(compose_up(made, images[number], _prepare_for_compose(made, number)))
+        else:
+            fields = {"spec.nodeName": f"worker-{number}", "status.podIP": f"10.0.0.{number}"}
+            commands = [line for line in lines if line.startswith("kubectl") and "--from-literal" not in line]
+            started = list(kubectl_apply(made, images[number], fields, commands))
+            domain.has_firewall = False
+        if number == 1:
+            domain.containers = {each.name.removeprefix("container-"): each for each in started}
+    net.until(lambda: is_open("203.0.113.1", 993))
+    domain.containers["dovecot"].exec("mail-user", "set", ANN, given=f"{PASSWORD}\n")
+    return domain
+
+
+def _prepare_for_compose(made: Machine, number: int) -> dict[str, str]:
+    """Type the page's commands up to `docker compose up`; return the variables in `.env`."""
+    if number == 1:
+        (firewall,) = (block for block in blocks("dovecot-rspamd.md") if "nftables.conf" in block)
+        made.run("bash", "-ec", firewall)
+    (block,) = (block for block in blocks("containers.md") if "> .env" in block)
+    *lines, _ = (line for line in block.splitlines() if number == 1 or "on mx1 only" not in line)
+    script = "\n".join(lines).replace("mx1", f"mx{number}").replace("10.0.0.1", f"10.0.0.{number}")
+    script = re.sub(r"/(etc|var/lib)/smtpraft", rf"{HOST}\g<0>", script)
+    written = made.run("bash", "-ec", f"mkdir -p {HOST}/etc {HOST}/var/lib; cd /mnt\n{script}\ncat .env").stdout
+    return dict(line.split("=") for line in written.splitlines())
+
+
+def on_machines(net: Internet, package: Path) -> Domain:
+    """Follow docs/dovecot-rspamd.md, with one node."""
+    node, store = net.boot(1), net.boot(9)
+    page = blocks("dovecot-rspamd.md")
+    shutil.copy(package, node.share / "smtpraft.deb")
+    node.run("dpkg", "--install", "/mnt/smtpraft.deb")
+    (options,) = (block for block in page if block.startswith("--mailboxes"))
+    own = ["--domain", "example.org", "--node", "mx1=203.0.113.1,10.0.0.1", "--acme", net.pebble.directory]
+    node.run("smtpraft", "setup", "/mnt/folders", *own, *shlex.split(options))
+    net.publish((node.share / "folders/dns.zone").read_text())
+    shutil.copytree(ROOT / "deploy/dovecot", store.share / "dovecot")
+    answers = "agree-tos = true\nregister-unsafely-without-email = true\nnon-interactive = true\n"
+    store.write("/etc/letsencrypt/cli.ini", f"server = {net.pebble.directory}\n{answers}")
+    for place, made, service in (("the store", store, "dovecot"), ("each node", node, "rspamd")):
+        script = "".join(block for block in page if block.startswith(f"# on {place}\n"))
+        done = made.run("bash", "-exc", _ROOT_SHELL + script, given=f"{PASSWORD}\n", check=False)
+        assert done.returncode == 0, done.stderr + made.journal(service)
+    node.run("systemctl", "start", "rspamd")  # as its package does when it is installed
+    node.run("smtpraft", "setup", "--install", "/mnt/folders/mx1")
+    return Domain(net, ["203.0.113.1"], 9, "imap.example.org")
+
+
+@pytest.fixture(scope="module", params=["compose", "kubernetes", "machines"])
+def domain(request: pytest.FixtureRequest, package: Path) -> Iterator[Domain]:
+    with internet() as net:
+        made = on_machines(net, package) if request.param == "machines" else in_containers(net, package, request.param)
+        made.wait_ready()
+        yield made
+
+
+@pytest.fixture
+def containers(domain: Domain) -> dict[str, Container]:
+    if not domain.containers:
+        pytest.skip("for containers only")
+    return domain.containers
+
+
+def test_mail_from_a_stranger_is_read_by_imap_and_names_the_strangers_address(domain: Domain) -> None:
+    for node in domain.nodes:
+        with stranger(node) as client:
+            client.sendmail(SAM, ["Ann+news@example.org"], message(SAM, ANN, f"By way of {node}"))
+
+    def arrived() -> list[bytes]:
+        return [each for each in domain.inbox() if b"By way of" in each]
+
+    domain.internet.until(lambda: len(arrived()) == len(domain.nodes))
+    for each in arrived():
+        assert f"[{ELSEWHERE}]".encode() in each
+        assert b"spf=pass" in each
+
+
+def test_gtube_and_unknown_recipients_are_refused(domain: Domain) -> None:
+    for node in domain.nodes:
+        with stranger(node) as client:
+            with pytest.raises(smtplib.SMTPDataError, match=r"554.*5\.7\.1 Gtube pattern"):
+                client.sendmail(SAM, [ANN], message(SAM, ANN, GTUBE))
+            with pytest.raises(smtplib.SMTPRecipientsRefused, match=r"550.*5\.1\.1"):
+                client.sendmail(SAM, ["nobody@example.org"], message(SAM, ANN, "Hello"))
+
+
+def test_mail_from_a_user_leaves_signed_from_the_nodes_public_address(domain: Domain) -> None:
+    for node in domain.nodes:
+        with domain.submission(node) as client:
+            client.sendmail(ANN, [SAM], message(ANN, SAM, "Hello"))
+    domain.internet.until(lambda: len(domain.internet.received) == len(domain.nodes))
+    for address, content in domain.internet.received:
+        assert address in domain.nodes
+        assert b"DKIM-Signature:" in content
+
+
+def test_nobody_relays_without_the_password(domain: Domain) -> None:
+    for node, source in ((domain.nodes[0], ELSEWHERE), ("10.0.0.1", NEIGHBOUR)):
+        with stranger(node, source) as client, pytest.raises(smtplib.SMTPRecipientsRefused, match=r"5\.7\.1"):
+            client.sendmail(ANN, [SAM], message(ANN, SAM, "Hello"))
+    with pytest.raises(smtplib.SMTPAuthenticationError, match="535"), domain.submission(domain.nodes[0], ANN, "wrong"):
+        pass
+
+
+def test_only_the_nodes_reach_lmtp_logins_and_the_milter(domain: Domain) -> None:
+    for port in (24, 143, 12345):
+        assert not is_open(f"203.0.113.{domain.store}", port)
+        assert not (domain.has_firewall and is_open(f"10.0.0.{domain.store}", port, NEIGHBOUR))
+    for port in (11332, 11333, 11334):
+        assert not is_open("203.0.113.1", port)
+        assert not is_open("10.0.0.1", port)
+
+
+def test_the_node_is_healthy_without_root_and_trusts_no_address(containers: dict[str, Container]) -> None:
+    node = containers["node"]
+    node.wait_healthy()
+    status = dict(line.split(":\t") for line in node.exec("cat", "/proc/1/status").splitlines() if ":\t" in line)
+    assert (status["Uid"].split()[0], status["NoNewPrivs"]) == ("2525", "1")
+    assert int(status["CapEff"], 16) == 1 << 10  # CAP_NET_BIND_SERVICE
+    local = f"import smtplib; c = smtplib.SMTP('127.0.0.1'); c.ehlo('a.example'); c.mail(''); print(c.rcpt({SAM!r}))"
+    assert "5.7.1" in node.exec("python", "-c", local)
+    node.exec("smtpraft", "config", "check")
+    assert "SETUP OK" in node.exec("smtpraft", "check", "setup")
+    node.exec("smtpraft", "reload")
+
+
+def test_users_are_changed_and_removed(domain: Domain, containers: dict[str, Container]) -> None:
+    dovecot = containers["dovecot"]
+    for password in ("first", "second"):
+        dovecot.exec("mail-user", "set", "Bob@example.org", given=password)
+    for address in ("bob", "../x@example.org", "a@..", "a:b@example.org", "a@example.org\nb@example.org"):
+        assert "write" in dovecot.exec("mail-user", "set", address, given="password", check=False)
+    assert "no password" in dovecot.exec("mail-user", "set", "eve@example.org", check=False)
+    assert dovecot.exec("mail-user", "list").split() == [ANN, "bob@example.org"]
+
+    def logs_in() -> bool:
+        with domain.submission(domain.nodes[1], "bob@example.org", "second"):
+            return True
+
+    domain.internet.until(logs_in)
+    dovecot.exec("mail-user", "delete", "bob@example.org")
+    assert dovecot.exec("mail-user", "list").split() == [ANN]
+
+
+def test_dovecot_follows_the_nodes_certificate(domain: Domain, containers: dict[str, Container]) -> None:
+    def serial(connection: ssl.SSLSocket) -> object:
+        with connection:
+            return (connection.getpeercert() or {})["serialNumber"]
+
+    before = serial(domain.imap_socket(domain.imap_name))
+    node = containers["node"]
+    node.exec("rm", "/var/lib/smtpraft/acme/certificate.pem")  # so that the next start orders one
+    node.stop()
+    node.start()
+    domain.internet.until(lambda: serial(domain.imap_socket(domain.imap_name)) != before)
+    domain.wait_ready()
+
+
+def test_mail_waits_while_dovecot_is_down(domain: Domain, containers: dict[str, Container]) -> None:
+    node = domain.nodes[1]
+    with stranger(node) as client:
+        client.sendmail(SAM, [ANN], message(SAM, ANN, "The node now knows this recipient"))
+        containers["dovecot"].stop()
+        domain.internet.until(lambda: not is_open("203.0.113.1", 993))
+        client.sendmail(SAM, [ANN], message(SAM, ANN, "While it was down"))
+        with pytest.raises(smtplib.SMTPRecipientsRefused, match="450"):
+            client.sendmail(SAM, ["carl@example.org"], message(SAM, ANN, "Hello"))
+    with pytest.raises(smtplib.SMTPAuthenticationError, match="454"), domain.submission(node):
+        pass
+    containers["dovecot"].start()
+    domain.wait_ready()
+    containers["node"].exec("smtpraft", "queue", "flush")
+    domain.internet.until(lambda: any(b"While it was down" in each for each in domain.inbox()))
