@@ -5,7 +5,8 @@
  * holds it too. Code that needs both takes `state` first.
  *
  * A batch may carry an acknowledgement: a frame that is sent to the leader, on a dedicated descriptor, as soon as the
- * batch is durable. `ack` guards that descriptor, and is never held during a blocking call.
+ * batch is durable. `ack` guards that descriptor, and is never held during a blocking call. On an encrypted connection
+ * the batch carries TLS records instead, which the event loop has sealed. The pump only releases them, all and in order.
  *
  * A batch that starts a segment, changes the term or vote, or is a job, is left to the Python caller, which finds it in
  * `current`. `batch.py` defines the formats. */
@@ -37,7 +38,7 @@ __asm__(".symver pthread_condattr_setclock,pthread_condattr_setclock@GLIBC_2.17"
 #endif
 #endif
 
-enum { WAL_HEADER = 152, WAL_PAGE = 4096, WAL_VOTE = 64, WAL_IOVECS = 1000, WAL_RECEIPT = 20, WAL_ACK = 64 };
+enum { WAL_HEADER = 152, WAL_PAGE = 4096, WAL_VOTE = 64, WAL_IOVECS = 1000, WAL_RECEIPT = 20 };
 enum { RUN_CLOSED = 0, RUN_IDLE = 1, RUN_SLOW = 2, RUN_WRITE_FAILED = 3, RUN_SYNC_FAILED = 4 };
 
 typedef struct wal_batch {
@@ -54,9 +55,11 @@ typedef struct wal_batch {
     char vote[WAL_VOTE];
     double since_s, took_s, synced_s;
     uint64_t position, size_bytes; /* in the segment; the size is 0 if the pump did not write the batch */
-    int ack_bytes, acknowledged;
+    const uint8_t *ack; /* sent when the batch is finished; `owner` keeps the bytes alive */
+    size_t ack_bytes;
     uint64_t ack_line; /* the number of the connection that `ack` is for */
-    uint8_t ack[WAL_ACK];
+    int acknowledges; /* `ack` holds an acknowledgement, and not only pings. Invariant: this implies `sync` */
+    int acknowledged;
 } wal_batch;
 
 typedef struct {
@@ -81,6 +84,7 @@ typedef struct {
     pthread_mutex_t ack;
     /* under `ack` */
     int ack_fd; /* -1: there is no connection */
+    int ack_encrypted;
     uint64_t ack_line;
 } wal_pump;
 
@@ -299,11 +303,25 @@ static int wal_say(wal_pump *pump, uint64_t line, const uint8_t *frame, size_t s
     if (pump->ack_fd >= 0 && pump->ack_line == line) {
         do sent = send(pump->ack_fd, frame, size, MSG_DONTWAIT | MSG_NOSIGNAL);
         while (sent < 0 && errno == EINTR);
-        /* After a partial frame the stream is corrupt, so close it. */
-        if (sent > 0 && (size_t)sent < size) shutdown(pump->ack_fd, SHUT_RDWR);
+        /* After a partial frame the stream is corrupt, so close it. So it is after a missing TLS record, because
+         * records are numbered (RFC 8446 §5.3). */
+        if (sent != (ssize_t)size && (sent > 0 || pump->ack_encrypted)) shutdown(pump->ack_fd, SHUT_RDWR);
     }
     pthread_mutex_unlock(&pump->ack);
     return sent == (ssize_t)size;
+}
+
+/* True if an unfinished batch has bytes for connection `line`. If not, all bytes of earlier batches have left. */
+static int wal_holds_back(wal_pump *pump, uint64_t line) {
+    const wal_batch *batch;
+    int holds;
+    pthread_mutex_lock(&pump->queue);
+    batch = pump->current;
+    holds = batch != NULL && batch->ack_bytes && batch->ack_line == line;
+    for (batch = pump->waiting; batch != NULL && !holds; batch = batch->next)
+        holds = batch->ack_bytes && batch->ack_line == line;
+    pthread_mutex_unlock(&pump->queue);
+    return holds;
 }
 
 /* Completes `current`: sends its acknowledgement, moves it to the `done` list, and wakes the loop. */
@@ -312,8 +330,8 @@ static void wal_finish(wal_pump *pump) {
     ssize_t written;
     wal_batch *batch = pump->current; /* only this thread changes it */
     int wake;
-    if (batch->ack_bytes && batch->sync)
-        batch->acknowledged = wal_say(pump, batch->ack_line, batch->ack, (size_t)batch->ack_bytes);
+    if (batch->ack_bytes)
+        batch->acknowledged = wal_say(pump, batch->ack_line, batch->ack, batch->ack_bytes) && batch->acknowledges;
     pthread_mutex_lock(&pump->queue);
     pump->current = NULL;
     pump->pending_bytes -= batch->entries_bytes;

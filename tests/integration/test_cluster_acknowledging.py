@@ -1,9 +1,11 @@
-"""Followers whose log's thread acknowledges by itself, and what happens when it cannot."""
+"""A follower's WAL writer thread sends acknowledgements itself, in clear text and inside TLS; else the loop does."""
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import os
+import threading
 from collections import Counter
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -22,9 +24,12 @@ from .cluster import Cluster, SteadyCluster
 pytestmark = pytest.mark.skipif(not COMPILED or not compiled.FAST_PATH, reason="no log's thread that could do it")
 
 
-@pytest.fixture
-async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
-    made = SteadyCluster(tmp_path, 3)
+@pytest.fixture(params=["clear", "tls"])
+async def cluster(
+    tmp_path: Path, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
+) -> AsyncIterator[Cluster]:
+    monkeypatch.setattr("smtpraft.cluster.network.acknowledging.RETRY_S", 0.02)
+    made = SteadyCluster(tmp_path, 3, secret=b"s" * 32 if request.param == "tls" else None)
     await made.start_all()
     yield made
     await made.close()
@@ -68,6 +73,38 @@ async def test_a_lost_connection_is_replaced_and_nothing_waits_for_it(
         before = leader._driver.entries.last_index
         await leader.replicate(b"whole=%d" % number)
         await until(lambda before=before: all(acknowledged[node._driver.wal] > before for node in others))
+
+
+async def test_nothing_commits_while_the_followers_disks_hang_and_their_connections_survive_it(
+    cluster: Cluster, acknowledged: Counter[object]
+) -> None:
+    """With TLS, the leader would close the connection if a record were missing, or if a ping overtook one."""
+    leader, others = await followers(cluster)
+    for node in others:
+        await wait_connected(node, leader)
+    await leader.replicate(b"before=1")
+    last = leader._driver.entries.last_index
+    await until(lambda: all(node._driver.durable_index == last for node in others))
+    connections = [node._driver.transport.links[leader.id].outgoing[Channel.ACKNOWLEDGEMENT] for node in others]
+    await until(lambda: not any(connection._ping_end for connection in connections))
+    held, writes = threading.Event(), []
+    try:
+        for node in others:
+            node._driver.writer.submit_job(held.wait, lambda: None)
+        for number in range(3):
+            writes.append(asyncio.ensure_future(leader.replicate(b"held=%d" % number)))
+            last += 1
+            await until(lambda last=last: all(node._driver.entries.last_index >= last for node in others))
+            for connection in connections:
+                connection.watch(asyncio.get_running_loop().time(), was_asleep=True)  # sends a ping
+        await until(lambda: leader._driver.durable_index >= last)
+        assert not any(write.done() for write in writes)
+    finally:
+        held.set()
+    await asyncio.gather(*writes)
+    await until(lambda: all(acknowledged[node._driver.wal] >= last for node in others))
+    await until(lambda: not any(connection._ping_end for connection in connections))
+    assert [connection.failure for connection in connections] == ["", ""]
 
 
 async def test_without_a_free_descriptor_the_loop_acknowledges(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,5 +1,8 @@
 # Cython types for acknowledging.py. The pure-Python implementation does not use this file.
 
+from smtpraft.cluster.network.connection cimport Connection
+
+
 cdef class Acknowledging:
     cdef public object _in_a_hurry
     cdef public object _transport
@@ -8,6 +11,7 @@ cdef class Acknowledging:
     cdef public object _task
     cdef public object _wanted
     cdef readonly object _line
+    cdef readonly Connection _connection
     cdef public object leader
 
-    cpdef hush(self)
+    cpdef bytes prepare(self, bytes frame)

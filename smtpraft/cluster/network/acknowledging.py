@@ -4,8 +4,11 @@
     writer thread                            write, sync ──▶ sends the frame on a dedicated connection
 
 The event loop dials that connection to the current leader and lends it to the writer. Acknowledgements go through the
-loop instead if the connection is not up yet, full or lost, if the leader's release has no such channel, or with TLS,
-which the writer thread does not support.
+loop instead if the connection is not up yet, full or lost, or if the leader's release has no such channel.
+
+With TLS, the loop encrypts the frame when it submits the write, and the writer holds the record back until the sync. So
+only the loop uses the TLS object, and the writer needs neither OpenSSL nor the GIL. Records are numbered, so none may be
+dropped or overtaken: a batch sends the records of all its writes, and a ping waits behind them.
 """
 
 from __future__ import annotations
@@ -59,6 +62,7 @@ class Acknowledging:
         self._task: asyncio.Task[None] | None = None
         self._wanted = NO_NODE
         self._line = 0
+        self._connection: Connection | None = None
         self.leader = NO_NODE
         """The leader to which the writer can send acknowledgements now, or ""."""
 
@@ -86,9 +90,9 @@ class Acknowledging:
         return self._writer is not None and self._writer.acknowledged
 
     def frame(self, answers: tuple[Message, ...], last_index: int) -> bytes:
-        """Return the frame that the writer sends once `last_index` is durable, or b"" if the loop must send it.
+        """Return the bytes that the writer sends once `last_index` is durable, or b"" if the loop must acknowledge.
 
-        The frame replaces the first of `answers`, the responses that wait for this write.
+        They replace the first of `answers`, the responses that wait for this write. See `prepare`.
         """
         if not answers or self.leader == NO_NODE:
             return b""
@@ -97,19 +101,24 @@ class Acknowledging:
             return b""
         if answer.index != last_index:
             return b""
-        self.hush()
         kind, head, _ = wire.encode_message(answer)
-        return fastlog.encode_frame(kind, head)
+        return self.prepare(fastlog.encode_frame(kind, head))
 
-    def hush(self) -> None:
-        """Tell the writer not to wake the loop for writes that it acknowledges, unless a local caller waits."""
-        if self._writer is not None:
-            self._writer.be_quiet(not self._in_a_hurry())
+    def prepare(self, frame: bytes) -> bytes:
+        """Return the bytes that carry the acknowledgement `frame` to `leader`, or b"" if the connection is down.
+
+        The caller must submit them to the writer at once. The writer will not wake the loop for a write that it
+        acknowledges, unless a local caller waits.
+        """
+        if self._writer is None or self._connection is None:
+            return b""
+        self._writer.be_quiet(not self._in_a_hurry())
+        return self._connection.seal(frame)
 
     async def _keep(self, leader: NodeId) -> None:
         while True:
             who = self._transport.who(leader)
-            if who is not None and who.version >= VERSION_MIN and not who.encrypted:
+            if who is not None and who.version >= VERSION_MIN:
                 connection = await self._transport.open_channel(leader, Channel.ACKNOWLEDGEMENT)
                 if connection is not None:
                     try:
@@ -119,18 +128,20 @@ class Acknowledging:
             await asyncio.sleep(RETRY_S)
 
     async def _lend(self, leader: NodeId, connection: Connection) -> None:
-        if connection.fd < 0 or self._writer is None:
+        if connection.raw_fd < 0 or connection.who is None or self._writer is None:
             await connection.closed.wait()  # only the event loop can write to it
             return
+        if not connection.is_free():
+            return  # it is closing, or the writer would overtake a buffered ping
         try:
             # The transport may close its descriptor at any time, and another file may then reuse the number.
-            fd = os.dup(connection.fd)
+            fd = os.dup(connection.raw_fd)
         except OSError as error:
             log.warning("the log's writer cannot acknowledge leader=%s error=%s", leader, error)
             return
-        line = self._line = self._writer.lend(fd)
+        line = self._line = self._writer.lend(fd, encrypted=connection.who.encrypted)
         connection.lend(partial(self._writer.say, line))
-        self.leader = leader
+        self.leader, self._connection = leader, connection
         try:
             await connection.closed.wait()
         finally:
@@ -138,7 +149,7 @@ class Acknowledging:
 
     def _take_back(self, line: int) -> None:
         if self._writer is not None and self.leader != NO_NODE and line == self._line:
-            self.leader = NO_NODE
+            self.leader, self._connection = NO_NODE, None
             self._writer.lend(-1)
 
     def _ended(self, task: asyncio.Task[None]) -> None:

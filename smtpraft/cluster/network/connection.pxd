@@ -30,6 +30,7 @@ cdef class Connection:
     @cython.locals(size=Py_ssize_t, tail_bytes=Py_ssize_t)
     cpdef bint send(self, object type, object head, object spans) except -1
     cpdef bint is_free(self) except -1
+    cpdef bytes seal(self, bytes frame)
     cdef bint _has_room(self, object transport, Py_ssize_t size) except -1
     cdef _write_encrypted(self, bytes frames)
     cdef _receive(self, bytes data)

@@ -249,9 +249,30 @@ class Connection:
             self._transport.write(b"".join(parts)[written:])
 
     def lend(self, write: Callable[[bytes], object]) -> None:
-        """From now on, write only through `write`, which takes whole frames. For a socket that a thread shares."""
-        assert self._tls is None
+        """From now on, write only through `write`, which takes whole frames or TLS records.
+
+        This is for a socket that a thread shares. The connection must be free, so that nothing is overtaken.
+        """
+        assert self.is_free()
         self._lent = write
+
+    def seal(self, frame: bytes) -> bytes:
+        """Return the bytes that carry `frame` on a lent connection, or b"" if it is down.
+
+        With TLS the caller must send them before anything that is sealed or written later.
+        """
+        if self.failure:
+            return b""
+        if self._tls is None:
+            return frame
+        record = self._tls.encrypt(frame)
+        self.sent_bytes += len(record)  # counts towards `KEY_BYTES_MAX`
+        return record
+
+    @property
+    def raw_fd(self) -> int:
+        """The socket's descriptor, even with TLS; -1 if it is closed or not available."""
+        return self.fd if self._tls is None else self._tls_fd
 
     @property
     def buffered_bytes(self) -> int:

@@ -249,9 +249,8 @@ cdef class FastReady:
                 store_u64(p + 24, 0)
                 store_u64(p + 32, 0)
                 p[40] = 0
-                ack = encode_frame(FRAME_APP_RESP, ack)
-                write.acknowledges = True
-                self.acknowledging.hush()
+                ack = self.acknowledging.prepare(encode_frame(FRAME_APP_RESP, ack))
+                write.acknowledges = PyBytes_GET_SIZE(ack) != 0
         self.appends.begin(entries.last)
         state = new_tuple(HardState, (self.raft.term, self.raft.vote, self.raftlog.commit_index))
         self.writer.submit(spans, entries.first, entries.last, state, True, write, ack)

@@ -7,6 +7,7 @@ import errno
 import os
 import random
 import resource
+import select
 import shutil
 import socket
 import threading
@@ -375,12 +376,12 @@ async def test_closing_writes_what_was_submitted_and_takes_nothing_more(tmp_path
 class Leader:
     """The other end of the connection for acknowledgements."""
 
-    def __init__(self, writer: WalWriter) -> None:
+    def __init__(self, writer: WalWriter, *, encrypted: bool = False) -> None:
         assert isinstance(writer, CompiledWalWriter)
         self.writer = writer
         mine, self.socket = socket.socketpair()
         self.socket.settimeout(WAIT_S)
-        self.line = writer.lend(mine.detach())
+        self.line = writer.lend(mine.detach(), encrypted=encrypted)
 
     async def hear(self) -> bytes:
         return await asyncio.to_thread(self.socket.recv, 1000)
@@ -395,12 +396,11 @@ def append(made: Bench, ack: bytes, told: list[bool]) -> None:
     writer.submit([span], last, last, HardState(1, "", 0), True, lambda: told.append(writer.acknowledged), ack)
 
 
-async def test_an_acknowledgement_leaves_when_its_entry_is_synced(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Raft Figure 2: a copy of the directory, made when the leader hears of an entry, has it."""
+@pytest.mark.parametrize("encrypted", [False, True])
+async def test_an_acknowledgement_leaves_when_its_entry_is_synced(tmp_path: Path, encrypted: bool) -> None:
+    """Raft Figure 2: a copy of the directory, made when the acknowledgement arrives, has the entry."""
     async with bench(tmp_path / "log") as made:
-        leader = Leader(made.writer)
+        leader = Leader(made.writer, encrypted=encrypted)
         told: list[bool] = []
         for number in range(1, 13):  # The first of them begins the segment: that batch is written by Python.
             append(made, b"stored %d" % number, told)
@@ -466,14 +466,15 @@ async def test_entries_written_together_are_acknowledged_once(tmp_path: Path) ->
         leader.socket.close()
 
 
-async def test_an_acknowledgement_for_one_leader_never_goes_to_the_next(tmp_path: Path) -> None:
+@pytest.mark.parametrize("encrypted", [False, True])
+async def test_an_acknowledgement_for_one_leader_never_goes_to_the_next(tmp_path: Path, encrypted: bool) -> None:
     async with bench(tmp_path / "log") as made:
-        first = Leader(made.writer)
+        first = Leader(made.writer, encrypted=encrypted)
         held = threading.Event()
         made.job(held.wait)
         told: list[bool] = []
         append(made, b"for the first", told)
-        second = Leader(made.writer)
+        second = Leader(made.writer, encrypted=encrypted)
         append(made, b"for the second", told)
         held.set()
         assert await second.hear() == b"for the second"
@@ -484,3 +485,73 @@ async def test_an_acknowledgement_for_one_leader_never_goes_to_the_next(tmp_path
         assert await second.hear() == b"ping"
         first.socket.close()
         second.socket.close()
+
+
+async def test_tls_records_wait_for_the_sync_and_leave_complete_and_in_order(tmp_path: Path) -> None:
+    """RFC 8446 §5.3: records are numbered. So none replaces another, and a ping overtakes none."""
+    async with bench(tmp_path / "log") as made:
+        leader = Leader(made.writer, encrypted=True)
+        held = threading.Event()
+        made.job(held.wait)
+        told: list[bool] = []
+        try:
+            assert leader.writer.say(leader.line, b"ping 1,")
+            assert await leader.hear() == b"ping 1,"  # no record is ahead of it
+            append(made, b"stored 1,", told)
+            assert leader.writer.say(leader.line, b"ping 2,")
+            append(made, b"stored 2,", told)
+            made.job(lambda: None)  # ends the batch
+            assert leader.writer.say(leader.line, b"ping 3,")
+            append(made, b"stored 3,", told)
+            assert select.select([leader.socket], [], [], 0)[0] == []
+        finally:
+            held.set()
+        await until(lambda: told == [True] * 3)
+        assert await leader.hear() == b"stored 1,ping 2,stored 2,ping 3,stored 3,"
+        leader.socket.close()
+
+
+async def test_a_queued_ping_is_no_acknowledgement(tmp_path: Path) -> None:
+    """A write in the same batch as the ping still wakes the loop."""
+    async with bench(tmp_path / "log") as made:
+        leader = Leader(made.writer, encrypted=True)
+        made.writer.be_quiet(True)
+        held = threading.Event()
+        made.job(held.wait)
+        told: list[bool] = []
+        append(made, b"stored,", told)
+        made.job(lambda: None)
+        append(made, b"", told)
+        leader.writer.say(leader.line, b"ping")
+        held.set()
+        await until(lambda: told == [True, False])
+        assert await leader.hear() == b"stored,ping"
+        leader.socket.close()
+
+
+async def test_a_tls_record_that_the_kernel_refuses_ends_the_connection(tmp_path: Path) -> None:
+    """The leader could not decrypt any later one."""
+    async with bench(tmp_path / "log") as made:
+        leader = Leader(made.writer, encrypted=True)
+        while leader.writer.say(leader.line, b"."):
+            pass
+        while received := await leader.hear():
+            assert not received.strip(b".")
+        told: list[bool] = []
+        append(made, b"stored", told)
+        await until(lambda: told == [False])
+        leader.socket.close()
+
+
+async def test_a_write_with_an_acknowledgement_is_always_synced(tmp_path: Path) -> None:
+    async with bench(tmp_path / "log") as made:
+        leader = Leader(made.writer)
+        made.submit(b"first")
+        await made.settle()
+        syncs = made.wal.stats.syncs
+        span = memoryview(made.log.append(1, 0, ENTRY_NORMAL, [b"second"]))
+        told: list[bool] = []
+        leader.writer.submit([span], 2, 2, None, False, lambda: told.append(leader.writer.acknowledged), b"stored")
+        await until(lambda: told == [True])
+        assert made.wal.stats.syncs == syncs + 1
+        leader.socket.close()
