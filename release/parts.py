@@ -56,7 +56,9 @@ PLAIN: Final = {
     "smtpraft.cluster.state": ("applier",),
     "smtpraft.cluster.replication": ("appends", "driver", "leadership", "quorum_contact", "reads", "ticker"),
     "smtpraft.cluster.commands": ("commit_replies", "forwarding", "lane", "proposals"),
-    "smtpraft.cluster.network": ("acknowledging", "connection", "heartbeats", "outbound", "sockets", "wire"),
+    "smtpraft.cluster.network": (
+        *("acknowledging", "connection", "heartbeats", "lease", "outbound", "sockets", "switchboard", "tls", "wire"),
+    ),
     "smtpraft.smtp": ("connection", "memory", "session"),
 }
 """The Python modules that are compiled as they are, with the types from the .pxd beside each.

@@ -54,6 +54,11 @@ class DirectRound:
         make = cast(Callable[..., FastPath], type(driver.fast_path))  # The driver's own instance is not direct.
         self.compiled = make(driver, self, links, driver.core.handed_out)
 
+    @property
+    def pump(self) -> DirectRound:
+        """The object whose `submit` the fast path calls; see `CompiledWalWriter.pump`."""
+        return self
+
     def take(self, peer: NodeId, kind: int, head: bytes, tail: bytes) -> bool:
         """Pass a received frame to `FastReady.take`."""
         return self.compiled.take(peer, kind, head, tail)
@@ -83,9 +88,10 @@ class DirectRound:
         hard_state: HardState,
         sync: bool,
         done: Callable[[], None],
+        job: None,
         ack: bytes,
     ) -> None:
-        """Submit a write to the simulated log writer, with the interface of `CompiledWalWriter.submit`."""
+        """Submit a write to the simulated log writer, with the interface of `Pump.submit`."""
         assert not ack, "there is no connection for it"
         self._storing(first, spans)
         self._driver.writer.submit(spans, first, last, hard_state, sync, partial(self._written, done))

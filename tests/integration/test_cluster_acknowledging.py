@@ -96,9 +96,10 @@ async def test_nothing_commits_while_the_followers_disks_hang_and_their_connecti
             last += 1
             await until(lambda last=last: all(node._driver.entries.last_index >= last for node in others))
             for connection in connections:
-                connection.watch(asyncio.get_running_loop().time(), was_asleep=True)  # sends a ping
+                connection.watch(asyncio.get_running_loop().time(), was_asleep=True)  # may send a ping
         await until(lambda: leader._driver.durable_index >= last)
         assert not any(write.done() for write in writes)
+        assert all(connection._ping_end for connection in connections if connection.who.encrypted)
     finally:
         held.set()
     await asyncio.gather(*writes)

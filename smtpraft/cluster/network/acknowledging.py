@@ -7,8 +7,8 @@ The event loop dials that connection to the current leader and lends it to the w
 loop instead if the connection is not up yet, full or lost, or if the leader's release has no such channel.
 
 With TLS, the loop encrypts the frame when it submits the write, and the writer holds the record back until the sync. So
-only the loop uses the TLS object, and the writer needs neither OpenSSL nor the GIL. Records are numbered, so none may be
-dropped or overtaken: a batch sends the records of all its writes, and a ping waits behind them.
+only the loop uses the TLS object, and the writer needs neither OpenSSL nor the GIL. Records are numbered, so none may
+be dropped or overtaken: a batch sends the records of all its writes, and a ping waits behind them.
 """
 
 from __future__ import annotations

@@ -3,6 +3,7 @@
 import cython
 
 from smtpraft.cluster.network cimport sockets
+from smtpraft.cluster.network.tls cimport TlsStream, encrypted_size
 
 
 cdef class Connection:
@@ -22,17 +23,21 @@ cdef class Connection:
     cdef public Py_ssize_t _buffered_bytes_max
     cdef public object _transport
     cdef public int fd
-    cdef public object _tls
+    cdef public TlsStream _tls
     cdef public int _tls_fd
     cdef public object _decoder
     cdef public double _alive_at
 
     @cython.locals(size=Py_ssize_t, tail_bytes=Py_ssize_t)
     cpdef bint send(self, object type, object head, object spans) except -1
+    cpdef bint send_frame(self, object frame) except -1
     cpdef bint is_free(self) except -1
     cpdef bytes seal(self, bytes frame)
     cdef bint _has_room(self, object transport, Py_ssize_t size) except -1
+    @cython.locals(records=bytes)
     cdef _write_encrypted(self, bytes frames)
+    cpdef write_rest(self, object parts, Py_ssize_t written)
+    cdef bytes _decrypt(self, bytes records)
     cdef _receive(self, bytes data)
     cdef _take(self, list frames)
     cdef _pass_on(self, list frames)

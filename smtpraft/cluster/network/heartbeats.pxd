@@ -1,5 +1,6 @@
 # Cython types for heartbeats.py. The pure-Python implementation does not use this file.
 
+from smtpraft.cluster.network.lease cimport HeldLease, LeaseGranter
 from smtpraft.consensus.messages cimport Message
 
 
@@ -10,8 +11,8 @@ cdef class Heartbeats:
     cdef public list _voter_sets
     cdef public double _grant_window_s
     cdef public object _digest_at
-    cdef public object holder
-    cdef public object granter
+    cdef public HeldLease holder
+    cdef public LeaseGranter granter
     cdef public dict _sessions
     cdef public Py_ssize_t sessions_ended
     cdef public Py_ssize_t unsent

@@ -16,7 +16,6 @@ Nothing here reads a clock. The caller passes in the time, in monotonic seconds.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
 from typing import Final
 
 from smtpraft.types import NodeId
@@ -25,15 +24,15 @@ ASKS_KEPT: Final = 64  # at 50 ms per heartbeat, a grant for an older request ha
 DRIFT_PERCENT: Final = 10  # how far two machines' clock rates may differ over one lease
 
 
-@dataclass(slots=True)
 class HeldLease:
     """The holder's side of a lease. `session` is the node's session for which the lease was granted."""
 
-    lease_s: float
-    session: int = 0
-    expires_at: float = 0.0
-    _nonce: int = 0
-    _asked_at: dict[int, float] = field(default_factory=dict)
+    def __init__(self, lease_s: float) -> None:
+        self.lease_s = lease_s
+        self.session = 0
+        self.expires_at = 0.0
+        self._nonce = 0
+        self._asked_at: dict[int, float] = {}
 
     def ask(self, now: float) -> int:
         """Record a lease request that is sent now, and return its nonce."""
@@ -74,19 +73,19 @@ class HeldLease:
             self.expires_at = until
 
 
-@dataclass(slots=True)
 class LeaseGranter:
     """The leader's side of the leases, for one term."""
 
-    lease_s: float
-    grant_window_s: float
-    since: float
-    """When this node became leader."""
-    _asked: dict[NodeId, int] = field(default_factory=dict)
-    _answered_at: dict[NodeId, float] = field(default_factory=dict)
-    _going_down: dict[NodeId, int] = field(default_factory=dict)
-    _known: dict[NodeId, tuple[int, float]] | None = None
-    """Each node's session, and when this leader first saw it. None until the first call of `expired`."""
+    def __init__(self, lease_s: float, grant_window_s: float, since: float) -> None:
+        self.lease_s = lease_s
+        self.grant_window_s = grant_window_s
+        self.since = since
+        """When this node became leader."""
+        self._asked: dict[NodeId, int] = {}
+        self._answered_at: dict[NodeId, float] = {}
+        self._going_down: dict[NodeId, int] = {}
+        self._known: dict[NodeId, tuple[int, float]] | None = None
+        """Each node's session, and when this leader first saw it. None until the first call of `expired`."""
 
     def asked(self, node: NodeId, nonce: int) -> None:
         """Record a lease request from `node`. Nonce 0 means no request."""

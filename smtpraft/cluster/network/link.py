@@ -107,12 +107,6 @@ class Link:
     def connected(self) -> bool:
         return Channel.BULK in self.outgoing and Channel.CONTROL in self.outgoing  # KEPT_CHANNELS
 
-    @property
-    def backlog_bytes(self) -> int:
-        """Bytes for the bulk connection that the kernel has not taken yet."""
-        bulk = self.outgoing.get(Channel.BULK)
-        return bulk.buffered_bytes if bulk is not None else 0
-
     async def resolve(self) -> list[tuple[int, str]]:
         """Return the peer's (family, address) pairs in the resolver's order, or the last known ones if it fails."""
         host = self.peer.host

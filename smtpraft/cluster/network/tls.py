@@ -28,6 +28,7 @@ import os
 import secrets
 import ssl
 import tempfile
+from collections.abc import Callable
 from typing import Final
 
 from smtpraft.cluster.network.handshake import Acceptor, Dialler, HandshakeRefused, Reason, refusal
@@ -63,6 +64,12 @@ class TlsStream:
         self._incoming = ssl.MemoryBIO()
         self._outgoing = ssl.MemoryBIO()
         self._ssl = context.wrap_bio(self._incoming, self._outgoing, server_side=bool(certificate))
+        # `SSLObject.read` and `write` only call these methods. Bypassing them saves a Python call for each record.
+        records = getattr(self._ssl, "_sslobj", self._ssl)
+        self._read_text: Callable[[int], bytes] = records.read
+        self._write_text: Callable[[bytes | memoryview], int] = records.write
+        self._read_records = self._outgoing.read
+        self._write_records = self._incoming.write
         self._has_received = False
         self._has_keys = False
 
@@ -112,10 +119,10 @@ class TlsStream:
 
     def encrypt(self, text: bytes) -> bytes:
         """Encrypt `text` and return its records. The caller must send all records, in order."""
-        written = self._ssl.write(text) if text else 0  # one record a call
+        written = self._write_text(text) if text else 0  # one record a call
         while written < len(text):
-            written += self._ssl.write(memoryview(text)[written:])
-        return self._outgoing.read()
+            written += self._write_text(memoryview(text)[written:])
+        return self._read_records()
 
     def decrypt(self, records: bytes) -> bytes:
         """Add `records` to the input, and return the plaintext of all complete records.
@@ -123,12 +130,11 @@ class TlsStream:
         Raises:
             ssl.SSLError: a record is forged or damaged, or the peer ended TLS. The stream cannot be used any more.
         """
-        incoming = self._incoming
-        incoming.write(records)
+        self._write_records(records)
         texts: list[bytes] = []
         try:
-            while incoming.pending:
-                text = self._ssl.read(_RECORD_TEXT_BYTES_MAX)
+            while self._incoming.pending:
+                text = self._read_text(_RECORD_TEXT_BYTES_MAX)
                 if not text:  # close_notify
                     if texts:
                         break

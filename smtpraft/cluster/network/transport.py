@@ -11,7 +11,7 @@ With a secret, connections are encrypted (`tls.py`).
 The transport refuses unauthenticated peers (`handshake.py`) and oversized frames, and limits the connections that are
 still in their handshake. Its buffers are bounded: when one is full, `send` returns False and sends nothing. Frames can
 be lost when a connection goes down, which Raft tolerates, but one channel never duplicates or reorders them. The
-transport does not interpret frames.
+transport does not interpret frames. `switchboard.py` has the methods that send and receive them.
 """
 
 from __future__ import annotations
@@ -38,6 +38,7 @@ from smtpraft.cluster.network.handshake import (
     too_old,
 )
 from smtpraft.cluster.network.link import Link, PeerStats, Quiet, Receiver
+from smtpraft.cluster.network.switchboard import Switchboard
 from smtpraft.cluster.network.unproven import Unproven
 from smtpraft.config import ConfigError
 from smtpraft.fastlog import encode_frame
@@ -60,7 +61,7 @@ CLOSE_TIMEOUT_S: Final = 1.0
 _WATCHES_PER_LIMIT: Final = 6
 
 
-class Transport:
+class Transport(Switchboard):
     """All connections of one node. Event loop thread only."""
 
     def __init__(
@@ -85,6 +86,7 @@ class Transport:
         on_failure: Callable[[Exception], None] | None = None,
         jitter: random.Random | None = None,
     ) -> None:
+        super().__init__({peer.id: Link(peer) for peer in peers}, receiver)
         known = advertise or (listen if is_explicit(listen[0]) and listen[1] else None)
         self._identity = NodeIdentity(
             node_id,
@@ -97,7 +99,6 @@ class Transport:
             requires_tls=requires_tls and secret is not None,
         )
         self._listen = listen
-        self._receiver = receiver
         self._max_frame_bytes = max_frame_bytes
         self._max_buffered_bytes = max_buffered_bytes
         self._silence_limit_s = silence_limit_s
@@ -107,7 +108,6 @@ class Transport:
         # Dial from the listening address, so that a firewall can identify a node by its source address.
         explicit = is_explicit(listen[0])
         self._source = listen[0] if explicit and bind_source is not False else None
-        self.links = {peer.id: Link(peer) for peer in peers}
         assert len(self.links) == len(peers)
         assert node_id not in self.links
         self._unproven = Unproven()
@@ -121,7 +121,6 @@ class Transport:
         self._server: asyncio.Server | None = None
         self._watch_timer: asyncio.TimerHandle | None = None
         self._watched_at = 0.0
-        self._stopping = False
         self._quiet = Quiet()
 
     # --- lifecycle -----------------------------------------------------------------------------------------------
@@ -267,52 +266,12 @@ class Transport:
             task.add_done_callback(self._task_done)
             link.tasks.append(task)
 
-    # --- sending -------------------------------------------------------------------------------------------------
-
-    def send(self, peer: NodeId, type: int, head: bytes, spans: Sequence[bytes | memoryview] = ()) -> bool:
-        """Send a frame on the bulk connection. `spans` form its tail, and must not be modified afterwards.
-
-        Returns False, and sends nothing, if the peer is not connected or its buffer would exceed `max_buffered_bytes`.
-
-        Raises:
-            ValueError: the frame exceeds `max_frame_bytes`, so no peer would accept it.
-        """
-        link = self.links.get(peer)
-        if link is None:
-            return False
-        connection = link.outgoing.get(Channel.BULK)
-        if connection is not None and connection.send(type, head, spans):
-            return True
-        link.unsent_frames += 1
-        return False
-
-    def send_control(self, peer: NodeId, frame: bytes) -> bool:
-        """Send a small encoded frame, such as a heartbeat, on the control connection.
-
-        Returns False, and sends nothing, if the peer is not connected or its buffer is full.
-        """
-        link = self.links.get(peer)
-        if link is None:
-            return False
-        connection = link.outgoing.get(Channel.CONTROL)
-        if connection is not None and connection.send_frame(frame):
-            return True
-        link.unsent_frames += 1
-        return False
-
-    def backlog_bytes(self, peer: NodeId) -> int:
-        """Return the number of bytes buffered for the bulk connection to `peer`."""
-        return self.links[peer].backlog_bytes if peer in self.links else 0
+    # --- channels and counters -----------------------------------------------------------------------------------
 
     async def open_channel(self, peer: NodeId, channel: Channel) -> Connection | None:
         """Dial an extra connection to `peer`; return None on failure. The caller closes it, and it is not redialled."""
         link = self.links.get(peer)
         return await self._dial(link, channel) if link is not None and not self._stopping else None
-
-    def connected(self, peer: NodeId) -> bool:
-        """True if both of our connections to `peer` are up."""
-        link = self.links.get(peer)
-        return link is not None and link.connected
 
     def stats(self, peer: NodeId) -> PeerStats:
         """Return the counters of a configured peer.
@@ -526,12 +485,6 @@ class Transport:
             if ends_at is not None and not attempt.expired() and now > ends_at - CONNECT_TIMEOUT_S + STALE_ATTEMPT_S:
                 attempt.reschedule(now)
         return True
-
-    def frames_received(self, connection: Connection, frames: list[tuple[int, bytes, bytes]]) -> None:
-        """Pass the frames of one read to the receiver."""
-        assert connection.who is not None
-        if not self._stopping:
-            self._receiver.frames_received(connection.who.peer, frames)
 
     def lost(self, connection: Connection) -> None:
         """Forget a connection that is down."""

@@ -87,7 +87,7 @@ cdef class FastReady:
     cdef Reads reads
     cdef Appends appends
     cdef Acknowledging acknowledging
-    cdef object watch, log, writer
+    cdef object watch, log, writer, submit
     cdef dict links, waiting, commit_said, held, awaited
     cdef bint direct
     cdef uint64_t answered_index
@@ -113,6 +113,7 @@ cdef class FastReady:
         self.acknowledging = driver.acknowledging
         self.direct = writer is not None
         if self.direct:
+            self.submit = writer.pump.submit
             self.links = links
             self.waiting = driver.outbound.waiting
             self.commit_said = driver.outbound.commit_said
@@ -253,7 +254,7 @@ cdef class FastReady:
                 write.acknowledges = PyBytes_GET_SIZE(ack) != 0
         self.appends.begin(entries.last)
         state = new_tuple(HardState, (self.raft.term, self.raft.vote, self.raftlog.commit_index))
-        self.writer.submit(spans, entries.first, entries.last, state, True, write, ack)
+        self.submit(spans, entries.first, entries.last, state, True, write, None, ack)
         return 0
 
     cdef int written(self, _Write write) except -1:

@@ -1,4 +1,4 @@
-# Cython types for contact.py. The pure-Python implementation does not use this file.
+# Cython types for quorum_contact.py. The pure-Python implementation does not use this file.
 
 from smtpraft.cluster.commands.proposals cimport Proposals
 from smtpraft.cluster.network.heartbeats cimport Heartbeats

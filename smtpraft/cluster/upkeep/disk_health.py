@@ -128,9 +128,9 @@ class DiskHealth:
         # `leader_id` alone proves nothing: a follower that does not campaign never forgets a silent leader.
         if core.role is Role.LEADER or (core.leader_id and now - self._heartbeats.leader_contact_at < self._timeout_s):
             self._led_at = now
-        patience = RECOVERING_PATIENCE_TIMEOUTS if self._recovering else PATIENCE_TIMEOUTS
-        waited_in_vain = now - self._led_at > patience * self._timeout_s
         unfit = self.state is not DiskState.OK
+        patience = RECOVERING_PATIENCE_TIMEOUTS if unfit and self._recovering else PATIENCE_TIMEOUTS
+        waited_in_vain = now - self._led_at > patience * self._timeout_s
         core.barred = hangs or stand_aside or (unfit and not waited_in_vain)
         if unfit and core.role is Role.LEADER and now >= self._hand_over_at:
             self._hand_over_at = now + self._timeout_s

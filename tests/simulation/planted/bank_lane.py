@@ -132,7 +132,7 @@ LANE: Final = (
         "        self.appends.begin(entries.last)\n",
         quick=True,
     ),
-    Bug("the fast turn writes without a sync", _ROUND, "state, True, write, ack)", "state, False, write, ack)"),
+    Bug("the fast turn writes without a sync", _ROUND, "state, True, write, None,", "state, False, write, None,"),
     Bug(
         "one write of the fast turn stands for all that follow it",
         _ROUND,
