@@ -65,6 +65,9 @@ HELD_LIMIT_S: Final = 60.0
 UNPROVEN_BYTES_MAX: Final = 8 * 1024
 """What a dialler may send over TLS before it has proven the secret. A node sends less than 1 KiB."""
 
+IDLE_PING_SHARE: Final = 0.25
+"""The share of `silence_limit_s` between two pings on an idle connection: every other call of `watch` sends one."""
+
 FINAL_FRAME_TIMEOUT_S: Final = 1.0
 ROUND_TRIPS_KEPT: Final = 8  # covers four seconds; a machine is rarely busy for that long without a break
 
@@ -166,6 +169,7 @@ class Connection:
         self._ping_at = 0.0
         self._ping_end = 0
         """The stream offset at which the unanswered ping ends, or 0 if no ping is outstanding."""
+        self._last_ping_end = -1
         self._acknowledged = 0
         self._lent: Callable[[bytes], object] | None = None
 
@@ -575,18 +579,25 @@ class Connection:
                 # The ping was acknowledged but not answered: a tunnel or proxy has buffered bulk data ahead of it.
                 self._alive_at = now
             self._acknowledged = acknowledged
-            if not self._ping_end:
+            if not self._ping_end and self._needs_ping(now):
                 # Not the loop's clock: uvloop's counts whole milliseconds, and does not advance within a pass.
                 self._pinged_at = time.monotonic()
                 self._ping_at = now
                 ping = self._for_wire(_PING)
                 (self._lent or self._transport.write)(ping)
                 self.sent_bytes += len(ping)
-                self._ping_end = self.sent_bytes
+                self._ping_end = self._last_ping_end = self.sent_bytes
         silence_s = now - self._alive_at
         # The accepting side waits longer: it only cleans up, and leaves the decision to the dialler.
         if silence_s >= self._silence_limit_s * (1 if self.dialled else 3):
             self.abort(f"no sign of life for {silence_s:.1f} s", tell=False)
+
+    def _needs_ping(self, now: float) -> bool:
+        """True unless this is an idle connection that had a ping lately. The control connection always needs one."""
+        assert self.who is not None
+        if self.who.channel is Channel.CONTROL or self.sent_bytes != self._last_ping_end:
+            return True
+        return now - self._ping_at >= IDLE_PING_SHARE * self._silence_limit_s
 
     def _unacknowledged(self) -> int:
         if self._socket is None or not sys.platform.startswith("linux"):

@@ -6,6 +6,8 @@ import asyncio
 from collections.abc import Callable
 from typing import Any, cast
 
+import pytest
+
 from smtpraft import fastlog
 from smtpraft.cluster.network.connection import FRAME_PING, FRAME_PONG, ROUND_BYTES_MAX, ROUND_TRIPS_KEPT, Connection
 from smtpraft.cluster.network.handshake import Acceptor, Channel, Dialler, Established, NodeIdentity
@@ -128,8 +130,8 @@ class End:
         self.connection.connection_made(cast("asyncio.BaseTransport", self.wire))
 
 
-def connect(loop: Loop) -> tuple[End, End]:
-    dialler, acceptor = End(loop, Dialler(ONE, TWO.node, Channel.BULK)), End(loop, Acceptor(TWO, {ONE.node: 0}))
+def connect(loop: Loop, channel: Channel = Channel.BULK) -> tuple[End, End]:
+    dialler, acceptor = End(loop, Dialler(ONE, TWO.node, channel)), End(loop, Acceptor(TWO, {ONE.node: 0}))
     while dialler.connection.who is None:
         acceptor.connection.data_received(dialler.wire.drain())
         dialler.connection.data_received(acceptor.wire.drain())
@@ -163,6 +165,31 @@ def test_pings_and_pongs_keep_a_connection_alive() -> None:
     assert not is_dead(acceptor)
     assert len(dialler.connection.round_trips_s) == ROUND_TRIPS_KEPT
     assert acceptor.owner.frames == []  # they are nobody else's business
+
+
+@pytest.mark.parametrize("in_touch", [False, True])
+@pytest.mark.parametrize(
+    ("channel", "is_busy", "pings"),
+    [(Channel.CONTROL, False, 40), (Channel.BULK, True, 40), (Channel.BULK, False, 20)],
+)
+def test_an_idle_connection_gets_half_the_pings_unless_it_is_the_control_connection(
+    channel: Channel, is_busy: bool, pings: int, in_touch: bool
+) -> None:
+    loop = Loop()
+    dialler, acceptor = connect(loop, channel)
+    sent = b""
+    for _ in range(40):
+        loop.now += 0.5
+        if is_busy:
+            assert dialler.connection.send(3, b"", ())
+        for end in (dialler, acceptor):
+            end.connection.watch(loop.now, was_asleep=False, in_touch=in_touch)
+        sent += dialler.wire.drain()
+        acceptor.connection.data_received(dialler.wire.taken)
+        dialler.connection.data_received(acceptor.wire.drain())
+    assert [frame[0] for frame in fastlog.FrameDecoder(1000).feed(sent)].count(FRAME_PING) == pings
+    assert not is_dead(dialler)
+    assert not is_dead(acceptor)
 
 
 def test_there_is_one_ping_under_way_at_most() -> None:
