@@ -16,6 +16,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Final
 
+from release import command_list
 from smtpraft import config
 from smtpraft.config import SECTIONS, SETTINGS, Config, Setting
 
@@ -138,11 +139,12 @@ def rewritten(page: str) -> str:
 
 
 def main() -> int:
-    """Rewrite the page, and print whether it changed."""
-    before = PAGE.read_text("utf-8")
-    after = rewritten(before)
-    PAGE.write_text(after, "utf-8")
-    print(f"docs: {PAGE.name} {'unchanged' if before == after else 'written'}")
+    """Rewrite this page and the list of commands, and print whether each changed."""
+    for page, rewrite in ((PAGE, rewritten), (command_list.PAGE, command_list.rewritten)):
+        before = page.read_text("utf-8")
+        after = rewrite(before)
+        page.write_text(after, "utf-8")
+        print(f"docs: {page.name} {'unchanged' if before == after else 'written'}")
     return 0
 
 

@@ -6,7 +6,7 @@ import argparse
 import shlex
 from typing import Final
 
-from smtpraft.cli.grammar import Subcommand, read, walk
+from smtpraft.cli.grammar import DeclaredParser, Subcommand, read, walk
 from smtpraft.cli.parser import build_parser
 from smtpraft.client.exits import Exit
 
@@ -20,7 +20,7 @@ def completion(arguments: argparse.Namespace) -> int:
     return Exit.OK
 
 
-def script(parser: argparse.ArgumentParser, shell: str) -> str:
+def script(parser: DeclaredParser, shell: str) -> str:
     """Return the completion script for `shell`.
 
     Raises:

@@ -12,7 +12,9 @@ from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.output import printable, set_output_fallback
 
 if TYPE_CHECKING:
-    from argparse import ArgumentParser, Namespace
+    from argparse import Namespace
+
+    from smtpraft.cli.grammar import DeclaredParser
 
 __all__ = ["build_parser", "main"]
 
@@ -27,7 +29,8 @@ def main(argv: Sequence[str] | None = None) -> int:
         words = [*_LINKS.get(os.path.basename(sys.argv[0]), ()), *words]
     set_output_fallback()
     try:
-        status = _sendmail(words[1:]) if words[:1] == ["sendmail"] else run(build_parser().parse_args(words))
+        first = words[0] if words else ""
+        status = _sendmail(words[1:]) if first == "sendmail" else run(build_parser(first).parse_args(words))
         if sys.stdout is not None:  # None if stdout is closed: `>&-`
             sys.stdout.flush()
         return status
@@ -48,11 +51,11 @@ def main(argv: Sequence[str] | None = None) -> int:
         return int(Exit.FAILED)
 
 
-def build_parser() -> ArgumentParser:
-    """Return the parser of all commands. It is imported only here, because `sendmail` does not need it."""
+def build_parser(first_word: str = "") -> DeclaredParser:
+    """Return `parser.build_parser(first_word)`. The module is imported only here: `sendmail` does not need it."""
     from smtpraft.cli import parser
 
-    return parser.build_parser()
+    return parser.build_parser(first_word)
 
 
 def run(arguments: Namespace) -> int:

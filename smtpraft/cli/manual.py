@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import argparse
+from collections.abc import Iterable
 from typing import Final
 
 from smtpraft._version import __version__
-from smtpraft.cli.grammar import Option, Positional, Subcommand, read, walk
+from smtpraft.cli.grammar import CONNECTION_DETAILS, DeclaredParser, Option, Subcommand, connection_options, read, walk
 from smtpraft.cli.parser import build_parser
+from smtpraft.cli.parser.postfix import EQUIVALENTS
 from smtpraft.client.exits import Exit
 
 _STATUSES: Final = (
@@ -37,7 +39,7 @@ def manual(arguments: argparse.Namespace) -> int:
     return Exit.OK
 
 
-def page(parser: argparse.ArgumentParser) -> str:
+def page(parser: DeclaredParser) -> str:
     """Return the man page as troff source."""
     root = read(parser)
     lines = [
@@ -53,38 +55,30 @@ def page(parser: argparse.ArgumentParser) -> str:
         "on a majority of them.",
         r".B smtpraft serve",
         "runs a node; the other commands inspect and change nodes through their admin API.",
-        ".SH COMMANDS",
     ]
-    for command in walk(root):
-        if command.path and (not command.subcommands or _has_options(command)):
-            lines += _command(command)
-    lines += [".SH EXIT STATUS", *(line for number, text in _STATUSES for line in (".TP", _bold(number), _plain(text)))]
-    lines += [".SH ENVIRONMENT", *(line for name, text in _VARIABLES for line in (".TP", _bold(name), _plain(text)))]
+    for task, commands in root.tasks.items():
+        lines.append(f".SH COMMANDS: {task.upper()}")
+        lines += [line for first in commands for command in walk(first) for line in _command(command)]
+    lines += [".SH CONNECTION OPTIONS", _plain(CONNECTION_DETAILS), *_options(connection_options(root))]
+    for title, rows in (("INSTEAD OF POSTFIX", EQUIVALENTS), ("EXIT STATUS", _STATUSES), ("ENVIRONMENT", _VARIABLES)):
+        lines += [f".SH {title}", *(line for name, text in rows for line in (".TP", _bold(name), _plain(text)))]
     return "\n".join(lines) + "\n"
 
 
 def _command(command: Subcommand) -> list[str]:
-    synopsis = [_bold(f"smtpraft {' '.join(command.path)}")]
-    if _has_options(command):
-        synopsis.append("[options]")
-    synopsis += [_synopsis_word(word) for word in command.positionals]
-    lines = [".SS " + " ".join(command.path), " ".join(synopsis), ".br", _plain(command.help)]
+    lines = [".SS " + " ".join(command.path)]
+    if command.is_group:
+        return [*lines, _plain(command.description)]
+    synopsis = [*command.synopsis, *(["[connection options]"] if command.connects else [])]
+    lines += [" ".join([_bold(command.name), *map(_escape, synopsis)]), ".PP", _plain(command.description)]
     for word in command.positionals:
-        if word.help:
-            lines += [".TP", f"\\fI{_escape(word.name)}\\fR", _plain(word.help)]
-    for option in command.options:
-        if option.names[0] not in ("-h", "--help"):
-            lines += [".TP", _option(option), _plain(option.help)]
-    return lines
+        lines += [".TP", f"\\fI{_escape(word.name)}\\fR", _plain(word.help)]
+    examples = [_plain(line).replace("'", "\\(aq") for example in command.examples for line in example.splitlines()]
+    return [*lines, *_options(command.own_options), ".PP", "Examples:", ".RS", ".nf", *examples, ".fi", ".RE"]
 
 
-def _has_options(command: Subcommand) -> bool:
-    return any(option.names[0] not in ("-h", "--help") for option in command.options)
-
-
-def _synopsis_word(word: Positional) -> str:
-    text = f"\\fI{_escape(word.name)}\\fR" + ("..." if word.many else "")
-    return f"[{text}]" if word.optional else text
+def _options(options: Iterable[Option]) -> list[str]:
+    return [line for option in options for line in (".TP", _option(option), _plain(option.help))]
 
 
 def _option(option: Option) -> str:

@@ -78,7 +78,7 @@ def _run(request: Request) -> int:
         case "help":
             from smtpraft.cli.parser import build_parser
 
-            build_parser().parse_args(["sendmail", "--help"])
+            build_parser("sendmail").parse_args(["sendmail", "--help"])
         case "version":
             print(f"smtpraft {__version__}")
     return Exit.OK

@@ -16,7 +16,7 @@ _IDS_AT_ONCE: Final = 1000
 
 def show() -> int:
     """Print the queue as `mailq` does."""
-    return with_client(list_messages)(build_parser().parse_args(["queue", "list"]))
+    return with_client(list_messages)(build_parser("queue").parse_args(["queue", "list"]))
 
 
 def flush(which: str) -> int:
@@ -34,7 +34,7 @@ def flush(which: str) -> int:
             _flush(client, {"ids": list(ids[start : start + _IDS_AT_ONCE])})
         return Exit.OK
 
-    return with_client(ask)(build_parser().parse_args(["queue", "flush"]))
+    return with_client(ask)(build_parser("queue").parse_args(["queue", "flush"]))
 
 
 def _flush(client: ApiClient, body: Json) -> None:

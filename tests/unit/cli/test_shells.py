@@ -23,10 +23,13 @@ def test_the_manual_has_every_command_and_every_option() -> None:
     for command in commands:
         part = page.partition(f".SS {' '.join(command.path)}\n")[2].partition("\n.SS")[0]
         assert part, command.path
-        for option in command.options:
+        for option in command.own_options:
             for name in option.names:
-                if name not in ("-h", "--help"):
-                    assert name.replace("-", "\\-") in part, (command.path, name)
+                assert name.replace("-", "\\-") in part, (command.path, name)
+        assert ("[connection options]" in part) == command.connects, command.path
+        assert "Examples:" in part, command.path
+    for name in ("endpoints", "token\\-file", "cacert", "command\\-timeout"):
+        assert page.count(f".TP\n\\fB\\-\\-{name}") == (2 if name == "cacert" else 1), "`bench latency` has a --cacert"
 
 
 @pytest.mark.skipif(shutil.which("man") is None, reason="man is not here")

@@ -1,0 +1,62 @@
+"""The command line: every command with its arguments, its help, its examples and the function that runs it.
+
+    running, mail, people, monitoring, cluster, trials, reference    the commands, one module for each task
+    declaration    how a command is declared
+    options        the options and value types that commands share
+    helptext       `--help`
+    mistakes       what to say about an unknown command or option
+    postfix        Postfix's commands, and ours that do the same
+
+The manual page, the completions and the list in docs/commands.md are generated from these declarations. This package
+imports only the standard library, so that commands start fast and the build can generate the manual page.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Final
+
+from smtpraft._version import __version__
+from smtpraft.cli.parser import cluster, mail, monitoring, people, reference, running, trials
+from smtpraft.cli.parser.declaration import Commands, Parser
+
+__all__ = ["build_parser"]
+
+_TASKS: Final[Mapping[str, Sequence[Callable[[Commands], None]]]] = {
+    "Set up and run": (running.setup, running.serve, running.reload, running.config, running.dns, running.dkim),
+    "Find and manage mail": (mail.trace, mail.queue, mail.where, mail.sendmail),
+    "Users and addresses": (people.user, people.alias, people.ban),
+    "Monitor": (
+        monitoring.status,
+        monitoring.health,
+        monitoring.check,
+        monitoring.top,
+        monitoring.events,
+        monitoring.log,
+        monitoring.report,
+    ),
+    "Maintain the cluster": (
+        cluster.member,
+        cluster.leader,
+        cluster.snapshot,
+        cluster.recover,
+        cluster.wal,
+        cluster.kv,
+    ),
+    "Try and measure": (trials.demo, trials.bench, trials.simulate),
+    "Reference": (reference.help, reference.manual, reference.completion, reference.version),
+}
+"""The headings of `--help`. Each function declares the command that has its name."""
+
+
+def build_parser(first_word: str = "") -> Parser:
+    """Return the parser of all commands, or, faster, of `first_word` alone if that is a command."""
+    parser = Parser(prog="smtpraft", description="A highly available SMTP server.", allow_abbrev=False)
+    parser.add_argument("--version", action="version", version=f"smtpraft {__version__}", help="show the version")
+    parser.examples = ("smtpraft demo", "smtpraft trace ann@example.org", "smtpraft queue list")
+    commands = Commands(parser, "COMMAND")
+    declarations = [(task, declare) for task, functions in _TASKS.items() for declare in functions]
+    for task, declare in [pair for pair in declarations if pair[1].__name__ == first_word] or declarations:
+        commands.task = task
+        declare(commands)
+    return parser

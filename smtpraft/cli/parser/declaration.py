@@ -1,0 +1,120 @@
+"""`Commands` declares commands, and `Parser` is argparse's parser with our help and our error messages."""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, NoReturn
+
+from smtpraft.cli.grammar import DeclaredParser, read
+from smtpraft.cli.parser.postfix import ALIASES
+from smtpraft.client.exits import Exit
+from smtpraft.client.output import printable
+
+
+class Parser(DeclaredParser):
+    """The parser of one command. It reports its own mistakes, so that the usage shown is that of the command.
+
+    The modules that word the help and the errors are imported on demand: a correct command line needs neither.
+    """
+
+    commands: Commands | None = None
+
+    def parse_known_args(self, args: Iterable[str] | None = None, namespace: Any = None) -> tuple[Any, list[str]]:
+        """Parse `args`; exit with USAGE if any of them is unknown."""
+        words = list(sys.argv[1:] if args is None else args)
+        if self.commands is not None:
+            words = self._with_subcommand(self.commands, words)
+        arguments, unknown = super().parse_known_args(words, namespace)
+        if unknown:
+            from smtpraft.cli.parser.mistakes import unknown_arguments
+
+            self.error(unknown_arguments(read(self), unknown))
+        return arguments, []
+
+    def _with_subcommand(self, commands: Commands, words: list[str]) -> list[str]:
+        """Return `words` with an alias replaced. Exit with USAGE if the subcommand is missing or unknown."""
+        if not words:
+            if commands.required:
+                self.exit(Exit.USAGE, self.format_help())
+            return words
+        first, *rest = words
+        if first in ALIASES and self.prog == "smtpraft":
+            return [*ALIASES[first], *rest]
+        if first in commands.parsers:
+            return words
+        if first == "help":  # `queue help list`
+            return self._with_subcommand(commands, [*rest[:1], "--help"])
+        is_own_option = any(name.startswith(first) for name in self._option_string_actions)
+        if not first.startswith("-") or (commands.required and not is_own_option):
+            from smtpraft.cli.parser.mistakes import unknown_command
+
+            self._fail(unknown_command(read(self), words))
+        return words
+
+    def error(self, message: str) -> NoReturn:
+        """Print the usage and `message`, and exit with USAGE."""
+        self._fail([message])
+
+    def _fail(self, lines: Sequence[str]) -> NoReturn:
+        text = "\n".join(map(printable, lines))
+        self.exit(Exit.USAGE, f"{self.format_usage()}{self.prog}: {text}\nSee `{self.prog} --help`.\n")
+
+    def format_usage(self) -> str:
+        """Return the usage line."""
+        from smtpraft.cli.parser.helptext import usage
+
+        return usage(read(self)) + "\n"
+
+    def format_help(self) -> str:
+        """Return the text of `--help`."""
+        from smtpraft.cli.parser.helptext import command_help
+
+        return command_help(read(self))
+
+
+class Commands:
+    """The subcommands of `parent`. New ones are listed under the heading `task`."""
+
+    def __init__(self, parent: Parser, metavar: str = "ACTION", *, required: bool = True) -> None:
+        self.task = ""
+        self.required = required
+        self.parsers: dict[str, Parser] = {}
+        self._action = parent.add_subparsers(metavar=metavar, required=required, prog=parent.prog)
+        parent.commands = self
+
+    def add(
+        self,
+        name: str,
+        function: str,
+        summary: str,
+        *options: Callable[[argparse.ArgumentParser], None],
+        examples: Sequence[str],
+        details: str = "",
+        **fixed: object,
+    ) -> Parser:
+        """Declare a command, and return its parser.
+
+        `function` is `module:name` below `smtpraft`, and is imported only when the command runs. It takes the parsed
+        arguments, preceded by an `ApiClient` if the command has the connection options, and returns the exit status.
+        `summary` is the command's line in a list, and `details` follow it in its own help. `options` add shared
+        options. `fixed` are further attributes of the parsed arguments, for commands that share a function.
+        """
+        parser = self.describe(name, summary, details, examples)
+        for add_options in options:
+            add_options(parser)
+        parser.set_defaults(command=function, **fixed)
+        return parser
+
+    def group(self, name: str, summary: str, details: str = "") -> Commands:
+        """Declare a command that only has subcommands, such as `queue`. Its examples are taken from theirs."""
+        return Commands(self.describe(name, summary, details, ()))
+
+    def describe(
+        self, name: str, summary: str, details: str, examples: Sequence[str], *, add_help: bool = True
+    ) -> Parser:
+        """Declare a command that has no function, and return its parser."""
+        parser = self.parsers[name] = self._action.add_parser(name, description=details, add_help=add_help)
+        parser.summary, parser.examples, parser.task = summary, tuple(examples), self.task
+        return parser

@@ -1,0 +1,97 @@
+"""Lays out `--help` and the topics of `smtpraft help` for a terminal."""
+
+from __future__ import annotations
+
+import shutil
+import textwrap
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+from smtpraft.cli.grammar import CONNECTION, CONNECTION_DETAILS, Option, Subcommand, connection_options
+from smtpraft.cli.parser.postfix import EQUIVALENTS
+
+_WIDTH_MIN: Final = 60
+_WIDTH_MAX: Final = 100
+_NAME_WIDTH_MAX: Final = 26  # a longer name gets a line of its own
+_TOPICS: Final = (
+    ("smtpraft help COMMAND", "what a command does, with its options and examples"),
+    ("smtpraft help connection", "which node a command asks: --endpoints, --config"),
+    ("smtpraft help postfix", "what replaces postqueue, postsuper and postconf"),
+)
+
+
+def usage(command: Subcommand) -> str:
+    """Return the usage line. It names only the options that are required."""
+    return " ".join(["usage:", command.name, *command.synopsis])
+
+
+def command_help(command: Subcommand) -> str:
+    """Return the help of a command, or for the root that of the program."""
+    sections = [[usage(command)], _wrap(command.description)]
+    if command.path:
+        sections.append(_table("Actions", [(below.path[-1], below.help) for below in command.subcommands]))
+    else:
+        sections += _tasks(command)
+    sections.append(_table("Arguments", [(word.name, word.help) for word in command.positionals if word.help]))
+    own = command.own_options if command.path else ()
+    for group in dict.fromkeys(option.group for option in own):
+        sections.append(_options(group, [option for option in own if option.group == group]))
+    sections.append(["Examples:", *(f"  {example}" for example in command.examples)])
+    if not command.path:
+        sections.append(_table("More help", _TOPICS))
+    elif command.connects:
+        sections.append(_wrap("To ask another node (--endpoints, --config): smtpraft help connection"))
+    return _join(sections)
+
+
+def connection_help(root: Subcommand) -> str:
+    """Return the text of `smtpraft help connection`."""
+    example = "smtpraft status --endpoints mx1:8025,mx2:8025 --token-file admin-token"
+    return _join(
+        [_wrap(CONNECTION_DETAILS), _options(CONNECTION, connection_options(root)), ["Examples:", f"  {example}"]]
+    )
+
+
+def postfix_help(rows: Sequence[tuple[str, str]] = EQUIVALENTS) -> str:
+    """Return the text of `smtpraft help postfix`, or its part for some `rows`."""
+    width = max(len(theirs) for theirs, _ in rows)
+    table = ["Instead of Postfix's commands:", *(f"  {theirs:<{width}}  {ours}" for theirs, ours in rows)]
+    return _join([table, _wrap("`smtpraft setup --from-postfix /etc/postfix` converts a Postfix configuration.")])
+
+
+def _tasks(root: Subcommand) -> list[list[str]]:
+    width = max(len(command.path[-1]) for command in root.subcommands)
+    return [
+        _table(task, [(command.path[-1].ljust(width), command.help) for command in commands])
+        for task, commands in root.tasks.items()
+    ]
+
+
+def _options(title: str, options: Iterable[Option]) -> list[str]:
+    rows = [(f"{', '.join(option.names)} {option.value}".strip(), option.help) for option in options]
+    return _table(title.capitalize(), rows)
+
+
+def _table(title: str, rows: Sequence[tuple[str, str]]) -> list[str]:
+    if not rows:
+        return []
+    width = max((len(name) for name, _ in rows if len(name) <= _NAME_WIDTH_MAX), default=0)
+    indent = " " * (width + 4)
+    lines = [f"{title}:"]
+    for name, text in rows:
+        if len(name) > width:
+            lines += [f"  {name}", *_wrap(text, indent, indent)]
+        else:
+            lines += _wrap(text, f"  {name:<{width}}  ", indent)
+    return lines
+
+
+def _wrap(text: str, first: str = "", rest: str = "") -> list[str]:
+    width = min(max(shutil.get_terminal_size().columns, _WIDTH_MIN), _WIDTH_MAX)
+    return textwrap.wrap(
+        text, width, initial_indent=first, subsequent_indent=rest, break_long_words=False, break_on_hyphens=False
+    )
+
+
+def _join(sections: Iterable[Sequence[str]]) -> str:
+    return "\n\n".join("\n".join(lines) for lines in sections if lines) + "\n"

@@ -1,0 +1,70 @@
+"""The options and the value types that several commands share. `cli.endpoints` reads the connection options."""
+
+from __future__ import annotations
+
+import math
+from argparse import ArgumentParser, ArgumentTypeError
+from collections.abc import Callable
+from typing import Final
+
+from smtpraft.cli.grammar import CONNECTION
+
+STYLES: Final = ("simple", "table", "json")
+_TIMEOUT_S: Final = 5.0
+
+
+def output(parser: ArgumentParser) -> None:
+    """Add the choice of the output format."""
+    parser.add_argument(
+        "-w", "--write-out", metavar="FORMAT", choices=STYLES, default="simple", help="simple, table or json (simple)"
+    )
+
+
+def remote(parser: ArgumentParser, timeout_s: float = _TIMEOUT_S) -> None:
+    """Add the options of a command that calls the admin API."""
+    output(parser)
+    add = parser.add_argument_group(CONNECTION).add_argument
+    add(
+        "--endpoints",
+        metavar="HOST:PORT,…",
+        help="admin API addresses; a local port, https://… and unix:PATH work too (SMTPRAFT_ENDPOINTS)",
+    )
+    add("-c", "--config", metavar="FILE", help="use the node that this file configures (SMTPRAFT_CONFIG)")
+    add("--token-file", metavar="FILE", help="bearer token of the admin API (SMTPRAFT_TOKEN_FILE)")
+    for name, text in (
+        ("cacert", "CA certificate to trust"),
+        ("cert", "client certificate"),
+        ("key", "key of the client certificate"),
+    ):
+        description = f"for https endpoints: {text} (SMTPRAFT_{name.upper()})"
+        add(f"--{name}", dest=f"tls_{name}", metavar="FILE", help=description)
+    add(
+        "--command-timeout",
+        metavar="S",
+        type=seconds,
+        default=timeout_s,
+        help=f"request timeout in seconds ({_TIMEOUT_S:g}; up to 30 for commands that take longer)",
+    )
+
+
+def slow_remote(timeout_s: float) -> Callable[[ArgumentParser], None]:
+    """Return `remote` with a longer default timeout."""
+    return lambda parser: remote(parser, timeout_s)
+
+
+def positive(text: str) -> int:
+    """Parse a whole number above 0. Raises ArgumentTypeError."""
+    if not text.isascii() or not text.isdigit() or not 0 < int(text[:10]) < 1_000_000_000:
+        raise ArgumentTypeError(f"{text!r} is not a whole number above 0")
+    return int(text)
+
+
+def seconds(text: str) -> float:
+    """Parse a number of seconds above 0 and at most a day. Raises ArgumentTypeError."""
+    try:
+        value = float(text)
+    except ValueError:
+        value = math.nan
+    if not 0 < value <= 86_400:
+        raise ArgumentTypeError(f"{text!r} is not a number of seconds above 0 and at most 86400")
+    return value

@@ -1,0 +1,148 @@
+"""Declares the commands that set up and run a node."""
+
+from __future__ import annotations
+
+import argparse
+from typing import Final
+
+from smtpraft.cli.parser.declaration import Commands
+from smtpraft.cli.parser.options import output, remote, slow_remote
+
+_FILE: Final = "/etc/smtpraft/mx1.toml"
+_NODES: Final = "\\\n    --node mx1=203.0.113.1 --node mx2=203.0.113.2 --node mx3=203.0.113.3"
+
+
+def setup(commands: Commands) -> None:
+    """Declare `setup`."""
+    add = commands.add(
+        "setup",
+        "cli.setup:setup",
+        "write the files of a new cluster, or install them on a machine",
+        output,
+        details="It writes a folder with configuration and keys for each node, and prints the DNS records. On a "
+        "terminal it asks for what is missing. With DIR alone, or without options and terminal, it makes only the "
+        "cluster secret and the admin token. It never overwrites a file.",
+        examples=[
+            f"smtpraft setup --domain example.org --mailboxes lmtp://10.0.0.9:24 {_NODES}",
+            f"smtpraft setup --from-postfix /etc/postfix --mailboxes lmtp://10.0.0.9:24 {_NODES}",
+            "smtpraft setup --install smtpraft-setup/mx1",
+        ],
+    ).add_argument
+    add(
+        "directory",
+        metavar="DIR",
+        nargs="?",
+        help="for the nodes' folders (smtpraft-setup), or for secret and token alone (/etc/smtpraft)",
+    )
+    add("--domain", metavar="DOMAIN", action="append", help="a domain to receive and send mail for; may be repeated")
+    add(
+        "--node",
+        metavar="NAME=PUBLIC[,PRIVATE]",
+        action="append",
+        help="a node and the IP addresses of its machine; once for each node",
+    )
+    add("--mailboxes", metavar="URL", action="append", help="the mail store, as in lmtp://10.0.0.9:24; may be repeated")
+    add("--postmaster", metavar="ADDRESS", help="who gets the mail for postmaster and abuse (postmaster@DOMAIN)")
+    add("--client-name", metavar="NAME", help="the name of all nodes in mail programs (mail.DOMAIN)")
+    add("--acme", metavar="URL", help="the certificate authority, whose terms you accept (letsencrypt)")
+    add("--nat", action="store_true", help="the public IPv4 addresses are those of gateways, not of the machines")
+    add("--set", metavar="SECTION.KEY=VALUE", action="append", help="a further setting for all nodes; may be repeated")
+    add("--from-postfix", metavar="DIR", help="take the settings from Postfix's configuration, such as /etc/postfix")
+    add("--install", metavar="FOLDER", help="copy a node's folder to /etc/smtpraft and start the node, as root")
+
+
+def serve(commands: Commands) -> None:
+    """Declare `serve`."""
+    parser = commands.add(
+        "serve",
+        "node.serve:serve",
+        "run a node in the foreground",
+        details="It logs to stderr, reloads on SIGHUP and stops on SIGTERM. With systemd, use "
+        "`systemctl start smtpraft@NODE` instead.",
+        examples=[f"smtpraft serve {_FILE}", "smtpraft serve mx4.toml --join 10.0.0.1:5001"],
+    )
+    file = parser.add_mutually_exclusive_group()
+    file.add_argument(
+        "config",
+        metavar="FILE",
+        nargs="?",
+        default=argparse.SUPPRESS,
+        help="the node's configuration (SMTPRAFT_CONFIG; without one, the defaults apply)",
+    )
+    file.add_argument("-c", "--config", metavar="FILE", help="the same as the argument FILE")
+    parser.add_argument(
+        "--join", metavar="HOST:PORT,…", help="join the cluster of these members if the data directory is empty"
+    )
+
+
+def reload(commands: Commands) -> None:
+    """Declare `reload`."""
+    commands.add(
+        "reload",
+        "cli.reload:reload",
+        "make running nodes read their settings again",
+        slow_remote(15.0),
+        details="Each node has its own file, so run this on each machine, or name all nodes with --endpoints. It "
+        "prints what changed and what needs a restart. A node whose file is wrong keeps its old settings.",
+        examples=["smtpraft reload"],
+    )
+
+
+def config(commands: Commands) -> None:
+    """Declare `config` and its actions."""
+    actions = commands.group("config", "check and show the settings", "To change one, edit the file and reload.")
+    check = actions.add(
+        "check",
+        "cli.configuration:check",
+        "check a configuration and the files that it names",
+        output,
+        details="It exits with 78 if a node could not start. `smtpraft check setup` also tests DNS and the network.",
+        examples=["smtpraft config check", f"smtpraft config check {_FILE}"],
+    )
+    show = actions.add(
+        "show",
+        "cli.configuration:show",
+        "print the settings that are set, like postconf -n",
+        output,
+        details="It reads the file and the environment, not a running node. The output is TOML.",
+        examples=["smtpraft config show", f"smtpraft config show {_FILE} --effective"],
+    )
+    for parser in (check, show):
+        parser.add_argument(
+            "file", metavar="FILE", nargs="?", help="a node's configuration (SMTPRAFT_CONFIG, /etc/smtpraft/*.toml)"
+        )
+        parser.add_argument("-c", "--config", metavar="FILE", help="the same as the argument FILE")
+    show.add_argument("--effective", action="store_true", help="include defaults, and each value's source")
+
+
+def dns(commands: Commands) -> None:
+    """Declare `dns`."""
+    commands.add(
+        "dns",
+        "cli.dns.command:dns",
+        "print the DNS records to publish, and check them",
+        remote,
+        details="The records follow from the node's configuration: MX, addresses, SPF, DKIM, DMARC and others. It "
+        "exits with 0 only if all are published correctly.",
+        examples=["smtpraft dns", f"smtpraft dns example.org --config {_FILE}"],
+    ).add_argument("domain", metavar="DOMAIN", nargs="?", help="only the records of this domain and of the nodes")
+
+
+def dkim(commands: Commands) -> None:
+    """Declare `dkim` and its action."""
+    add = (
+        commands.group("dkim", "create the keys that sign mail")
+        .add(
+            "new",
+            "cli.dkim:new",
+            "create a key; print its DNS record and its setting",
+            output,
+            details="Publish the record, copy the key to every node, add the setting there, and reload.",
+            examples=["smtpraft dkim new example.org", "smtpraft dkim new example.org --selector s2"],
+        )
+        .add_argument
+    )
+    add("domain", metavar="DOMAIN", help="the domain to sign for, including its subdomains")
+    add("--selector", metavar="S", help="the key's name in DNS (s1; ed1 for Ed25519)")
+    add("--ed25519", action="store_true", help="create an Ed25519 key, to use in addition to an RSA key")
+    add("--out", metavar="FILE", help="a new file for the key (/etc/smtpraft/dkim-DOMAIN-S.pem)")
