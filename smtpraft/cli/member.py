@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from argparse import Namespace
 from typing import Final
 
@@ -10,6 +11,19 @@ from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.output import print_json, print_rows
 
 _HEADERS: Final = ("NODE", "ROLE", "LEADER", "ADDRESS", "REACHABLE", "LAG", "STATE", "INCARNATION")
+_LASTING_REFUSALS: Final = (
+    (r"is not a member; the members are", Exit.NO_SUCH),
+    (r"the same node twice|has the address|at \S+ is \S+, not ", Exit.USAGE),
+    (r"is a (member|voter) already|nothing to replace|is a member with another data directory", Exit.FAILED),
+    (r"leaves one copy|one failure from loss: of \d+ voters then, \d+ must be there \(", Exit.FAILED),
+    (r"belongs to cluster|with the data directory that it has|does not accept peer connections", Exit.CONFIG),
+    (r"refuses: .*secret", Exit.CONFIG),
+)
+"""The leader's reasons that a retry cannot change, with their exit statuses.
+
+The leader sends a refusal as text alone (`cluster.operations.changes`). Any other reason may pass, such as a node that
+is down or lags, and gives TEMPFAIL.
+"""
 
 
 def list_members(client: ApiClient, arguments: Namespace) -> int:
@@ -29,10 +43,12 @@ def change(client: ApiClient, arguments: Namespace) -> int:
     """Ask the leader to add, promote, remove or replace members."""
     operation: str = arguments.operation
     if operation == "add":
+        _check_addresses(arguments.members)
         body: Json = {"members": arguments.members, "learner": arguments.learner}
     else:
         body = {"node": arguments.node, "force": arguments.force}
         if operation == "replace" and arguments.address:
+            _check_addresses([f"{arguments.node}={arguments.address}"])
             body["address"] = arguments.address
     facts = _facts(client.request_once("POST", f"/v1/members/{operation}", body))
     if arguments.write_out == "json":
@@ -55,6 +71,18 @@ def change(client: ApiClient, arguments: Namespace) -> int:
             what = f"Removed {names}; it stops by itself if it runs"
     print(what)
     return Exit.OK
+
+
+def _check_addresses(entries: list[str]) -> None:
+    """Raise CommandError unless each entry is ID=HOST:PORT."""
+    from smtpraft.cluster.base.addresses import parse_peer  # slow to import, and most commands here do not need it
+    from smtpraft.config import ConfigError
+
+    for entry in entries:
+        try:
+            parse_peer(entry)
+        except ConfigError as error:
+            raise CommandError(Exit.USAGE, str(error).replace("cluster.peers: ", "")) from None
 
 
 def transfer(client: ApiClient, arguments: Namespace) -> int:
@@ -96,6 +124,10 @@ def forget(client: ApiClient, arguments: Namespace) -> int:
 
 
 def _facts(answer: HttpResponse) -> Json:
+    if answer.status == 409:
+        reason = answer.error().replace("(`force` insists)", "(--force overrides this)")
+        status = next((status for pattern, status in _LASTING_REFUSALS if re.search(pattern, reason)), Exit.TEMPFAIL)
+        raise CommandError(status, f"{answer.endpoint}: {reason}")
     if answer.status != 200:
         status = {400: Exit.USAGE, 404: Exit.UNAVAILABLE}.get(answer.status, Exit.TEMPFAIL)
         raise CommandError(status, f"{answer.endpoint}: {answer.error()}")
