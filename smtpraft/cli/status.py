@@ -45,12 +45,45 @@ def status(client: ApiClient, arguments: Namespace) -> int:
             else:
                 rows = [row[:place] + row[place:][1:] for row in rows]
         print_rows(headers, rows, arguments.write_out)
+        for _, facts in found:
+            if notice := _membership_notice(facts):
+                print(f"smtpraft: {printable(notice)}", file=sys.stderr)
         _print_level_notice([facts for _, facts in found])
         _print_poison_notice([facts for _, facts in found])
         _print_differences([facts for _, facts in found])
     for failure in failures:
         print(f"smtpraft: {printable(failure)}", file=sys.stderr)
     return Exit.UNAVAILABLE if failures else Exit.OK
+
+
+def _membership_notice(facts: Json) -> str:
+    """Return why a node has no leader or no majority, or "" if it has both."""
+    node, voters, peers = facts.get("node_id"), facts.get("voters"), facts.get("peers")
+    if facts.get("has_quorum") or not isinstance(voters, list) or not isinstance(peers, dict):
+        return ""
+    if _is_joining(facts):
+        if peers:
+            return (
+                f"{node} has a new data directory, and waits until {', '.join(peers)} start a cluster with it; if the "
+                f"cluster exists, run `smtpraft member replace {node}` on a member"
+            )
+        return (
+            f"{node} waits to join; on a member, run `smtpraft member add {node}=HOST:PORT`, or "
+            f"`smtpraft member replace {node}` if it has lost its disk"
+        )
+    reached = {node, *(peer for peer, known in peers.items() if isinstance(known, dict) and known.get("reachable"))}
+    missing = [str(voter) for voter in voters if voter not in reached]
+    if voters and 2 * len(missing) >= len(voters):
+        return (
+            f"{node} has no majority, and accepts no mail: it needs {len(voters) // 2 + 1} of {len(voters)} voters, "
+            f"and cannot reach {', '.join(missing)}"
+        )
+    return "" if facts.get("leader_id") else f"{node} reaches a majority, but knows no leader yet"
+
+
+def _is_joining(facts: Json) -> bool:
+    """True if the node has not founded or joined a cluster yet."""
+    return facts.get("voters") == [] and not facts.get("leader_id")
 
 
 def _print_level_notice(found: list[Json]) -> None:
@@ -126,6 +159,8 @@ def _row(endpoint: str, facts: Json) -> list[object]:
     values = [facts.get(key) for key in ("node_id", "version", "role", "leader_id", "term")]
     values += [facts.get(key) for key in ("last_index", "commit_index", "applied_index")]
     shown: list[object] = ["-" if value is None else value for value in values]
+    if _is_joining(facts):
+        shown[2] = "joining"
     if facts.get("abstains"):
         shown[2] = f"{shown[2]} (abstains)"
     if facts.get("disk") not in (None, "ok"):

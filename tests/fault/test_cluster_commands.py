@@ -58,6 +58,9 @@ async def test_without_a_majority_reads_tell_what_one_node_knows(tmp_path: Path)
             assert (status, expected in output) == (exit_status, True), (words, status, output, errors)
             marked = "this is the local state of" in errors
             assert marked == (words[0] in ("queue", "member", "kv") and "--stale" not in words), (words, errors)
+        _, _, errors = await typed(port, "status")
+        assert f"{left.id} has no majority, and accepts no mail: it needs 2 of 3 voters" in errors
+        assert f"cannot reach {others[0].id}, {others[1].id}" in errors
         _, output, _ = await typed(port, "check", "queue")
         assert f"no majority: local state of {left.id}" in output
         status, _, errors = await typed(port, "queue", "delete", message)

@@ -33,6 +33,9 @@ async def test_a_cluster_grows_loses_its_leader_and_has_a_lost_disk_replaced(dir
         async with stage.load(founders) as load:
             for node in (fourth, fifth):
                 await join(stage, node, founders[0])
+            said = await succeed(fourth, "status")
+            assert said.count(" joining ") == 1
+            assert f"{fourth.id} waits to join; on a member, run `smtpraft member add {fourth.id}=" in said
             await until(lambda: have_cut_their_logs(stage, founders), "the logs are compacted")
             await add(stage, founders[1], fourth, fifth)
             assert {row["role"] for row in (await members(founders[0])).values()} == {"voter"}
@@ -90,25 +93,29 @@ async def test_what_is_unwise_is_declined_with_reasons(directory: Path) -> None:
         await found(stage, founders)
         first, second, third = founders
 
-        async def declined(*words: str) -> str:
+        async def declined(status: Exit, *words: str) -> str:
             code, output = await command(first, "member", *words)
-            assert code == Exit.TEMPFAIL, output
+            assert code == status, output
             return output
 
-        said = await declined("add", f"{stranger.id}=127.0.0.1:{stranger.cluster_port}")
+        said = await declined(Exit.TEMPFAIL, "add", f"{stranger.id}=127.0.0.1:{stranger.cluster_port}")
         assert "no answer from" in said
         assert "smtpraft serve --join" in said
-        assert "one failure from loss" in await declined("remove", third.id)
-        assert "nothing to replace" in await declined("replace", third.id)
-        assert "is a member already" in await declined("add", f"{third.id}=127.0.0.1:{third.cluster_port}")
+        assert "one failure from loss" in await declined(Exit.FAILED, "remove", third.id)
+        assert "nothing to replace" in await declined(Exit.FAILED, "replace", third.id)
+        assert "is a member already" in await declined(Exit.FAILED, "add", f"{third.id}=127.0.0.1:{third.cluster_port}")
         assert f"is {second.id}, not {stranger.id}" in await declined(
-            "add", f"{stranger.id}=localhost:{second.cluster_port}"
+            Exit.USAGE, "add", f"{stranger.id}=localhost:{second.cluster_port}"
         )
-        assert "not a member; the members are node-1, node-2, node-3" in await declined("promote", stranger.id)
+        assert "not a member; the members are node-1, node-2, node-3" in await declined(
+            Exit.NO_SUCH, "promote", stranger.id
+        )
+        assert "is a voter already" in await declined(Exit.FAILED, "promote", second.id)
+        assert "has the address" in await declined(Exit.USAGE, "add", f"{stranger.id}=127.0.0.1:{second.cluster_port}")
         cluster.launch(stranger, CLUSTER__PEERS="[]", CLUSTER__NAME="another")
         await until(lambda: " serving node=" in log_of(stranger), "it serves alone")
         assert "belongs to cluster 'another'" in await declined(
-            "add", f"{stranger.id}=127.0.0.1:{stranger.cluster_port}"
+            Exit.CONFIG, "add", f"{stranger.id}=127.0.0.1:{stranger.cluster_port}"
         )
         stranger.kill()
         (
@@ -120,10 +127,10 @@ async def test_what_is_unwise_is_declined_with_reasons(directory: Path) -> None:
             return not (await members(first))[third.id]["reachable"]
 
         await until(noticed, "the leader misses it")
-        said = await declined("remove", second.id, "--force")
+        said = await declined(Exit.TEMPFAIL, "remove", second.id, "--force")
         assert "this would stop the cluster at once: of 2 voters then, 2 must be there, and node-3 is not" in said
         await succeed(first, "member", "remove", third.id)  # a dead one of three: no less spare than before
-        assert "this leaves one copy of everything" in await declined("remove", second.id)
+        assert "this leaves one copy of everything" in await declined(Exit.FAILED, "remove", second.id)
         await succeed(first, "member", "remove", second.id, "--force")
         assert set(await members(first)) == {first.id}
         await cluster.wait_ready(first)
