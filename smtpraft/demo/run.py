@@ -36,6 +36,13 @@ SENDING_S: Final = 85.0
 SETTLE_S: Final = 10.0
 PROGRESS_S: Final = 0.5
 PROGRESS_LINE_S: Final = 5.0
+_NOTES: Final = {
+    "repeated": "delivered more than once, which SMTP allows after a crash",
+    "refused": "attempts that a node answered with an error; after a 4xx the client sends again",
+    "broken_off": "attempts that a kill ended before the content; the client sends again",
+    "unknown": "attempts that a kill ended before the reply; the mail may have been queued, and the client sends again",
+}
+"""Explanations of the rows that may be above 0 in a good run."""
 
 
 @dataclass
@@ -268,6 +275,8 @@ def _print_verdict(verdict: DemoResult, style: str) -> None:
             shown[name] = "yes" if shown[name] else "no"
         rows = [(name.replace("_", " ").replace(" ms", " (ms)"), value) for name, value in shown.items()]
         print_rows(("RESULT", "VALUE"), rows, "table")
+        for name, note in _NOTES.items():
+            print(f"{name.replace('_', ' ')}: {note}")
     for reply, count in verdict.book.replies_refusing.most_common(5):
         print(f"smtpraft: refused {count} times: {reply}", file=sys.stderr)
     for node, status in verdict.exits.items():
