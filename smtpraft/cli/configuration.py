@@ -97,8 +97,13 @@ def show(arguments: Namespace) -> int:
         print_rows(
             ("SETTING", "VALUE", "SOURCE"), [(f"{s}.{k}", as_toml(v), source) for s, k, v, source in rows], style
         )
-    else:
+    elif rows:
         _print_toml(rows, with_source=effective)
+    else:
+        why = f"{loaded.path} sets nothing" if loaded.path else f"No file is named, and none is in {local_node.ETC}"
+        print(
+            f"# {printable(why)}: all settings have their defaults.\n# `smtpraft config show --effective` lists them."
+        )
     return Exit.OK
 
 

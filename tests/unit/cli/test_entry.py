@@ -96,6 +96,19 @@ def test_config_show_prints_what_differs_and_effective_prints_all(
     assert shown["smtp.max_recipients"] == {"value": 1000, "source": "default"}
 
 
+def test_config_show_says_why_it_has_nothing_to_show(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("smtpraft.client.local_node.ETC", tmp_path)
+    assert main(["config", "show"]) == 0
+    assert capsys.readouterr().out.startswith(f"# No file is named, and none is in {tmp_path}: all settings have")
+    (tmp_path / "empty").touch()
+    assert main(["config", "show", str(tmp_path / "empty")]) == 0
+    lines = capsys.readouterr().out.splitlines()
+    assert "empty sets nothing" in lines[0]
+    assert all(line.startswith("#") for line in lines), "it is still TOML"
+
+
 def test_what_config_show_prints_is_a_configuration(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     path = tmp_path / "x.toml"
     path.write_text('[delivery]\nroutes = [{ domain = "*", to = "discard:" }]\nretry_s = [1, 2.5]\n')
