@@ -40,7 +40,7 @@ def command_help(command: Subcommand) -> str:
     if not command.path:
         sections.append(_table("More help", _TOPICS))
     elif command.connects:
-        sections.append(_wrap("To ask another node (--endpoints, --config): smtpraft help connection"))
+        sections.append(_wrap("Connection options (--endpoints, --config and others): smtpraft help connection"))
     return _join(sections)
 
 

@@ -37,7 +37,7 @@ def health(commands: Commands) -> None:
 
 def check(commands: Commands) -> None:
     """Declare `check` and its actions."""
-    checks = commands.group("check", "find out why mail does not flow; checks for monitoring", _PLUGIN_STATUS)
+    checks = commands.group("check", "find out why mail does not flow, or check for monitoring", _PLUGIN_STATUS)
     checks.add(
         "setup",
         "cli.checks.setup:setup",
@@ -68,7 +68,7 @@ def check(commands: Commands) -> None:
         "cert",
         "check the dates, chains and names of the SMTP certificates",
         "--warning-days 14",
-        "It checks those of all nodes, and the admin API's own for each https:// address in --endpoints. ",
+        "It checks those of all nodes. With --endpoints it checks the HTTPS certificates of those addresses instead. ",
     ).add_argument
     for level, default in (("warning", "21, or a quarter"), ("critical", "7, or a tenth")):
         description = f"days until expiry ({default} of the lifetime if that is less)"

@@ -40,7 +40,7 @@ def bench(commands: Commands) -> None:
     add("--only", metavar="SUITE,…", help="any of micro, mail, log, halves, failover, drain, queue")
     add("--rounds", metavar="N", type=positive, default=5, help="rounds per comparison (5)")
     add("--quick", action="store_true", help="a short trial run; its figures are not judged")
-    add("--target", metavar="127.0.0.1:PORT,…", help="SMTP addresses of a local cluster; mail suite only")
+    add("--target", metavar="127.0.0.1:PORT,…", help="a local cluster that discards the mail; mail suite only")
     add("--directory", metavar="DIR", help="for the nodes' data; its disk is measured (TMPDIR, /tmp)")
     add("--output", metavar="FILE", help="save all figures as JSON")
     _add_latency(Commands(parser, required=False))
