@@ -36,7 +36,7 @@ from tests.internet.namespace import own_network
 from tests.pebble import Pebble
 from tests.waiting import until_blocking
 
-from .containers import HOST, ROOT, Container, build_images, compose_up, kubectl_apply
+from .containers import HOST, PROGRAMS, ROOT, Container, build_images, compose_up, kubectl_apply
 from .machine import Machine, machine
 from .programs import needed
 
@@ -52,14 +52,6 @@ PASSWORD: Final = " a pass:word with $HOME and \\n "
 GTUBE: Final = "XJS*C4JDBQADN1.NSBN3*2IDNEN*GTUBE-STANDARD-ANTI-UBE-TEST-EMAIL*C.34X"
 WAIT_S: Final = 120.0
 
-_PROGRAMS: Final = {
-    **{name: name for name in ("rspamd", "unbound", "certbot")},
-    "/usr/lib/dovecot/imap": "dovecot-imapd",
-    "/usr/lib/dovecot/lmtp": "dovecot-lmtpd",
-    "nft": "nftables",
-    "setcap": "libcap2-bin",
-    "ip": "iproute2",
-}
 # Without a cache directory, rspamd does not spend its first minute on compiling patterns.
 _NO_HYPERSCAN: Final = 'disable_hyperscan = true;\nhs_cache_dir = "/nonexistent";\n'
 _JOURNAL: Final = "journalctl -q -o cat | grep -v rspamd_ | tail -n 30"
@@ -222,7 +214,7 @@ def blocks(page: str) -> list[str]:
 
 @contextmanager
 def internet() -> Iterator[Internet]:
-    for program, name in _PROGRAMS.items():
+    for program, name in PROGRAMS.items():
         needed(program, name)
     addresses = [f"addr add {each}/24 dev wire" for each in (ELSEWHERE, RESOLVER, AUTHORITY, NEIGHBOUR)]
     with ExitStack() as stack:
