@@ -69,6 +69,7 @@ test-ops: .venv/.ops
 		|| { apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get install -qq -y --no-install-recommends \
 			prometheus haproxy chromium openssl git >/dev/null; }
 	@test "$$(id -u)" != 0 || $(BIN)/python -m tests.ops.domain
+	@test "$$(id -u)" != 0 || $(BIN)/python -m tests.ops.containers
 	@test "$$(id -u)" != 0 || export SMTPRAFT_REQUIRE_PROGRAMS=1; PATH="$(CURDIR)/$(BIN):$$PATH" SMTPRAFT_SCREENSHOTS="$${SMTPRAFT_SCREENSHOTS:-$(CURDIR)/.screenshots}" \
 		$(BIN)/python -m pytest -m ops tests/ops $(ARGS)
 
