@@ -144,6 +144,7 @@ async def test_the_story_of_a_message_outlives_the_node_that_took_it(directory: 
 async def test_queue_commands_act_on_a_filter(directory: Path) -> None:
     async with Stage(directory, count=1, settings={"DELIVERY__RETRY_S": "[3600]"}) as stage:
         (node,) = stage.cluster.nodes
+        api, endpoint = ApiClient([], timeout_s=30), f"127.0.0.1:{node.admin_port}"
         await wait_level(stage)
         await stage.witness.close()
         envelopes = [
@@ -160,10 +161,7 @@ async def test_queue_commands_act_on_a_filter(directory: Path) -> None:
             return [each["id"] for each in json.loads(await stage.cluster.ask(node, f"/v1/queue?{query}"))["messages"]]
 
         async def post(action: str, body: dict[str, Any]) -> tuple[int, dict[str, Any]]:
-            endpoint = f"127.0.0.1:{node.admin_port}"
-            answer = await asyncio.to_thread(
-                ApiClient([], timeout_s=30).ask, endpoint, "POST", f"/v1/queue/{action}", body
-            )
+            answer = await asyncio.to_thread(api.ask, endpoint, "POST", f"/v1/queue/{action}", body)
             return answer.status, answer.json()
 
         async def are_deferred() -> bool:
@@ -204,4 +202,21 @@ async def test_queue_commands_act_on_a_filter(directory: Path) -> None:
         assert (await run(node, "queue", "delete", "--state", "held"))[1] == "Deleted: 1 message\n"
         assert await states() == dict.fromkeys((ann, null), "deferred")
         assert [each["id"] for each in await search(stage, node, "state=deleted")] == [eve]
+        for value in ("", "%00", "%ff", "%22 OR *", "@", "<>", "nan", "-1", "1e99", "9" * 19 + "::1", "x" * 1001):
+            for name in (
+                "q",
+                "message_id",
+                "sender",
+                "recipient",
+                "domain",
+                "since",
+                "until",
+                "state",
+                "after",
+                "limit",
+            ):
+                for route in ("search", "queue"):
+                    path = f"/v1/{route}?{name}={value.replace(' ', '+')}"
+                    reply = await asyncio.to_thread(api.ask, endpoint, "GET", path)
+                    assert reply.status in (200, 400), path
         assert (await run(node, "trace", "nobody@example.net"))[0] == Exit.NO_SUCH

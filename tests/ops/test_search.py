@@ -1,0 +1,49 @@
+"""The search and the queue's filters beside a node of the previous release."""
+
+from __future__ import annotations
+
+import json
+import os
+from pathlib import Path
+
+import pytest
+
+from smtpraft.client.exits import Exit
+from tests.fault.cluster import PATIENT, Stage
+from tests.fault.test_search import run, search, send
+from tests.waiting import until
+
+from .previous import RELEASES, unbuilt
+
+pytestmark = [pytest.mark.ops, pytest.mark.nodes, pytest.mark.timeout(180)]
+
+
+async def test_an_older_node_is_named_and_is_never_asked_to_ignore_a_filter(
+    tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    release = unbuilt(max(RELEASES, key=RELEASES.__getitem__), tmp_path_factory)
+    settings = {**PATIENT, "DELIVERY__RETRY_S": "[3600]"}
+    async with Stage(tmp_path, start=False, settings=settings) as stage:
+        old, *new = stage.cluster.nodes
+        await stage.witness.close()  # so that mail waits
+        old.start(os.environ | release | {f"SMTPRAFT_{name}": value for name, value in settings.items()})
+        for node in new:
+            stage.cluster.launch(node)
+        for node in (old, *new):
+            await stage.cluster.wait_ready(node)
+        ids = [(await send(node, "ann@example.org", "bob@example.net", "<1@a>")).split()[-1] for node in (old, new[0])]
+
+        async def are_deferred() -> bool:
+            return len(await search(stage, new[1], "state=deferred")) == 2
+
+        await until(are_deferred, "the first attempts")
+        page = json.loads(await stage.cluster.ask(new[1], "/v1/search?recipient=bob@example.net"))
+        assert ([result["id"] for result in page["results"]], page["unanswered"]) == (ids[::-1], [old.id])
+        assert [step["what"] for step in page["results"][1]["steps"]] == ["accepted", "deferred", "next"]
+
+        for command in (("list",), ("delete",), ("delete", "--dry-run")):
+            status, out, errors = await run(old, "queue", *command, "--sender", "eve@example.com")
+            assert (status, out, "upgrade that node" in errors) == (Exit.UNAVAILABLE, "", True)
+        assert (await run(old, "queue", "delete", "ALL", "--dry-run"))[1].endswith("would apply to 2 messages\n")
+        assert (await run(old, "trace", ids[0]))[0] == Exit.OK
+        assert await are_deferred()
