@@ -120,7 +120,7 @@ def _event_step(event: StoryEvent, addresses: Sequence[str]) -> TraceStepView:
         step.server, step.tls = event.server or UNSET, event.tls or UNSET
         more = f" and {len(event.ordinals) - len(shown)} more" if len(event.ordinals) > len(shown) else ""
         server = f" (at {', '.join(filter(None, (event.server, event.tls)))})" if event.server else ""
-        reply = f"{event.status} {step.reply if server else event.reply}".rstrip()
+        reply = _with_status(event.status, step.reply if server else event.reply)
         step.text = f"<{'>, <'.join(step.recipients)}>{more}: {reply}{server}"
     return step
 
@@ -163,10 +163,15 @@ def ended_steps(ended: EndedMessage) -> list[TraceStepView]:
 
 
 def _attempt_step(recipient: Recipient, node: NodeId) -> TraceStepView:
-    text = f"<{recipient.address}>: {recipient.last_status} {recipient.last_reply}".rstrip()
+    text = f"<{recipient.address}>: {_with_status(recipient.last_status, recipient.last_reply)}".rstrip()
     return TraceStepView(
         recipient.last_attempt_ms / 1000, recipient.state.value, node, text, attempts=recipient.attempts
     )
+
+
+def _with_status(status: str, reply: str) -> str:
+    """Return `reply` after its enhanced status code, unless it has that code itself."""
+    return reply if status in reply.split(maxsplit=2)[:2] else f"{status} {reply}".strip()
 
 
 def _step(time_ms: int, what: str, node: str | None, text: str, *, index: int | UnsetType = UNSET) -> TraceStepView:

@@ -9,8 +9,8 @@ from smtpraft.history import accepted, scanning
 from smtpraft.history.search import FoundMessage
 from smtpraft.spool import commands, selection
 from smtpraft.spool.selection import address_key
-from smtpraft.spool.types import DsnRequest, id_of_number, number_of
-from tests.unit.spool.journal import A, B
+from smtpraft.spool.types import DsnRequest, Outcome, RecipientState, Result, id_of_number, index_of, number_of
+from tests.unit.spool.journal import A, B, outcomes_command
 
 from .conftest import Cluster, Member
 
@@ -79,6 +79,13 @@ async def test_a_story_has_each_attempt_and_what_operators_did(cluster: Cluster)
     assert await steps_of(cluster.b, notification) == [
         ("accepted", f"from <> by itself: a notification about {message}")
     ]
+
+
+async def test_a_step_does_not_repeat_the_status_that_the_reply_has(cluster: Cluster) -> None:
+    message = cluster.accept("bob@example.net")
+    result = Result(0, 1, RecipientState.DEFERRED, 1, "4.2.1", "451 4.2.1 Locked")
+    cluster.do(outcomes_command(Outcome(message, index_of(message), (result,))))
+    assert (await steps_of(cluster.a, message))[1] == ("deferred", "<bob@example.net>: 451 4.2.1 Locked")
 
 
 async def test_a_long_story_keeps_its_beginning_its_end_and_its_state(
