@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 from collections import Counter
 from collections.abc import Iterator
@@ -13,6 +14,7 @@ import pytest
 from tests.waiting import until_blocking
 
 from .domain import NODES, WAIT_S, Domain, commands_of_page, domain
+from .faults import FAULTS
 
 pytestmark = [pytest.mark.ops, pytest.mark.timeout(900)]
 
@@ -51,6 +53,29 @@ def test_the_page_has_five_commands_for_the_first_machine_and_three_for_each_oth
 def test_check_setup_finds_nothing(installed: Domain) -> None:
     installed.type(*commands_of_page()[-1])
     assert {node: len(commands) for node, commands in installed.typed.items()} == {"mx1": 5, "mx2": 3, "mx3": 3}
+
+
+@pytest.mark.nodes
+@pytest.mark.parametrize("name", FAULTS)
+def test_check_setup_names_a_planted_fault_with_its_remedy(installed: Domain, name: str) -> None:
+    fault = FAULTS[name]
+    lines: list[str] = []
+
+    def check() -> int:
+        done = installed.machines["mx1"].run("smtpraft", "check", "setup", "--to=example.net", "-wjson", check=False)
+        lines[:] = [" ".join(row.values()) for row in json.loads(done.stdout)["findings"] if row["status"] != "OK"]
+        return done.returncode
+
+    def is_named() -> bool:
+        starts = (*fault.also, fault.start)
+        status = check()
+        known = [line for line in lines if not line.startswith("UNKNOWN")]
+        is_right = len(known) == len(starts) and all(map(str.startswith, known, starts)) and fault.remedy in known[-1]
+        return is_right and status == (2 if any(start.startswith("CRITICAL") for start in starts) else 1)
+
+    with fault.planted(installed):
+        until_blocking(is_named, lambda: "\n".join(lines), WAIT_S)
+    until_blocking(lambda: check() == 0, lambda: "\n".join(lines), WAIT_S)
 
 
 @pytest.mark.nodes

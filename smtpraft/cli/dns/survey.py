@@ -167,6 +167,7 @@ async def _check_records(
     if not sends and not any(domain.takes_mail for domain in wanted):
         found = []
     else:
+        needed.addresses |= {host.name: [] for host in nodes.hosts}  # in this order, whichever answer comes first
         found = await asyncio.gather(*(needed.check_host(host, sends_mail=sends) for host in nodes.hosts))
     domains = {domain.name for domain in wanted}
     greeted = [host for host in nodes.hosts if sends and host.name not in domains]

@@ -1,0 +1,159 @@
+"""Faults that operators make, to be planted one at a time in the domain of domain.py, and what must be said of each."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from typing import Final, NamedTuple
+
+import trustme
+
+from .domain import ELSEWHERE, Domain
+
+_DKIM_KEY: Final = "/etc/smtpraft/keys/dkim-example.org-s1.pem"
+
+
+class Fault(NamedTuple):
+    """A fault, and its line in `check setup`. Other lines must be OK or UNKNOWN while it lasts."""
+
+    planted: Callable[[Domain], AbstractContextManager[None]]
+    start: str
+    """Status, topic and the first words."""
+    remedy: str
+    also: tuple[str, ...] = ()
+    """The starts of earlier lines that the same fault causes."""
+
+
+def _in_dns(zone: str, pattern: str, new: str) -> Callable[[Domain], AbstractContextManager[None]]:
+    @contextmanager
+    def planted(made: Domain) -> Iterator[None]:
+        before = made.zones
+        changed, count = re.subn(pattern, new, before[zone])
+        assert count, before[zone]
+        made.publish(before | {zone: changed})
+        try:
+            yield
+        finally:
+            made.publish(before)
+
+    return planted
+
+
+def _by_command(node: str, plant: str, undo: str) -> Callable[[Domain], AbstractContextManager[None]]:
+    @contextmanager
+    def planted(made: Domain) -> Iterator[None]:
+        made.machines[node].run("sh", "-ec", plant)
+        try:
+            yield
+        finally:
+            made.machines[node].run("sh", "-ec", undo)
+
+    return planted
+
+
+def _blocked(node: str, packets: str) -> Callable[[Domain], AbstractContextManager[None]]:
+    """Like a firewall, but with a routing rule, which needs no further program."""
+    return _by_command(node, f"ip rule add ipproto tcp {packets}", f"ip rule del ipproto tcp {packets}")
+
+
+def _edited(
+    node: str, edit: str, first: str = "", *, reloads: bool
+) -> Callable[[Domain], AbstractContextManager[None]]:
+    """Run the shell commands `first`, then change the node's file with the sed command `edit`."""
+    file, then = f"/etc/smtpraft/{node}.toml", f"systemctl reload smtpraft@{node}" if reloads else ""
+    return _by_command(node, f"{first}\nsed -i.before '{edit}' {file}\n{then}", f"mv {file}.before {file}\n{then}")
+
+
+@contextmanager
+def _store_stopped(made: Domain) -> Iterator[None]:
+    made.store.stop()
+    try:
+        yield
+    finally:
+        made.store.start()
+
+
+def _certificate_without_chain(made: Domain) -> AbstractContextManager[None]:
+    issued, file = trustme.CA().create_child_ca().issue_cert("imap.example.org"), "/etc/smtpraft/keys/imap.pem"
+    made.machines["mx2"].write(file, (issued.private_key_pem.bytes() + issued.cert_chain_pems[0].bytes()).decode())
+    edit = rf'/^\[tls\]/a more = [{{ cert_file = "{file}" }}]'
+    return _edited("mx2", edit, f"chmod 600 {file}", reloads=True)(made)
+
+
+FAULTS: Final = {
+    "no MX record": Fault(
+        _in_dns("example.org", r".* IN MX .*", ""),
+        "CRITICAL dns MX example.org is missing",
+        "publish 10 mx1.example.org. and 10 mx2.example.org. and 10 mx3.example.org.",
+    ),
+    "the provider's PTR record": Fault(
+        _in_dns("113.0.203.in-addr.arpa", "mx2.example.org", "host-2.provider.example"),
+        "CRITICAL dns PTR 2.113.0.203.in-addr.arpa is wrong",
+        "`reverse DNS` at your provider; publish mx2.example.org.",
+    ),
+    "SPF lacks a node": Fault(
+        _in_dns("example.org", " ip4:203.0.113.3", ""),
+        "CRITICAL dns TXT example.org is wrong",
+        'does not let 203.0.113.3 send: replace it by this: "v=spf1 ',
+    ),
+    "the DKIM record is cut off": Fault(
+        _in_dns("example.org", r'"\n +"[^"]*"', '"'),
+        "CRITICAL dns TXT s1._domainkey.example.org is wrong",
+        "publish the record that `smtpraft dns` prints",
+    ),
+    "port 587 is closed": Fault(
+        _blocked("mx2", "sport 587 blackhole"),
+        "CRITICAL ports port 587 of mx2.example.org",
+        "open the port in the firewall",
+    ),
+    "port 80 is closed": Fault(
+        _blocked("mx3", "sport 80 blackhole"),
+        "CRITICAL ports port 80 of mx3.example.org",
+        "open the port in the firewall",
+    ),
+    "port 25 is closed outbound": Fault(
+        _blocked("mx1", f"to {ELSEWHERE} dport 25 prohibit"),
+        "CRITICAL outbound no mail server of example.net can be reached on port 25",
+        "ask the provider of this machine to unblock it",
+    ),
+    "the mail store is down": Fault(
+        _store_stopped, "CRITICAL delivery the mail store lmtp://10.0.0.9:24 takes no mail", "start it"
+    ),
+    "a milter does not run": Fault(
+        _edited("mx1", r'/^\[smtp\]/a milters = ["127.0.0.1:11332"]', reloads=False),
+        "CRITICAL filters smtp.milters: '127.0.0.1:11332'",
+        "start or mend that filter",
+    ),
+    "only root can read a key": Fault(
+        _edited("mx1", f"s,{_DKIM_KEY},/etc/dkim.pem,", f"install -m 600 {_DKIM_KEY} /etc/dkim.pem", reloads=False),
+        "CRITICAL config dkim.keys: a node under smtpraft@.service cannot read /etc/dkim.pem",
+        "`chgrp smtpraft-keys /etc/dkim.pem; chmod 640 /etc/dkim.pem`",
+    ),
+    "a certificate lacks its chain": Fault(
+        _certificate_without_chain,
+        "WARNING certificate mx2 shows a certificate for imap.example.org that lacks its chain",
+        "name the file with the whole chain",
+    ),
+    "one node has another domain": Fault(
+        _edited("mx3", r's/^local_domains = \[/&"example.com", /', reloads=True),
+        "CRITICAL settings smtp.local_domains differs: mx3",
+        "make the setting equal",
+    ),
+    "another node is stopped": Fault(
+        _by_command("mx3", "systemctl stop smtpraft@mx3", "systemctl start smtpraft@mx3"),
+        "WARNING cluster mx3 does not answer",
+        "`systemctl start smtpraft@mx3`",
+    ),
+    "this node is stopped": Fault(
+        _by_command("mx1", "systemctl stop smtpraft@mx1", "systemctl start smtpraft@mx1"),
+        "CRITICAL cluster the node does not run",
+        "`systemctl start smtpraft@mx1`",
+    ),
+    "ACME cannot validate a name": Fault(
+        _edited("mx2", r's/^names = \[/&"typo.example.org", /', reloads=True),
+        "WARNING certificate mx2 cannot renew its certificate",
+        "each address of the name in DNS must lead to a running node",
+        also=("CRITICAL settings acme.names differs: mx2",),
+    ),
+}
