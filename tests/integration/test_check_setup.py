@@ -18,8 +18,8 @@ import trustme
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
+from smtpraft.admin.troubles.findings import ok
 from smtpraft.cli import main
-from smtpraft.cli.checks.findings import ok
 from smtpraft.cli.checks.servers import login_findings, route_findings
 from smtpraft.config import AuthSettings, Config, DeliverySettings, RouteSettings
 from smtpraft.dkim.keys import record_of

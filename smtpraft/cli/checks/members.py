@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
-from smtpraft.cli.checks.findings import CheckFinding, critical, ok, unknown, warning
+from smtpraft.admin.troubles.findings import CheckFinding, critical, ok, unknown, warning
 
 CLOCKS_APART_S: Final = 5.0  # well above the second that collecting an overview may take
 

@@ -13,7 +13,7 @@ import socket
 from collections.abc import Collection, Iterator
 from typing import Final, NamedTuple
 
-from smtpraft.cli.checks.findings import CheckFinding, critical, ok, unknown, warning
+from smtpraft.admin.troubles.findings import CheckFinding, critical, ok, unknown, warning
 from smtpraft.cli.dns.needed import MailHost
 from smtpraft.cli.dns.survey import DnsSurvey
 from smtpraft.client.local_node import dialled

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from smtpraft.cli.checks.findings import CheckFinding, CheckLevel, critical, ok, unknown, warning
+from smtpraft.admin.troubles.findings import CheckFinding, CheckLevel, critical, ok, unknown, warning
 from smtpraft.cli.dns.record import DnsRecord, RecordState
 from smtpraft.cli.dns.survey import DnsSurvey
 

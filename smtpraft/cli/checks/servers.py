@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from smtpraft.cli.checks.findings import CheckFinding, critical, ok, unknown, warning
+from smtpraft.admin.troubles.findings import CheckFinding, critical, ok, unknown, warning
 from smtpraft.cli.checks.ports import TIMEOUTS
 from smtpraft.config import Config
 from smtpraft.delivery.attempt import DestinationFailed, Undeliverable

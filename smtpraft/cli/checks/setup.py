@@ -15,9 +15,9 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
+from smtpraft.admin.troubles.certificates import ExpiryLimits, certificate_faults, time_left
+from smtpraft.admin.troubles.findings import CheckFinding, CheckLevel, critical, ok, unknown, warning, worst_level
 from smtpraft.cli.checks import members, ports, servers
-from smtpraft.cli.checks.certificates import ExpiryLimits, certificate_faults, time_left
-from smtpraft.cli.checks.findings import CheckFinding, CheckLevel, critical, ok, unknown, warning, worst_level
 from smtpraft.cli.checks.records import record_findings
 from smtpraft.cli.checks.settings import ConfigReview, review
 from smtpraft.cli.dns.certified import certificates_in

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from smtpraft.cli.checks.findings import CheckLevel
+from smtpraft.admin.troubles.findings import CheckLevel
 from smtpraft.cli.checks.plugins import check_smtp_certificates
 
 DAY = 86_400

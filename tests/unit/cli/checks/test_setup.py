@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
+from smtpraft.admin.troubles.findings import CheckLevel, critical, ok, unknown, warning, worst_level
 from smtpraft.cli import main
 from smtpraft.cli.checks import setup
-from smtpraft.cli.checks.findings import CheckLevel, critical, ok, unknown, warning, worst_level
 from smtpraft.cli.checks.members import clock_findings, destination_findings, difference_findings
 from smtpraft.cli.checks.servers import login_findings, route_findings
 from smtpraft.client import local_node

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from smtpraft.cli.checks.findings import CheckFinding, CheckLevel, critical, warning
+from smtpraft.admin.troubles.findings import CheckFinding, CheckLevel, critical, warning
 from smtpraft.tls.certificate import NAMES_REPORTED_MAX, chain_advice, name_advice
 
 DAY_S: Final = 86_400
