@@ -26,7 +26,7 @@ from smtpraft.dkim.keys import record_of
 from tests.internet import dovecot
 from tests.internet.namespace import own_network
 from tests.parity.name_server import NameServer, Zone
-from tests.waiting import LIMIT_S
+from tests.waiting import LIMIT_S, until_blocking
 
 from .milter.scripted import ScriptedMilter
 from .sinks import Sink
@@ -118,11 +118,17 @@ class Site:
                 with (self.directory / f"mx{n}.log").open("wb") as log:
                     command = [sys.executable, "-m", "smtpraft", "serve", "-c", str(self.directory / f"mx{n}.toml")]
                     self.processes[n] = subprocess.Popen(command, stdout=log, stderr=log)
+            for n in NUMBERS:
+                self._wait_started(n)
             yield
         finally:
             for process in self.processes.values():
                 process.kill()
                 process.wait()
+
+    def _wait_started(self, n: int) -> None:
+        log = self.directory / f"mx{n}.log"
+        until_blocking(lambda: " serving " in log.read_text(), log.read_text)
 
     @contextlib.asynccontextmanager
     async def reloaded_with(self, n: int, name: str, content: bytes) -> AsyncIterator[None]:
