@@ -92,14 +92,19 @@ class NodeCertificates(Handlers):
     async def get_certificates(self) -> CertificatesView:
         """List the TLS certificates that each member presents to SMTP clients."""
         try:
-            answers = await self._node.ask_members(OPERATION, {}, timeout_s=ASK_S)
+            return await member_certificates(self._node, ASK_S)
         except SmtpRaftError as error:
             raise web.HTTPServiceUnavailable(text=str(error)) from None
-        nodes = []
-        for node in sorted(answers, key=node_order):
-            report = from_member(answers[node], CertificateReport)
-            if report is None:
-                nodes.append(MemberCertificatesView([], "", id=node, answers=False))
-            else:
-                nodes.append(MemberCertificatesView(**structs.asdict(report), id=node, answers=True))
-        return CertificatesView(nodes)
+
+
+async def member_certificates(node: AskingNode, timeout_s: float) -> CertificatesView:
+    """Ask all members for their certificates."""
+    answers = await node.ask_members(OPERATION, {}, timeout_s=timeout_s)
+    nodes = []
+    for member in sorted(answers, key=node_order):
+        report = from_member(answers[member], CertificateReport)
+        if report is None:
+            nodes.append(MemberCertificatesView([], "", id=member, answers=False))
+        else:
+            nodes.append(MemberCertificatesView(**structs.asdict(report), id=member, answers=True))
+    return CertificatesView(nodes)

@@ -1,7 +1,7 @@
 """The overview of the cluster: the state of every member, collected by RPC and combined.
 
-`facts` answers that RPC for this node. The overview is cached for about a second however many clients request it, and
-is refreshed every twenty seconds even if none does.
+`facts` answers that RPC for this node. The overview is cached for about a second however many clients request it.
+`keep` collects the members' recent history even if none does.
 """
 
 from __future__ import annotations
@@ -18,9 +18,14 @@ from msgspec import UNSET, Struct, UnsetType
 from msgspec.structs import asdict
 
 from smtpraft._version import __version__
-from smtpraft.admin.events.history import SLOT_S, SLOTS, ClusterHistory, History, Slot, quantile
+from smtpraft.admin.certificates import member_certificates
+from smtpraft.admin.events.history import SLOT_S, SLOTS, ClusterHistory, History, Slot, quantile_ms
 from smtpraft.admin.events.watch import Moment, Watch, epoch_of
 from smtpraft.admin.routes import AccessRole, Handlers, get
+from smtpraft.admin.troubles import condition
+from smtpraft.admin.troubles.ageing import AgedMail
+from smtpraft.admin.troubles.condition import NodeCondition
+from smtpraft.admin.troubles.rules import ClusterFacts, TroublesView, judge
 from smtpraft.admin.views import QUEUE_STATES, DifferenceView, DiskStateName, Time, doc, from_member
 from smtpraft.cluster.base.status import NodeStatus
 from smtpraft.cluster.network.rpc import Arguments
@@ -30,7 +35,6 @@ OPERATION: Final = "facts"
 ASK_S: Final = 0.7
 FRESH_S: Final = 0.9
 DISK_SPACE_S: Final = 5.0
-KEEP_S: Final = 20.0
 RECENT_SLOTS: Final = 4  # the current rates are averages over 12 seconds
 DESTINATIONS_MAX: Final = 20
 TEXT_MAX: Final = 200
@@ -90,6 +94,7 @@ class UpMemberView(NodeFacts, kw_only=True, tag_field="state", tag="up"):
     lag: Annotated[int, doc("Committed entries that it has not applied.")]
     unsynced: Annotated[int, doc("Committed entries that are not on its disk.")]
     round_trip_ms: Annotated[float | None, doc("Measured by the leader.")]
+    page: Annotated[str | None, doc("The URL of its status page; null for this node, or if none is known to work.")]
 
 
 class UnreachableMemberView(Struct, tag_field="state", tag="unreachable"):
@@ -179,6 +184,7 @@ class OverviewView(Struct):
     destinations: Annotated[list[DestinationView], doc("The suspended destinations, then the busiest.")]
     history: HistoryView
     settings_differences: Annotated[list[DifferenceView], doc("The mail settings in which the members differ.")]
+    health: TroublesView
 
 
 class Overview(Handlers):
@@ -194,6 +200,7 @@ class Overview(Handlers):
         *,
         counts: Callable[[], dict[str, int]],
         oldest_age_s: Callable[[], Awaitable[float]],
+        aged: Callable[[float | None, float], Awaitable[AgedMail]],
         destinations: Callable[[], Sequence[Destination]],
         next_tries: Callable[[], Mapping[str, float]] = dict,
         suspended: Callable[[], Mapping[str, str]] = dict,
@@ -208,6 +215,7 @@ class Overview(Handlers):
         self._history = history
         self._counts = counts
         self._oldest_age_s = oldest_age_s
+        self._aged = aged
         self._destinations = destinations
         self._next_tries = next_tries
         self._suspended = suspended
@@ -252,8 +260,8 @@ class Overview(Handlers):
             uptime_s=round(self._started.age_s, 1),
             free_bytes=self._disk_space[0],
             size_bytes=self._disk_space[1],
-            sync_p50_ms=_ms(quantile(recent.syncs, self._sync_bounds, 0.5)),
-            sync_p99_ms=_ms(quantile(recent.syncs, self._sync_bounds, 0.99)),
+            sync_p50_ms=quantile_ms(recent.syncs, self._sync_bounds, 0.5),
+            sync_p99_ms=quantile_ms(recent.syncs, self._sync_bounds, 0.99),
             loop_lag_ms=round(self._node.loop_lag_s * 1000, 2),
             clear_text_peers=[peer.id for peer in status.peers if peer.encrypted is False],
             connections=self._connections(),
@@ -285,6 +293,11 @@ class Overview(Handlers):
         """Get the state of all members, at most a second old."""
         return await self.current()
 
+    @get("/v1/troubles", AccessRole.READ)
+    async def get_troubles(self) -> TroublesView:
+        """List what needs an operator, on any member, each with its remedy."""
+        return (await self.current()).health
+
     async def current(self, *, fresh: bool = False) -> OverviewView:
         """Return an overview that is at most a second old or, with `fresh`, was completed after this call began."""
         asked_at = time.monotonic()
@@ -296,14 +309,18 @@ class Overview(Handlers):
             return self._last
 
     async def keep(self) -> None:
-        """Refresh the overview periodically, so that a member's recent history is known if it is lost."""
-        while True:
-            await asyncio.sleep(KEEP_S)
-            await self.current()
+        """Collect the members' recent history, so that it is known if a member is lost."""
+        answers = await self._node.ask_members(OPERATION, {}, timeout_s=ASK_S)
+        self._merge({node: answer for node, answer in answers.items() if isinstance(answer, dict)})
 
     async def _make(self) -> OverviewView:
+        answers, told, certificates, (age_s, aged) = await asyncio.gather(
+            self._node.ask_members(OPERATION, {}, timeout_s=ASK_S),
+            self._node.ask_members(condition.OPERATION, {}, timeout_s=ASK_S),
+            member_certificates(self._node, ASK_S),
+            self._ages(),
+        )
         status = self._node.status()
-        answers, age_s = await asyncio.gather(self._node.ask_members(OPERATION, {}, timeout_s=ASK_S), self._age_s())
         now = time.time()
         members = sorted(answers, key=node_order)
         facts = {node: found for node in members if (found := from_member(answers[node], NodeFacts)) is not None}
@@ -313,6 +330,22 @@ class Overview(Handlers):
         trips = reports[NodeId(leader.id)].get("round_trips") or {} if leader else {}
         destinations = self._merge(reports)
         counts = self._counts()
+        conditions = {str(node): own for node in facts if (own := from_member(told.get(node), NodeCondition))}
+        judged = ClusterFacts(
+            now=now,
+            voters=status.voters,
+            has_quorum=status.has_quorum,
+            missing=[node for node in members if node not in facts],
+            abstaining=[each.id for each in facts.values() if each.abstains],
+            draining=[each.id for each in facts.values() if each.draining],
+            disks={each.id: each.disk for each in facts.values()},
+            conditions=conditions,
+            certificates=msgspec.to_builtins(certificates.nodes),
+            differences=self._differences(),
+            suspended=self._suspended(),
+            poison=counts.get("poison", 0),
+            aged=aged,
+        )
         return OverviewView(
             time=round(now, 3),
             node_id=status.node_id,
@@ -327,7 +360,10 @@ class Overview(Handlers):
                 term=status.term,
                 commit_index=commit,
             ),
-            nodes=[self._member_view(node, facts.get(node), status, commit, trips.get(node)) for node in members],
+            nodes=[
+                self._member_view(node, facts.get(node), conditions.get(node), status, commit, trips.get(node))
+                for node in members
+            ],
             queue=QueueSummaryView(
                 **{name: counts.get(name, 0) for name in (*QUEUE_STATES, "recipients", "bytes", "poison")},
                 oldest_age_s=age_s,
@@ -339,10 +375,17 @@ class Overview(Handlers):
             destinations=destinations,
             history=self._curves(self._cluster_history.total()),
             settings_differences=list(self._differences()),
+            health=judge(judged),
         )
 
     def _member_view(
-        self, node: NodeId, facts: NodeFacts | None, status: NodeStatus, commit: int, round_trip_ms: float | None
+        self,
+        node: NodeId,
+        facts: NodeFacts | None,
+        told: NodeCondition | None,
+        status: NodeStatus,
+        commit: int,
+        round_trip_ms: float | None,
     ) -> UpMemberView | UnreachableMemberView:
         peer = next((peer for peer in status.peers if peer.id == node), None)
         address, voter = peer.address if peer else None, node in status.voters
@@ -356,14 +399,17 @@ class Overview(Handlers):
             lag=max(0, commit - facts.applied_index),
             unsynced=max(0, commit - facts.durable_index),
             round_trip_ms=round_trip_ms,
+            page=told.page_url(address) if told and address else None,
         )
 
-    async def _age_s(self) -> float | None:
+    async def _ages(self) -> tuple[float | None, AgedMail]:
+        """Return the age of the oldest message, and the mail that has waited too long."""
         try:
             async with asyncio.timeout(ASK_S):
-                return round(await self._oldest_age_s(), 1)
+                age_s = await self._oldest_age_s()
         except TimeoutError:
-            return None  # if the disk hangs, still report the rest
+            return None, await self._aged(None, 0)  # if the disk hangs, still report the rest
+        return round(age_s, 1), await self._aged(age_s, ASK_S)
 
     def _merge(self, reports: Mapping[NodeId, Mapping[str, Any]]) -> list[DestinationView]:
         """Add the members' slots to the cluster's history, and return the sum of their destinations."""
@@ -401,18 +447,14 @@ class Overview(Handlers):
             accepted=[round(slot.accepted / SLOT_S, 2) for slot in rows],
             delivered=[round(slot.delivered / SLOT_S, 2) for slot in rows],
             failed=[round(slot.failed / SLOT_S, 2) for slot in rows],
-            ack_p50_ms=[_ms(quantile(slot.acks, self._ack_bounds, 0.5)) for slot in rows],
-            ack_p99_ms=[_ms(quantile(slot.acks, self._ack_bounds, 0.99)) for slot in rows],
+            ack_p50_ms=[quantile_ms(slot.acks, self._ack_bounds, 0.5) for slot in rows],
+            ack_p99_ms=[quantile_ms(slot.acks, self._ack_bounds, 0.99) for slot in rows],
             now=RecentRatesView(
                 seconds=seconds,
                 accepted=round(recent.accepted / seconds, 2),
                 delivered=round(recent.delivered / seconds, 2),
                 failed=round(recent.failed / seconds, 2),
-                ack_p50_ms=_ms(quantile(recent.acks, self._ack_bounds, 0.5)),
-                ack_p99_ms=_ms(quantile(recent.acks, self._ack_bounds, 0.99)),
+                ack_p50_ms=quantile_ms(recent.acks, self._ack_bounds, 0.5),
+                ack_p99_ms=quantile_ms(recent.acks, self._ack_bounds, 0.99),
             ),
         )
-
-
-def _ms(seconds: float | None) -> float | None:
-    return None if seconds is None else round(seconds * 1000, 2)

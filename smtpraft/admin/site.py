@@ -1,4 +1,4 @@
-"""The status page, the API description, and two routes that the page uses: events and decoded headers."""
+"""The status page, the API description, and the routes for the page: events, headers and the client's role."""
 
 from __future__ import annotations
 
@@ -40,7 +40,13 @@ _SAFE: Final = {
     "Referrer-Policy": "no-referrer",
     "Cache-Control": "no-cache",
 }
-_FILES: Final = ("index.html", "page.css", "page.js", "people.js")
+_FILES: Final = {
+    "index.html": ("index.html",),
+    "page.css": ("page.css",),
+    "page.js": ("elements.js", "requests.js", "charts.js", "mail.js", "domains.js", "nodes.js", "page.js"),
+    "people.js": ("people.js",),
+}
+"""The files in `page/` that are joined into each served file."""
 _EVENT_ID_DIGITS: Final = 18
 _EVENT_ID_ERROR: Final = "after must be the id of an event"
 
@@ -98,6 +104,12 @@ class HeadersView(Struct):
     complete: Annotated[bool, doc("False if the end of the header section was not found within the size limit.")]
 
 
+class OperatorView(Struct):
+    """The answer to a client that has the role `operate`."""
+
+    may_operate: bool
+
+
 class StatusPages(Handlers):
     """Serves the files of the status page, the event stream and decoded headers."""
 
@@ -108,7 +120,10 @@ class StatusPages(Handlers):
         self._overview = overview
         self._client = client
         package = importlib.resources.files("smtpraft.admin")
-        self._files = {name: package.joinpath(f"page/{name}").read_bytes() for name in _FILES}
+        self._files = {
+            name: b"\n".join(package.joinpath(f"page/{part}").read_bytes() for part in parts)
+            for name, parts in _FILES.items()
+        }
 
     def metrics(self) -> Iterable[Metric]:
         """Yield the metrics of the event streams."""
@@ -139,6 +154,11 @@ class StatusPages(Handlers):
 
     def _file(self, name: str, content_type: str) -> web.Response:
         return web.Response(body=self._files[name], headers=_SAFE, content_type=content_type, charset="utf-8")
+
+    @get("/v1/operator", AccessRole.OPERATE)
+    async def get_operator(self) -> OperatorView:
+        """Check that this client has the role `operate`. A client that may only read gets 403."""
+        return OperatorView(may_operate=True)
 
     @get("/v1/queue/{id}/headers", AccessRole.OPERATE, parameters=QUEUE_ID, errors=(404,), tag="queue")
     async def get_message_headers(self, request: web.Request) -> HeadersView:

@@ -6,7 +6,7 @@ import sys
 import time
 from argparse import Namespace
 from concurrent.futures import ThreadPoolExecutor
-from typing import Final
+from typing import Any, Final
 
 from smtpraft.client.api import ApiClient, EndpointError, Json
 from smtpraft.client.exits import CommandError, Exit
@@ -15,6 +15,8 @@ from smtpraft.client.output import print_json, print_rows, printable
 _HEADERS: Final = (
     "ENDPOINT", "NODE", "VERSION", "ROLE", "LEADER", "TERM", "LAST", "COMMIT", "APPLIED", "LEASE", "QUEUE", "COMPILED",
 )  # fmt: skip
+# The table and the other notices show the remaining kinds.
+_MAIL_TROUBLES: Final = ("store", "relay", "filter", "ageing", "certificate", "suspended", "history")
 
 
 def status(client: ApiClient, arguments: Namespace) -> int:
@@ -51,6 +53,7 @@ def status(client: ApiClient, arguments: Namespace) -> int:
         _print_level_notice([facts for _, facts in found])
         _print_poison_notice([facts for _, facts in found])
         _print_differences([facts for _, facts in found])
+        _print_troubles(client, found[0][0])
     for failure in failures:
         print(f"smtpraft: {printable(failure)}", file=sys.stderr)
     return Exit.UNAVAILABLE if failures else Exit.OK
@@ -120,6 +123,20 @@ def _print_differences(found: list[Json]) -> None:
         print(f"smtpraft: {printable(str(text))}", file=sys.stderr)
     if texts:
         print("smtpraft: make these settings equal on all nodes, then run `smtpraft reload` there", file=sys.stderr)
+
+
+def _print_troubles(client: ApiClient, endpoint: str) -> None:
+    """Print the troubles of the cluster's mail, as the status page shows them. Older releases report none."""
+    try:
+        answer = client.ask(endpoint, "GET", "/v1/troubles")
+        view: dict[str, Any] = dict(answer.json()) if answer.status == 200 else {}
+    except (EndpointError, CommandError):
+        return
+    for trouble in view.get("troubles", ()):
+        if trouble["kind"] in _MAIL_TROUBLES:
+            print(f"smtpraft: {printable(trouble['title'])}", file=sys.stderr)
+            for line in (*trouble["details"], trouble["remedy"]):
+                print(f"  {printable(line)}", file=sys.stderr)
 
 
 def _status_of(client: ApiClient, endpoint: str) -> Json | str:

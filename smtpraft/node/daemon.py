@@ -63,7 +63,7 @@ from smtpraft.node.metrics import (
     smtp_metrics,
     worker_metrics,
 )
-from smtpraft.node.monitoring import Monitoring
+from smtpraft.node.monitoring.monitoring import Monitoring
 from smtpraft.node.notices import NoticeRecipients
 from smtpraft.node.outgoing.network import WorkerNetwork
 from smtpraft.node.outgoing.permits import Permits
@@ -302,8 +302,11 @@ class Daemon:
                 self.smtp,
                 self.delivery,
                 str(self._data_dir),
-                lambda: self.comparison.differences,
-                self.history.search,
+                config=lambda: self.config,
+                differences=lambda: self.comparison.differences,
+                history=self.history,
+                identities=self.identities,
+                admin_address=lambda: self.admin.address if self._serving else ("", 0),
             )
             self.admin = Admin(
                 config.admin,

@@ -15,6 +15,8 @@ from urllib.request import urlopen
 
 from websockets.sync.client import ClientConnection, connect
 
+from tests.waiting import LIMIT_S
+
 from .programs import needed
 
 START_S: Final = 30.0
@@ -72,11 +74,12 @@ class Page:
             "Emulation.setDeviceMetricsOverride",
             width=width,
             height=height,
-            deviceScaleFactor=2 if phone else 1,
+            deviceScaleFactor=1,
             mobile=phone,
         )
         scheme = {"name": "prefers-color-scheme", "value": "dark" if dark else "light"}
-        self.call("Emulation.setEmulatedMedia", features=[scheme])
+        still = {"name": "prefers-reduced-motion", "value": "reduce"}  # an animation would be drawn in software
+        self.call("Emulation.setEmulatedMedia", features=[scheme, still])
 
     def run(self, expression: str) -> Any:
         """Return the value of a JavaScript expression."""
@@ -84,7 +87,7 @@ class Page:
         assert "exceptionDetails" not in answer, answer["exceptionDetails"]
         return answer["result"].get("value")
 
-    def wait(self, expression: str, timeout_s: float = 15.0) -> float:
+    def wait(self, expression: str, timeout_s: float = LIMIT_S) -> float:
         """Return the seconds it took until `expression` was true."""
         began = time.monotonic()
         while not self.run(expression):
@@ -92,16 +95,50 @@ class Page:
             time.sleep(0.03)
         return time.monotonic() - began
 
+    def text(self, selector: str) -> str:
+        """Return the text of all elements that match, one a line."""
+        return str(self.run(f"{_all(selector)}.map(one => one.textContent).join('\\n')"))
+
+    def count(self, selector: str) -> int:
+        """Return the number of elements that match."""
+        return int(self.run(f"{_all(selector)}.length"))
+
+    def wait_text(self, selector: str, part: str) -> None:
+        """Return when an element that matches has `part` in its text."""
+        began = time.monotonic()
+        while part not in (text := self.text(selector)):
+            assert time.monotonic() - began < LIMIT_S, f"{selector} lacks {part!r}: {text!r}"
+            time.sleep(0.05)
+
+    def click(self, selector: str, text: str = "") -> None:
+        """Click with the mouse on the first visible element that matches and has `text` in it, once there is one."""
+        found = f"{_all(selector)}.find(one => one.checkVisibility() && one.textContent.includes({json.dumps(text)}))"
+        self.wait(f"Boolean({found})")
+        scrolled = "one => (one.scrollIntoView({block: 'center'}), one.getBoundingClientRect().toJSON())"
+        box = self.run(f"({scrolled})({found})")
+        x, y = box["x"] + box["width"] / 2, box["y"] + box["height"] / 2
+        for kind in ("mousePressed", "mouseReleased"):
+            self.call("Input.dispatchMouseEvent", type=kind, x=x, y=y, button="left", clickCount=1)
+
+    def enter(self, selector: str, text: str) -> None:
+        """Replace the text of an input, and press Enter there."""
+        self.run(f"(one => (one.value = {json.dumps(text)}, one.focus()))({_all(selector)}[0])")
+        self.press("Enter", code=13, text="\r")
+
     def press(self, key: str, *, code: int = 0, text: str = "") -> None:
         """Press and release a key."""
         for kind in ("keyDown", "keyUp"):
             more = {"text": text} if text and kind == "keyDown" else {}
             self.call("Input.dispatchKeyEvent", type=kind, key=key, windowsVirtualKeyCode=code, **more)
 
-    def photograph(self, path: Path) -> None:
-        """Write the whole page to `path`, a PNG."""
-        shot = self.call("Page.captureScreenshot", format="png", captureBeyondViewport=True)
+    def photograph(self, path: Path, *, whole: bool = True) -> None:
+        """Write the whole page, or what is on the screen, to `path`, a PNG."""
+        shot = self.call("Page.captureScreenshot", format="png", captureBeyondViewport=whole)
         path.write_bytes(base64.b64decode(shot["data"]))
+
+
+def _all(selector: str) -> str:
+    return f"[...document.querySelectorAll({json.dumps(selector)})]"
 
 
 @contextmanager
@@ -116,6 +153,7 @@ def browser(directory: Path) -> Iterator[Page]:
                 "--no-sandbox",  # root in a container has no other way; the page is our own
                 "--disable-gpu",
                 "--disable-dev-shm-usage",
+                "--hide-scrollbars",
                 "--no-first-run",
                 "--disable-background-networking",
                 "--disable-component-update",

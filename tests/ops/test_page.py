@@ -1,177 +1,475 @@
-"""The status page in a real browser, over three live nodes: what it shows, how soon, what strangers can do to it."""
+"""The status page in a real browser, over three live nodes. The tests share the nodes and the browser.
+
+The page is that of node-1. Troubles are caused on other nodes, because the headline is about the whole cluster.
+"""
 
 from __future__ import annotations
 
-import asyncio
+import json
 import re
 import smtplib
-import time
-from collections.abc import Callable
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
+from urllib.parse import quote
 
 import pytest
 
-from smtpraft.client.api import ApiClient
-from smtpraft.demo.nodes import DemoNode
-from tests.fault.cluster import Stage
+from smtpraft.cli.entry import main
+from tests.waiting import until_blocking
 
 from .browser import Page, browser
-from .programs import screenshots
+from .programs import needed, screenshots
+from .watched import AGED_S, OPERATOR_TOKEN, POISON, READ_TOKEN, Watched, url_of, watched_cluster
 
 pytestmark = [pytest.mark.ops, pytest.mark.nodes, pytest.mark.timeout(240)]
 
-EVIL: Final = "<script>window.hacked=1</script><img src=x onerror=window.hacked=2>"
-EVIL_ADDRESS: Final = '"<script>window.hacked=3</script>"@evil.example'
+HEALTHY: Final = "Healthy: mail is accepted and delivered"
+SAVED: Final = "250 2.0.0 saved"
+BUSY: Final = "451 4.2.1 the mailbox is locked"
+MARKUP: Final = "<img src=x onerror=window.hacked=1>"
+DESKTOP: Final = (1360, 900)
 
 
-def send_evil(port: int) -> None:
-    """A message whose subject and sender are script; nobody takes it, so that it stays in the queue."""
-    with smtplib.SMTP("127.0.0.1", port, timeout=20) as client:
-        text = f"Subject: {EVIL}\r\nFrom: {EVIL_ADDRESS}\r\n\r\nhello\r\n"
-        client.sendmail(EVIL_ADDRESS, ["nobody@refused.example"], text.encode())
+@pytest.fixture(scope="module")
+def watched(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Watched]:
+    needed("chromium", "chromium")
+    with watched_cluster(tmp_path_factory.mktemp("nodes")) as watched:
+        yield watched
 
 
-async def test_the_page_shows_a_live_cluster_and_a_dead_node_within_two_seconds(tmp_path: Path) -> None:
-    where = screenshots(tmp_path)
-    routes = "refused.example=smtp://127.0.0.1:1,*={sink}"
-    async with Stage(tmp_path, start=False) as stage:
-        sink = f"smtp://127.0.0.1:{stage.cluster.nodes[0].cluster_port - 1}"
-        settings = {"DELIVERY__ROUTES": routes.replace("{sink}", sink)}
-        for node in stage.cluster.nodes:
-            stage.cluster.launch(node, **settings)
-        for node in stage.cluster.nodes:
-            await stage.cluster.wait_ready(node)
-        watched = stage.cluster.nodes[0]
-        async with stage.load(clients_per_node=1) as load:
-            await asyncio.to_thread(send_evil, watched.smtp_port)
-            await asyncio.sleep(8)
-            await asyncio.to_thread(_watch, tmp_path, where, watched, stage)
-            await load.finish()
+@pytest.fixture(scope="module")
+def tab(watched: Watched, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Page]:
+    with browser(tmp_path_factory.mktemp("browser")) as tab:
+        tab.open(url_of(watched.nodes[0]))
+        yield tab
 
 
-def lead_elsewhere(watched: DemoNode) -> str:
-    """Have another node lead than the one whose page is looked at; return which."""
-    client = ApiClient([], timeout_s=5.0)
-    endpoint = f"127.0.0.1:{watched.admin_port}"
-    for _ in range(20):
-        leader = client.ask(endpoint, "GET", "/v1/status").json()["leader_id"]
-        if leader not in (None, watched.id):
-            return str(leader)
-        client.ask(endpoint, "POST", "/v1/leader/transfer", {})
-        time.sleep(0.2)
-    raise AssertionError("nobody else leads")
+@pytest.fixture
+def page(tab: Page, watched: Watched) -> Iterator[Page]:
+    """An operator's page of a healthy cluster. Afterwards the servers work and the queue is empty."""
+    tab.look(*DESKTOP)
+    load(tab, watched, OPERATOR_TOKEN)
+    tab.wait_text("#verdict", HEALTHY)
+    tab.complaints.clear()
+    yield tab
+    for server in (watched.store, watched.relay):
+        server.greeting, server.reply = "220 here", SAVED
+    watched.ask(watched.nodes[0], "/v1/queue/delete", {"all": True})
+    assert [text for text in tab.complaints if not re.search(r"status of 40[013]|net::ERR_", text)] == []
+    assert tab.run("window.hacked") is None
+    assert tab.dialogs == 0
+    assert all(url.startswith((*map(url_of, watched.nodes), "data:")) for url in tab.requested), tab.requested
 
 
-def _watch(tmp_path: Path, where: Path, watched: DemoNode, stage: Stage) -> None:
-    address = f"http://127.0.0.1:{watched.admin_port}/"
-    with browser(tmp_path) as page:
-        page.look(1360, 900)
-        page.open(address)
-        page.wait("document.querySelectorAll('#node-rows tr').length === 3")
-        page.wait("document.getElementById('live').classList.contains('on')")
-        page.wait("document.querySelectorAll('#message-rows button').length >= 1")
-        assert page.run("document.getElementById('verdict').textContent") == "Healthy: all 3 nodes answer"
-        assert float(page.run("document.querySelector('#tiles strong').firstChild.textContent")) > 0
-        assert page.run("document.querySelectorAll('svg.chart path').length") >= 4
-        assert "nobody@refused.example" in page.run("document.getElementById('message-rows').textContent")
-        assert "127.0.0.1:1" in page.run("document.getElementById('destination-rows').textContent")
-        _strangers_text_is_text(page)
-        time.sleep(1)
-        page.photograph(where / "page-light.png")
-        page.look(1360, 900, dark=True)
-        time.sleep(0.3)
-        page.photograph(where / "page-dark.png")
-        page.look(390, 844, dark=False, phone=True)
-        time.sleep(1.2)
-        assert page.run("document.documentElement.scrollWidth <= 390"), "a phone need not scroll sideways"
-        page.photograph(where / "page-phone.png")
-        page.look(1360, 900)
-        _works_by_keyboard(page, where)
-
-        assert page.complaints == []
-        leader = lead_elsewhere(watched)
-        page.wait(f"document.querySelector('#leads b').textContent === '{leader}'")
-        killed_at = time.monotonic()
-        stage.kill(stage.node(leader))
-        row = f"document.querySelector('#node-rows tr[data-node={leader}]').dataset.state"
-        page.wait(f"{row} === 'unreachable'", 10)
-        took = time.monotonic() - killed_at
-        page.wait(
-            f"document.querySelector('#leads b') && document.querySelector('#leads b').textContent !== '{leader}'", 10
-        )
-        print(f"a killed node was seen after {took:.2f} s")
-        page.wait("document.getElementById('verdict').className === 'warn'", 5)  # until all that live have answered
-        assert page.run("[...document.querySelectorAll('#events li')].some(li => li.dataset.kind === 'peer-lost')")
-        time.sleep(1.5)
-        page.photograph(where / "page-node-lost.png")
-        assert page.complaints == []
-        assert all(url.startswith((address, "data:")) for url in page.requested), page.requested
+@pytest.fixture
+def pictures(tmp_path: Path) -> Path:
+    return screenshots(tmp_path)
 
 
-def _strangers_text_is_text(page: Page) -> None:
-    assert "<script>" in page.run("document.getElementById('message-rows').textContent")
-    page.run("document.querySelector('#message-rows button').click()")
-    page.wait("document.querySelectorAll('#message-body .steps li').length >= 1")
-    assert "<script>window.hacked=1</script>" in page.run("document.getElementById('message-body').textContent")
-    assert page.run("document.querySelectorAll('main script, main img, dialog script, dialog img').length") == 0
-    assert page.run("window.hacked") is None
-    assert page.dialogs == 0
+def load(page: Page, watched: Watched, token: str) -> None:
+    page.run(f"sessionStorage.setItem('smtpraft-token', {json.dumps(token)}); window.previous = true")
+    page.call("Page.navigate", url=url_of(watched.nodes[0]))
+    page.wait("!window.previous && document.readyState === 'complete'")
+
+
+def found(watched: Watched, name: str) -> Any:
+    results = watched.ask(watched.nodes[0], f"/v1/search?message_id={quote(name)}")["results"]
+    return results[0] if results else {"state": "", "steps": []}
+
+
+def wait_step(watched: Watched, name: str, what: str) -> None:
+    until_blocking(lambda: any(step["what"] == what for step in found(watched, name)["steps"]), what)
+
+
+def deferred(watched: Watched) -> str:
+    """Send a message that the mail store defers once; return its Message-ID."""
+    watched.store.reply = BUSY
+    name = watched.send(watched.nodes[1], "bert@example.org")
+    wait_step(watched, name, "deferred")
+    watched.store.reply = SAVED
+    return name
+
+
+def open_story(page: Page, text: str) -> None:
+    page.enter("#search-text", text)
+    page.wait_text("#search-status", "1 result")
+    page.click("#result-rows button")
+    page.wait("document.querySelector('#message[open] .steps li') !== null")
+
+
+def in_three_looks(page: Page, path: Path, *, whole: bool = True) -> None:
+    """Photograph the page light, dark and on a phone, where nothing may need sideways scrolling."""
+    backgrounds = set()
+    for look, size in (("light", DESKTOP), ("dark", DESKTOP), ("phone", (390, 844))):
+        page.look(*size, dark=look == "dark", phone=look == "phone")
+        page.run("new Promise(requestAnimationFrame)")
+        backgrounds.add(page.run("getComputedStyle(document.body).backgroundColor"))
+        assert page.run(f"document.documentElement.scrollWidth <= {size[0]}")
+        assert page.run("[...document.querySelectorAll('dialog')].every(one => one.scrollWidth <= one.clientWidth)")
+        page.photograph(path.with_name(f"{path.name}-{look}.png"), whole=whole)
+    assert len(backgrounds) == 2
+    page.look(*DESKTOP)
+
+
+# ---- search and actions ----
+
+
+def test_a_search_finds_delivered_returned_and_refused_mail_of_other_nodes(page: Page, watched: Watched) -> None:
+    _, second, third = watched.nodes
+    sender = "carl@search.example"
+    wait_step(watched, watched.send(second, "bert@example.org", sender=sender), "delivered")
+    wait_step(watched, watched.send(third, "nobody@example.net", sender=sender), "done")
+    with pytest.raises(smtplib.SMTPRecipientsRefused):
+        watched.send(third, "nobody@example.org", sender=sender)
+    until_blocking(lambda: watched.ask(second, f"/v1/search?sender={sender}&state=refused")["results"])
+    page.enter("#search [name=sender]", sender)
+    page.wait_text("#search-status", "3 results")
+    assert page.text("#result-rows .pill").split() == ["refused", "returned", "delivered"]
+    page.click("#result-rows button")
+    page.wait_text("#message[open]", "Refused by")
+    assert "node-3: " in page.text("#message .steps")
+    assert page.count("#message-actions button") == 0
     page.press("Escape", code=27)
-    page.wait("!document.getElementById('message').open")
+    page.run("document.querySelector('#search [name=state]').value = 'delivered'")
+    open_story(page, "search.example")
+    assert {"accepted", "delivered"} <= set(page.text("#message .steps b").split())
+    assert "saved" in page.text("#message .steps")
 
 
-def _works_by_keyboard(page: Page, where: Path) -> None:
-    """From the top of the page, Tab reaches every control, with a visible focus; Enter opens, Escape closes."""
-    page.run("document.activeElement.blur()")
-    seen = []
-    for _ in range(20):
-        page.press("Tab", code=9)
-        seen.append(
-            page.run(
-                "document.activeElement.id || document.activeElement.className || document.activeElement.textContent"
-            )
-        )
-        if seen[-1] == "id":
-            break
-    assert seen[0] == "skip", seen
-    assert "events" in seen, seen
-    assert seen[-1] == "id", seen
-    held = page.run("document.activeElement.textContent")
-    page.run("document.activeElement.dataset.seen = 1")
-    page.wait("!document.activeElement.dataset.seen", 10)  # the list was drawn anew
-    assert page.run("document.activeElement.textContent") == held, "the place in the list is kept"
-    assert page.run("getComputedStyle(document.activeElement).outlineStyle") != "none"
+def test_a_search_says_when_it_is_wrong_and_when_there_is_nothing_or_more(page: Page, watched: Watched) -> None:
+    page.enter("#search [name=recipient]", "bert")
+    page.wait_text("#search-status", "recipient must be an address")
+    page.enter("#search [name=recipient]", "many@example.org")
+    page.wait_text("#search-status", "Nothing found.")
+    names = [watched.send(watched.nodes[0], "many@example.org") for _ in range(21)]
+    wait_step(watched, names[-1], "delivered")
+    page.click("#search-form button")
+    page.wait_text("#search-status", "20 results so far")
+    page.click("#search-more")
+    page.wait_text("#search-status", "21 results, newest first")
+    assert page.count("#result-rows tr") == 21
+
+
+def test_retry_delivers_a_deferred_message(page: Page, watched: Watched, pictures: Path) -> None:
+    name = deferred(watched)
+    open_story(page, name)
+    assert "the mailbox is locked" in page.text("#message .steps")
+    in_three_looks(page, pictures / "story", whole=False)
+    page.click("#message-actions button", "Retry now")
+    page.wait_text("#message .pill", "delivered")
+    assert sum(name.encode() in content for content in watched.store.delivered) == 1
+    assert page.text("#result-rows .pill") == "delivered"
+    assert page.count("#message-actions button") == 0
+
+
+def test_hold_and_release_work_on_a_phone(page: Page, watched: Watched) -> None:
+    name = deferred(watched)
+    page.look(390, 844, phone=True)
+    open_story(page, name)
+    page.click("#message-actions button", "Hold")
+    page.wait_text("#message .pill", "held")
+    assert found(watched, name)["state"] == "held"
+    page.click("#message-actions button", "Release")
+    page.wait_text("#message-status", "Released.")
+    wait_step(watched, name, "released")
+    assert found(watched, name)["state"] != "held"
+
+
+def test_delete_asks_first(page: Page, watched: Watched) -> None:
+    name = deferred(watched)
+    page.look(*DESKTOP, dark=True)
+    page.click("#message-rows button", found(watched, name)["id"])
+    page.click("#message-actions button", "Delete")
+    page.wait_text("#change[open]", "cannot be undone")
+    assert page.run("document.activeElement.textContent") == "Cancel"
+    page.click("#change-cancel")
+    assert found(watched, name)["state"] == "waiting"
+    page.click("#message-actions button", "Delete")
+    page.click("#change-do")
+    page.wait_text("#message .pill", "deleted")
+    assert watched.ask(watched.nodes[2], "/v1/queue")["messages"] == []
+
+
+def test_a_message_is_found_and_held_by_keyboard(page: Page, watched: Watched) -> None:
+    def tab_to(condition: str) -> None:
+        for _ in range(15):
+            page.press("Tab", code=9)
+            if page.run(f"document.activeElement.{condition}"):
+                assert page.run("getComputedStyle(document.activeElement).outlineStyle") != "none"
+                return
+        pytest.fail(f"Tab does not reach {condition}")
+
+    name = deferred(watched)
+    tab_to("id === 'search-text'")
+    page.call("Input.insertText", text=name)
     page.press("Enter", code=13, text="\r")
-    page.wait("document.getElementById('message').open")
-    page.wait("document.querySelectorAll('#message-body .steps li').length >= 1")
-    page.photograph(where / "page-message.png")
+    page.wait_text("#search-status", "1 result")
+    tab_to("matches('#result-rows button')")
+    page.press("Enter", code=13, text="\r")
+    tab_to("textContent === 'Hold'")
+    page.press("Enter", code=13, text="\r")
+    page.wait_text("#message .pill", "held")
+    assert page.run("document.activeElement.matches('#message-actions button')")
+    assert "Delete" not in page.run("document.activeElement.textContent")
     page.press("Escape", code=27)
-    page.wait("!document.getElementById('message').open")
+    page.wait("document.activeElement.matches('#result-rows button')")
+    tab_to("name === 'period'")
+    page.press("ArrowRight", code=39)
+    page.wait_text("#chart-note", "half hour")
+    tab_to("matches('#node-rows a')")
+    before = page.text("#node-rows")
+    until_blocking(lambda: page.text("#node-rows") != before, "the table is drawn again")
+    assert page.run("document.activeElement.matches('#node-rows a')")
 
 
-async def test_the_page_asks_for_a_token_and_keeps_it_in_its_tab(tmp_path: Path) -> None:
-    token = tmp_path / "read"
-    token.write_text("read-token-of-this-test")
-    operate = tmp_path / "operate"
-    operate.write_text("operator-token-of-this-test")
-    async with Stage(tmp_path, count=1, start=False) as stage:
-        (node,) = stage.cluster.nodes
-        stage.cluster.launch(node, ADMIN__READ_TOKEN_FILE=str(token), ADMIN__TOKEN_FILE=str(operate))
-        await stage.cluster.wait_ready(node)
-        await asyncio.to_thread(_log_in, tmp_path, node.admin_port, lambda: stage.kill(node))
+def test_a_wrong_token_is_named_and_a_reader_has_no_actions(page: Page, watched: Watched) -> None:
+    name = deferred(watched)
+    load(page, watched, "")
+    page.wait("document.getElementById('login').open")
+    assert page.text("#login-error") == ""
+    page.enter("#token", "wrong")
+    page.wait_text("#login[open]", "does not accept that token")
+    page.enter("#token", READ_TOKEN)
+    page.wait("document.getElementById('operate').checkVisibility()")
+    open_story(page, name)
+    assert page.count("#message-actions button") == 0
+    page.press("Escape", code=27)
+    page.click("#operate")
+    page.enter("#token", OPERATOR_TOKEN)
+    page.wait("!document.getElementById('operate').checkVisibility()")
+    page.click("#result-rows button")
+    page.wait_text("#message-actions", "Delete")
 
 
-def _log_in(tmp_path: Path, port: int, kill: Callable[[], object]) -> None:
-    with browser(tmp_path) as page:
-        page.open(f"http://127.0.0.1:{port}/")
-        page.wait("document.getElementById('login').open")
-        page.run("document.getElementById('token').value = 'read-token-of-this-test'")
-        page.run("document.querySelector('#login-form button').click()")
-        page.wait("document.getElementById('live').classList.contains('on')")
-        assert page.run("document.getElementById('verdict').textContent") == "Healthy: one node, alone"
-        assert not [text for text in page.complaints if not re.search("401", text)]
-        kill()
-        page.wait("document.getElementById('verdict').className === 'bad'", 10)
-        assert "node-1 does not answer" in page.run("document.getElementById('verdict').textContent")
-        page.photograph(screenshots(tmp_path) / "page-own-node-lost.png")
+def test_a_page_of_another_origin_cannot_delete(page: Page, watched: Watched) -> None:
+    name = deferred(watched)
+    target = json.dumps(f"{url_of(watched.nodes[0])}v1/queue/delete")
+    body = "method: 'POST', body: JSON.stringify({all: true}), credentials: 'include'"
+    page.open(f"{url_of(watched.nodes[1])}livez")
+    assert page.run(f"fetch({target}, {{{body}, mode: 'no-cors'}}).then(answer => answer.type)") == "opaque"
+    headers = json.dumps({"Content-Type": "application/json", "Authorization": f"Bearer {OPERATOR_TOKEN}"})
+    assert page.run(f"fetch({target}, {{{body}, headers: {headers}}}).then(() => 'sent', () => 'kept')") == "kept"
+    assert found(watched, name)["state"] == "waiting"
+    page.open(url_of(watched.nodes[0]))
+    page.complaints.clear()
+
+
+def test_markup_and_bidi_controls_of_strangers_stay_text(page: Page, watched: Watched, pictures: Path) -> None:
+    watched.store.reply = f"451 4.2.1 {MARKUP} \u202elater"
+    rest = f"Subject: {MARKUP} \u2067x\r\n\r\nhello\r\n".encode()
+    sender, name = f'"{MARKUP}"@evil.example', "<\u202e&lt;b&gt;'\"onclick=window.hacked=2@evil.example>"
+    with pytest.raises(smtplib.SMTPRecipientsRefused):
+        watched.send(watched.nodes[1], "moc.\u202eknab@example.org", sender="eve@refused.example")
+    until_blocking(lambda: watched.ask(watched.nodes[1], "/v1/search?q=refused.example")["results"])
+    open_story(page, "refused.example")
+    assert re.search(r"moc\.\\\S+knab", page.text("#message")), "the control is shown as a code"
+    assert "\u202e" not in page.run("document.documentElement.outerHTML")
+    page.press("Escape", code=27)
+    watched.send(watched.nodes[1], "bert@example.org", sender=sender, name=name, rest=rest)
+    page.wait_text("#message-rows", "later")
+    open_story(page, "evil.example")
+    page.wait_text("#message", "Subject")
+    story = page.text("#message")
+    for shown in (f'"{MARKUP}"@', "\\u{202e}&lt;b&gt;", f"4.2.1 {MARKUP}", "\\u{2067}x"):
+        assert shown in story
+    assert not re.search("[\u202a-\u202e\u2066-\u2069]", page.run("document.documentElement.outerHTML"))
+    assert page.count("body img, body script, [onclick], [onerror]") == 0
+    in_three_looks(page, pictures / "strangers", whole=False)
+
+
+# ---- charts, domains and nodes ----
+
+
+def test_single_messages_show_in_the_charts_and_outlive_restarts(page: Page, watched: Watched) -> None:
+    first, second, third = watched.nodes
+    series = ("accepted", "delivered", "deferred", "returned", "refused")
+
+    def totals(node: Any, period: str = "hour") -> list[int]:
+        chart = watched.ask(node, f"/v1/charts?period={period}")
+        return [sum(chart[name]) for name in series]
+
+    watched.restart(second)
+    before = totals(first)
+    deferred(watched)
+    wait_step(watched, watched.send(second, "nobody@example.net", sender=""), "done")
+    watched.send(second, "bert@example.org")
+    with pytest.raises(smtplib.SMTPRecipientsRefused):
+        watched.send(second, "nobody@example.org")
+    until_blocking(lambda: all(now > old for now, old in zip(totals(first), before, strict=True)))
+    before = totals(first)
+    watched.restart(second)
+    assert all(now >= old for now, old in zip(totals(second), before, strict=True))
+    for period, step in (("Day", "half hour"), ("Week", "3 hours"), ("Hour", "minute")):
+        page.click("#periods label", period)
+        page.wait_text("#chart-note", step)
+        wanted = [str(total) for total in totals(third, period.lower())]
+        until_blocking(lambda wanted=wanted: page.text("#chart-mail b").split() == wanted, period)
+        assert all(page.count(f"[data-series={name}] rect") for name in series)
+
+
+def test_one_outlier_does_not_flatten_the_latency_chart(page: Page, pictures: Path) -> None:
+    """The page gets an hour of three messages a minute, which no test can wait for."""
+    page.wait("Boolean(charts.hour)")
+    usual = [3.0 + step * 7 % 5 for step in range(60)]
+    hour = {name: [step * 7 % 6 for step in range(60)] for name in ("accepted", "delivered")}
+    hour |= {name: [int(step % every == 5) for step in range(60)] for name, every in (("deferred", 17), ("refused", 7))}
+    latency = {"ack_p50_ms": [value * 0.6 for value in usual], "ack_p99_ms": [*usual[:40], 9000, None, *usual[42:]]}
+    page.run(f"Object.assign(charts.hour, {json.dumps(hour | latency)}); drawCharts(); drawCharts = () => null")
+    assert page.text("#chart-ack .scale span").split("\n") == ["20 ms", "10 ms", "0 ms"]
+    assert page.text("#latency-note") == "1 value lies above the scale, up to 9\u202f000 ms."
+    in_three_looks(page, pictures / "healthy")
+
+
+def test_domains_show_their_records_and_certificates(page: Page, watched: Watched, pictures: Path) -> None:
+    watched.zone.names["_dmarc.example.org"] = {"TXT": ["v=DMARC1; p=reject"]}
+    assert "_dmarc.example.org" not in watched.zone.asked, "DNS is asked only on request"
+    page.click("#domains summary")
+    page.wait_text("#dns-status", "DNS was checked")
+    assert f"delivered to lmtp://127.0.0.1:{watched.store.port}" in page.text("[data-domain='example.org'] h3")
+    assert "rightTXT _dmarc.example.org" in page.text("[data-domain='example.org'] li")
+    assert "missingA node-3.example.org" in page.text(".domain li")
+    page.wait_text("#certificate-rows", "node-3.example.org")
+    asked = len(watched.zone.asked)
+    assert not watched.ask(watched.nodes[0], "/v1/domains?check=1")["checking"]
+    assert len(watched.zone.asked) == asked
+    page.click("#raft summary")
+    in_three_looks(page, pictures / "domains")
+
+
+def test_rafts_numbers_and_the_other_nodes_are_one_click_away(page: Page, watched: Watched) -> None:
+    assert "Committed" not in page.run("document.body.innerText")
+    page.click("#raft summary")
+    assert "Committed" in page.run("document.body.innerText")
+    assert page.count("#raft-rows tr") == 3
+    page.click("#node-rows a", "node-3")
+    page.wait(f"location.href === {json.dumps(url_of(watched.nodes[2]))}")
+    page.open(url_of(watched.nodes[0]))
+
+
+# ---- the headline ----
+
+
+def test_a_dead_mail_store_turns_the_headline(
+    page: Page, watched: Watched, pictures: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    reason = f"{MARKUP} the volume of the mailboxes is not mounted, {'and then some more, ' * 15}the end"
+    watched.send(watched.nodes[1], "bert@example.org")  # the node now knows that this mailbox exists
+    until_blocking(lambda: not watched.ask(watched.nodes[1], "/v1/queue")["messages"])
+    watched.store.greeting = f"421 4.3.0 {reason}"
+    name = watched.send(watched.nodes[1], "bert@example.org")
+    page.wait_text("#verdict.bad", "The mail store is down: 1 message waits")
+    page.wait_text("#troubles", reason)
+    assert "smtpraft queue flush" in page.text("#troubles .remedy code")
+    page.wait_text("#destination-rows", "next try")
+    assert not re.search(r"\d\s[AP]M", page.text("body"))
+    assert watched.ask(watched.nodes[2], "/v1/troubles")["headline"] == page.text("#verdict")
+    token = ["--token-file", str(watched.cluster.directory / "read")]
+    assert main(["status", "--endpoints", f"127.0.0.1:{watched.nodes[2].admin_port}", *token]) == 0
+    assert reason in capsys.readouterr().err
+    in_three_looks(page, pictures / "store-down")
+    watched.store.greeting = "220 here"
+    watched.ask(watched.nodes[0], "/v1/queue/flush", {"all": True})
+    wait_step(watched, name, "delivered")
+    page.wait_text("#verdict.good", HEALTHY)
+
+
+def test_a_dead_relay_turns_the_headline(page: Page, watched: Watched) -> None:
+    watched.relay.greeting = "421 4.3.2 closed for repairs"
+    name = watched.send(watched.nodes[2], "dora@example.net")
+    page.wait_text("#verdict.bad", "The relay is down")
+    watched.relay.greeting = "220 here"
+    watched.ask(watched.nodes[0], "/v1/queue/flush", {"all": True})
+    wait_step(watched, name, "delivered")
+
+
+def test_a_queue_that_ages_turns_the_headline_but_one_dead_domain_does_not(page: Page, watched: Watched) -> None:
+    first, second, _ = watched.nodes
+    for _ in range(6):
+        watched.send(second, "emil@dead.example")
+    deferred(watched)
+    until_blocking(lambda: watched.ask(first, "/v1/overview")["queue"]["oldest_age_s"] > AGED_S + 1.5)
+    page.wait_text("#destination-rows", "down")
+    assert page.text("#verdict") == HEALTHY
+    watched.store.reply = BUSY
+    for _ in range(4):
+        watched.send(second, "bert@example.org")
+    page.wait_text("#verdict.warn", "The queue ages: 5 messages")
+    page.wait_text("#troubles", "the mailbox is locked")
+
+
+def test_a_poison_message_turns_the_headline(page: Page, watched: Watched) -> None:
+    watched.send(watched.nodes[1], "dora@example.net", rest=POISON)
+    page.wait_text("#verdict.warn", "1 message is held as poison")
+    page.wait_text("#message-rows .pill", "poison")
+
+
+def test_nodes_that_differ_turn_the_headline(page: Page, watched: Watched) -> None:
+    node = watched.nodes[2]
+    try:
+        watched.write_settings(node, "max_message_bytes = 1000000")
+        watched.ask(node, "/v1/reload", {})
+        page.wait_text("#verdict.warn", "The nodes have different settings")
+        assert "smtp.max_message_bytes" in page.text("#troubles")
+    finally:
+        watched.write_settings(node)
+        watched.ask(node, "/v1/reload", {})
+
+
+def test_a_failing_filter_turns_the_headline(page: Page, watched: Watched) -> None:
+    node, milter = watched.nodes[2], f"inet:127.0.0.1:{watched.closed_port}"
+    try:
+        watched.write_settings(node, f'milters = [{{ use = "{milter}" }}]')
+        watched.ask(node, "/v1/reload", {})
+        with pytest.raises(smtplib.SMTPException):
+            watched.send(node, "dora@example.net")
+        page.wait_text("#verdict.bad", "A filter fails: mail is refused for now")
+        assert f"{milter} failed 1 time on node-3" in page.text("#troubles")
+    finally:
+        watched.write_settings(node)
+        watched.ask(node, "/v1/reload", {})
+
+
+def test_a_certificate_that_ends_turns_the_headline(page: Page, watched: Watched) -> None:
+    node = watched.nodes[1]
+    try:
+        watched.write_certificate(node, hours_left=20)
+        watched.ask(node, "/v1/reload", {})
+        page.wait_text("#verdict.bad", "A certificate expires within a day")
+        assert "node-2.example.org for 20 more hours; renew it" in page.text("#troubles")
+    finally:
+        watched.write_certificate(node)
+        watched.ask(node, "/v1/reload", {})
+
+
+def test_an_acme_order_that_fails_turns_the_headline(page: Page, watched: Watched, pictures: Path) -> None:
+    node, directory = watched.nodes[2], f"https://127.0.0.1:{watched.closed_port}/directory"
+    acme = {"ENABLED": "true", "ACCEPT_TERMS": "true", "DIRECTORY": directory}
+    acme["LISTEN"] = json.dumps([f"127.0.0.1:{watched.spare_port}"])
+    try:
+        watched.restart(node, TLS__CERT_FILE="", **{f"ACME__{name}": value for name, value in acme.items()})
+        page.wait_text("#verdict.bad", "The order of a certificate fails")
+        assert "node-3 has only a self-signed certificate" in page.text("#troubles")
+        page.photograph(pictures / "acme.png", whole=False)
+    finally:
+        watched.restart(node)
+
+
+def test_lost_nodes_turn_the_headline(page: Page, watched: Watched, pictures: Path) -> None:
+    first, second, third = watched.nodes
+    try:
+        third.kill()
+        page.wait_text("#verdict.warn", "Mail is accepted, but node-3 is missing")
+        page.wait_text("#events", "node-1 cannot reach node-3")
+        page.enter("#search-text", "example.org")
+        page.wait_text("#search-notes", "No answer from node-3")
+        first.kill()
+        page.wait_text("#verdict.bad", "Not known: node-1 does not answer")
+        page.photograph(pictures / "own-node-lost.png", whole=False)
+        page.click("#leads a", "node-2")
+        page.wait(f"location.href === {json.dumps(url_of(second))} && document.getElementById('login')?.open")
+        page.enter("#token", READ_TOKEN)
+        page.wait_text("#verdict.bad", "No majority: 1 of 3 nodes answer")
+    finally:
+        watched.restart(first, third)
+        page.open(url_of(first))

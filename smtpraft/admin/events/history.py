@@ -27,6 +27,10 @@ class Sample(NamedTuple):
     ack_counts: Sequence[int]
     """The histogram of the time from the final dot to the 250 reply."""
     sync_counts: Sequence[int]
+    deferred: int = 0
+    returned: int = 0
+    """With `deferred`, the parts of `failed`."""
+    refused: int = 0
 
 
 @dataclass(slots=True)
@@ -104,6 +108,12 @@ def quantile(counts: dict[int, int], bounds: Sequence[float], share: float) -> f
     raise AssertionError("the last bucket reaches the total")
 
 
+def quantile_ms(counts: dict[int, int], bounds: Sequence[float], share: float) -> float | None:
+    """Return the `quantile` of a histogram of seconds, in milliseconds."""
+    seconds = quantile(counts, bounds, share)
+    return None if seconds is None else round(seconds * 1000, 2)
+
+
 class ClusterHistory:
     """The slots that all members have reported. They are kept when a member is lost or restarts.
 
@@ -149,14 +159,15 @@ class History:
         """Return the number of the slot that is being filled."""
         return int(time.time()) // SLOT_S
 
-    def take_sample(self) -> None:
-        """Add the counts since the last sample to the current slot. Call it about once a second."""
+    def take_sample(self) -> Sample:
+        """Add the counts since the last sample to the current slot, and return the sample. Call it once a second."""
         now = self._sample()
         number = self.slot_now()
         if not self.slots or self.slots[-1].number < number:
             self.slots.append(Slot(number))
         self.slots[-1].add(self._last, now)
         self._last = now
+        return now
 
     def recent(self, count: int) -> Slot:
         """Return the sum of the last `count` completed slots."""

@@ -7,16 +7,6 @@ const FIND_MS = 250;
 const ROWS_SHOWN = 50;
 let finding = 0;
 
-// Sends a request and returns the JSON response, with `ok` added. Prompts for a token if one is missing.
-async function talk(path, body) {
-  try {
-    const headers = { ...(token ? { Authorization: `Bearer ${token}` } : {}), ...(body ? { "Content-Type": "application/json" } : {}) };
-    const answer = await fetch(path, { method: body ? "POST" : "GET", headers, body: body && JSON.stringify(body), cache: "no-store" });
-    if (answer.status === 401) login();
-    return { ...(await answer.json()), ok: answer.ok, status: answer.status };
-  } catch { return { ok: false, status: 0, error: `This node does not answer.${body ? " It may be done or not: look before you repeat it." : ""}` }; }
-}
-
 // ---- the three lists ----
 async function showPeople() {
   const query = `?limit=${ROWS_SHOWN}&match=${encodeURIComponent($("find").value.trim())}`, mine = ++finding;
@@ -36,23 +26,16 @@ async function showPeople() {
   if (again) again.focus({ preventScroll: true });
 }
 function problemOf(answer) {
-  if (answer.status !== 403) return [answer.error || `HTTP ${answer.status}`];
-  const button = el("button", { type: "button", class: "id" }, "Log in as an operator");
-  button.addEventListener("click", login);
-  return ["Only operators see people, aliases and bans. ", button];
+  if (answer.status !== 403) return [visible(errorOf(answer))];
+  return ["Only operators see people, aliases and bans. ", button({ class: "link" }, "Log in as an operator", login)];
 }
 function rows(answer, kind, row, columns, none) {
   const found = answer[kind].map(row);
   const note = answer.next ? "There are more: find them by name." : found.length ? "" : $("find").value.trim() ? "None with this text." : none;
-  return note ? [...found, el("tr", {}, el("td", { class: "none", colspan: columns }, note))] : found;
+  return note ? [...found, emptyRow(columns, note)] : found;
 }
 const told = (label, ...content) => el("td", { "data-label": label }, ...content);
-function act(text, about, run) {
-  const button = el("button", { type: "button", class: "act", "aria-label": `${text}: ${about}`, "data-key": `${text}: ${about}` }, text);
-  button.addEventListener("click", run);
-  return button;
-}
-const date = (time) => new Date(time * 1000).toLocaleDateString("en-GB");
+const act = (text, about, run) => button({ class: "act", "aria-label": `${text}: ${about}`, "data-key": `${text}: ${about}` }, text, run);
 
 function userRow(user) {
   const apps = user.app_passwords.map((app) => el("li", {}, app.label, " ", act("Delete", `${app.label} of ${user.name}`, () => deleteApp(user, app))));
@@ -63,7 +46,7 @@ function userRow(user) {
     told("Password", user.has_password ? "yes" : el("span", { class: "soft" }, user.has_account ? "none" : "no account here")),
     told("App passwords", apps.length ? el("ul", { class: "apps" }, ...apps) : "–"),
     told("Also sends as", grants.length ? el("ul", { class: "apps" }, ...grants) : "–"),
-    told("Added", user.has_account ? date(user.created) : "–"),
+    told("Added", user.has_account ? day(user.created) : "–"),
     el("td", { class: "acts" }, ...passwordActs, act("Grant", user.name, () => grant(user.name)), user.has_account ? act("Delete", user.name, () => deleteUser(user)) : ""),
   );
 }
@@ -72,57 +55,20 @@ function aliasRow(alias) {
     el("td", { class: "acts" }, act("Change", alias.name, () => changeAlias(alias)), act("Delete", alias.name, () => deleteAlias(alias))));
 }
 function banRow(ban) {
-  return el("tr", {}, told("", el("b", {}, ban.network)), told("Until", new Date(ban.until * 1000).toLocaleString("en-GB")), told("Failures", whole(ban.failures)),
+  return el("tr", {}, told("", el("b", {}, ban.network)), told("Until", moment(ban.until)), told("Failures", whole(ban.failures)),
     el("td", { class: "acts" }, act("Lift", ban.network, () => liftBan(ban))));
 }
 
 // ---- changes ----
-let submit = null;
+const change = (options) => askToChange({ ...options, after: showPeople });
 
-// Opens the dialog. `run(values)` returns a result of `talk`; `done(answer)` returns what to show next, or nothing to close.
-function change({ title, note, fields = [], button, run, done = () => null }) {
-  $("change-title").textContent = title;
-  $("change-note").textContent = note || "";
-  $("change-error").textContent = "";
-  const inputs = fields.map(({ name, label, tag = "input", value = "", ...more }) => {
-    const input = el(tag, { name, ...more });
-    input.value = value;
-    return el("label", {}, label, input);
-  });
-  fill("change-fields", inputs);
-  $("change-do").textContent = button;
-  $("change-do").hidden = false;
-  $("change-cancel").textContent = "Cancel";
-  submit = async () => {
-    const values = Object.fromEntries(new FormData($("change-form")));
-    $("change-do").disabled = true;
-    const answer = await run(values);
-    $("change-do").disabled = false;
-    if (!answer.ok) { $("change-error").textContent = answer.error || `HTTP ${answer.status}`; return; }
-    const result = done(answer);
-    if (result) {
-      $("change-note").textContent = "";
-      $("change-error").textContent = "";
-      fill("change-fields", result);
-      $("change-do").hidden = true;
-      $("change-cancel").textContent = "Close";
-      $("change-cancel").focus();
-    } else closeChange();
-    showPeople();
-  };
-  $("change").showModal();
-}
-function closeChange() {
-  $("change").close();
-  $("change-fields").replaceChildren();  // remove passwords from the page
-}
 function mailProgram(answer, password) {
   const { server, ports } = answer.submission;
   const facts = [["Server", server], ["Port", ports.map((port) => `${port.port} with ${port.tls === "implicit" ? "SSL/TLS" : "STARTTLS"}`).join(", or ")], ["Login", answer.name], ["Password", password]];
   if (!ports.length) facts.splice(0, 2);
   return [
     ports.length ? null : el("p", {}, "No port takes logins yet: set tls.cert_file, and listen on port 465 or 587 (smtp.listen)."),
-    el("dl", { class: "kv" }, ...facts.flatMap(([name, value]) => [el("dt", {}, name), el("dd", {}, value)])),
+    pairs(facts),
   ].filter(Boolean);
 }
 const twice = [
@@ -199,9 +145,6 @@ function liftBan(ban) {
   change({ title: `Let ${ban.network} log in again?`, note: `It had ${ban.failures} wrong passwords.`, button: "Lift the ban", run: () => talk("/v1/bans/delete", { network: ban.network }) });
 }
 
-$("change-form").addEventListener("submit", (event) => { event.preventDefault(); submit(); });
-$("change-cancel").addEventListener("click", closeChange);
-$("change").addEventListener("close", () => { if (!$("change").open) closeChange(); });  // closed by Escape; the event fires late
 $("add-user").addEventListener("click", addUser);
 $("add-grant").addEventListener("click", () => grant());
 $("add-alias").addEventListener("click", addAlias);

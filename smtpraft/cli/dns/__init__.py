@@ -1,6 +1,7 @@
 """`smtpraft dns`: lists the DNS records that the cluster needs, and checks the published ones against them.
 
 command    queries a running node and DNS, and prints the result
+child      runs the check for a node's status page
 survey     checks all records of a configuration
 planned    lists the records of a cluster that does not run yet, for `smtpraft setup`
 nodes      finds the nodes' host names and source addresses, and compares their DKIM keys

@@ -48,7 +48,7 @@ def test_only_these_reads_are_public_or_need_an_operator() -> None:
     }
     assert {path for path, role in roles.items() if role == "operate"} == {
         *("/v1/queue/{id}/body", "/v1/queue/{id}/headers", "/v1/snapshot"),
-        *("/v1/users", "/v1/aliases", "/v1/bans"),
+        *("/v1/users", "/v1/aliases", "/v1/bans", "/v1/operator"),
     }
 
 

@@ -1,28 +1,41 @@
-"""Assemble the monitoring parts of a node: events, history, overview and tracing."""
+"""Assemble the monitoring parts of a node: events, charts, overview, domains and tracing."""
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import time
 from collections.abc import Callable, Iterable, Sequence
+from pathlib import Path
 from typing import Final
 
+import msgspec
 from prometheus_client import Metric
 
 from smtpraft.admin import overview
+from smtpraft.admin.certificates import ASK_S, member_certificates
 from smtpraft.admin.destinations import DestinationHandlers
+from smtpraft.admin.domains import DnsCheckView, DomainHandlers
+from smtpraft.admin.events import charts
 from smtpraft.admin.events.feed import Feed
 from smtpraft.admin.events.history import SAMPLE_S, History, Sample
 from smtpraft.admin.events.watch import Watch
+from smtpraft.admin.identities import Identities
 from smtpraft.admin.overview import Destination, Overview
 from smtpraft.admin.routes import Route
 from smtpraft.admin.site import StatusPages
 from smtpraft.admin.tracing import trace
+from smtpraft.admin.troubles import condition
+from smtpraft.admin.troubles.ageing import QueueAgeing
 from smtpraft.admin.views import DifferenceView
 from smtpraft.cluster.node import Node
+from smtpraft.config import Config
 from smtpraft.delivery.delivery import Delivery
-from smtpraft.history.search import MailSearch
+from smtpraft.errors import SmtpRaftError
+from smtpraft.history.node import NodeHistory
+from smtpraft.node.monitoring.condition import OwnCondition
+from smtpraft.node.monitoring.dnscheck import DnsCheckRequest, check_dns, failed_check
 from smtpraft.smtp import SmtpServer, SmtpWorkers
 from smtpraft.smtp.statistics import ACK_SECONDS_BOUNDS
 from smtpraft.spool.client import SpoolClient
@@ -30,7 +43,10 @@ from smtpraft.storage.stats import SYNC_BUCKETS_S
 
 log = logging.getLogger("smtpraft.cli.observing")
 
-_NOT_DELIVERED: Final = ("deferred", "bounced", "expired")
+KEEP_S: Final = 20.0
+SAVE_S: Final = 1.0  # how long a node that stops waits for its disk to take the charts
+
+_MAIL_STAGES: Final = ("mail", "rcpt", "data")
 
 
 class Monitoring:
@@ -43,24 +59,35 @@ class Monitoring:
         smtp: SmtpServer | SmtpWorkers,
         delivery: Delivery,
         data_dir: str,
+        *,
+        config: Callable[[], Config],
         differences: Callable[[], Sequence[DifferenceView]],
-        search: MailSearch,
+        history: NodeHistory,
+        identities: Identities,
+        admin_address: Callable[[], tuple[str, int]],
     ) -> None:
         self._node = node
         self._smtp = smtp
         self._delivery = delivery
         self._client = client
-        self._data_dir = data_dir
+        self._config = config
+        self._identities = identities
         self._tasks: list[asyncio.Task[None]] = []
+        self._has_charts = False  # until the saved charts are loaded, they must not be overwritten
         self.feed = Feed()
         self._watch = Watch(self.feed, node.status, node.wait_changed)
         self._history = History(self._sample)
+        self._charts = charts.Charts(node, node.id, Path(data_dir), self._sample(), ACK_SECONDS_BOUNDS)
+        self._condition = OwnCondition(config, delivery, lambda: history.keeper.problem, admin_address)
+        self._ageing = QueueAgeing(client, self._condition.is_ours)
+        self._domains = DomainHandlers(self._condition.domains, self._check_dns)
         self._overview = Overview(
             node,
             self._watch,
             self._history,
             counts=client.counts,
             oldest_age_s=client.oldest_age_s,
+            aged=self._ageing.current,
             destinations=self._destinations,
             next_tries=self._next_tries,
             suspended=lambda: {name: why.decode("utf-8", "replace") for name, why in delivery.suspended.items()},
@@ -70,12 +97,14 @@ class Monitoring:
             sync_bounds=SYNC_BUCKETS_S,
             data_dir=data_dir,
         )
-        self._tracing = trace.Tracing(node, client, search)
+        self._tracing = trace.Tracing(node, client, history.search)
         self._site = StatusPages(self.feed, self._overview, client)
         destinations = DestinationHandlers(delivery.destination, delivery.suspend)
         self.routes: list[Route] = [
             *self._site.routes(),
             *self._overview.routes(),
+            *self._charts.routes(),
+            *self._domains.routes(),
             *self._tracing.routes(),
             *destinations.routes(),
         ]
@@ -85,22 +114,31 @@ class Monitoring:
         self._client.subscribe(self._watch.queue_changed)
         self._node.member_facts.answer(overview.OPERATION, self._overview.facts)
         self._node.member_facts.answer(trace.OPERATION, self._tracing.here)
+        self._node.member_facts.answer(charts.OPERATION, self._charts.own)
+        self._node.member_facts.answer(condition.OPERATION, self._condition.report)
         loop = asyncio.get_running_loop()
         for work, name in (
             (self._watch.run(), "watch"),
             (self._record_history(), "history"),
-            (self._overview.keep(), "overview"),
+            (self._keep(), "overview"),
         ):
             task = loop.create_task(work, name=f"observing-{name}")
             task.add_done_callback(self._ended)
             self._tasks.append(task)
 
     async def close(self) -> None:
-        """End the event streams and stop the tasks."""
+        """End the event streams, stop the tasks and save the charts."""
         self.feed.close()
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._domains.close()
+        await self._ageing.close()
+        if self._has_charts:
+            self._charts.add(self._sample())
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(SAVE_S):
+                    await self._charts.save()
 
     def draining(self) -> None:
         """Report in the overview and as an event that the node is stopping."""
@@ -112,9 +150,24 @@ class Monitoring:
         return self._site.metrics()
 
     async def _record_history(self) -> None:
+        await self._charts.load()
+        self._has_charts = True
         while True:
             await asyncio.sleep(SAMPLE_S)
-            self._history.take_sample()
+            self._charts.add(self._history.take_sample())
+            self._condition.filters.observe(self._smtp.statistics.filter_verdicts, time.monotonic())
+
+    async def _keep(self) -> None:
+        while True:
+            await asyncio.sleep(KEEP_S)
+            await asyncio.gather(self._overview.keep(), self._charts.keep())
+
+    async def _check_dns(self) -> DnsCheckView:
+        try:
+            found = await asyncio.gather(self._identities.get_identities(), member_certificates(self._node, ASK_S))
+        except SmtpRaftError as error:
+            return failed_check(str(error))
+        return await check_dns(DnsCheckRequest(self._config(), *map(msgspec.to_builtins, found)))
 
     @staticmethod
     def _ended(task: asyncio.Task[None]) -> None:
@@ -124,12 +177,16 @@ class Monitoring:
     def _sample(self) -> Sample:
         statistics, results = self._smtp.statistics, self._delivery.metrics.recipients
         syncs = self._node.writer_stats.sync_counts if self._tasks else [0] * (len(SYNC_BUCKETS_S) + 1)
+        returned = results["bounced"] + results["expired"]
         return Sample(
             accepted=statistics.messages_received,
             delivered=results["delivered"],
-            failed=sum(results[name] for name in _NOT_DELIVERED),
+            failed=results["deferred"] + returned,
             ack_counts=tuple(statistics.ack_seconds.counts),
             sync_counts=tuple(syncs),
+            deferred=results["deferred"],
+            returned=returned,
+            refused=sum(count for (stage, _), count in statistics.messages_rejected.items() if stage in _MAIL_STAGES),
         )
 
     def _next_tries(self) -> dict[str, float]:

@@ -1,0 +1,50 @@
+// Domains with their DNS records, and the nodes' certificates. The node checks DNS only when this section asks for it.
+
+const DNS_POLL_MS = 700;
+const RECORD_TONES = { right: "good", missing: "bad", different: "bad", unknown: "warn" };
+let domainsTurn = 0;
+
+async function loadDomains(check) {
+  const mine = ++domainsTurn, answer = await talk(`/v1/domains${check ? "?check=1" : ""}`);
+  if (mine !== domainsTurn) return;
+  if (!answer.ok) { setText($("dns-status"), errorOf(answer)); return; }
+  drawDomains(answer);
+  if (answer.checking && $("domains").open) setTimeout(() => loadDomains(false), DNS_POLL_MS);
+}
+function drawDomains({ domains, has_more: hasMore, dns, checking }) {
+  const { records = [], record_count: count = 0, problems = [], hints = [] } = dns || {};
+  const left = count > records.length ? ` ${whole(count - records.length)} more records are not shown.` : "";
+  setText($("dns-status"), checking ? "Asking DNS…" : dns ? `DNS was checked at ${moment(dns.time)}.${left}` : "");
+  const destinations = new Map(domains.map((domain) => [domain.name.toLowerCase(), domain.destination]));
+  const groups = [...new Set([...destinations.keys(), ...records.map((record) => record.domain).sort((one, other) => !one - !other)])].map((name) => {
+    const own = records.filter((record) => record.domain === name);
+    const where = destinations.has(name) ? `delivered to ${destinations.get(name)}` : name ? "only sends" : "";
+    return el("section", { class: "domain", "data-domain": name }, el("h3", {}, name || "The nodes", " ", el("small", {}, where)), el("ul", {}, ...own.map(recordRow)));
+  });
+  redraw("domain-list", groups.length ? groups : [el("p", { class: "none" }, "There is no local domain.")]);
+  const notes = [...problems.map((text) => ["wrong", text]), ...hints.map((text) => ["soft", text]), ...(hasMore ? [["soft", "There are more domains: see `smtpraft dns`."]] : [])];
+  redraw("dns-notes", notes.map(([tone, text]) => el("li", { class: tone }, ...withCode(text))));
+}
+function recordRow(record) {
+  const more = record.state === "right" ? [] : [record.advice ? el("p", {}, el("bdi", { dir: "ltr" }, ...withCode(record.advice))) : null, ...record.values.map((value) => el("code", {}, value))];
+  return el("li", {}, el("span", {}, pill(RECORD_TONES[record.state], record.state)), el("div", {}, el("p", {}, el("b", {}, record.type), ` ${record.name} `, el("span", { class: "soft" }, record.purpose)), ...more));
+}
+async function loadCertificates() {
+  const answer = await talk("/v1/certificates");
+  redraw("certificate-rows", answer.ok ? answer.nodes.flatMap(certificateRows) : [emptyRow(4, errorOf(answer))]);
+}
+function certificateRows(node) {
+  const row = (names, until, source) => el("tr", {}, cell("", {}, el("b", {}, node.id)), cell("Names", { class: "long" }, names), cell("Valid until", { class: "long" }, until), cell("From", { class: "long" }, source));
+  if (!node.certificates.length) return [row(node.answers ? "no certificate: no TLS" : "no answer", "–", node.problem || "–")];
+  return node.certificates.map((one, place) => {
+    const left = one.until - Date.now() / 1000, acme = place === 0 && node.acme;
+    const source = !acme ? node.problem || "files" : acme.problem || (acme.issued ? `ACME; renewal on ${day(acme.next_attempt)}` : "self-signed until ACME has issued one");
+    return row(one.names.join(", "), left > 0 ? `${day(one.until)}, in ${span(left)}` : pill("bad", `expired on ${day(one.until)}`), source);
+  });
+}
+function checkDomains() {
+  loadDomains(true);
+  loadCertificates();
+}
+$("domains").addEventListener("toggle", () => { if ($("domains").open) checkDomains(); });
+$("dns-check").addEventListener("click", checkDomains);

@@ -1,0 +1,83 @@
+// Builds elements, and formats numbers and times. All text is inserted as text, never as markup, because addresses,
+// subjects and replies are untrusted. The node joins this file and the other parts into /page.js; see site.py.
+"use strict";
+
+const $ = (id) => document.getElementById(id);
+
+// Controls that could hide or reorder text are shown as their code. The two joiners belong to some scripts.
+const INVISIBLE = /(?![\n\t\u200c\u200d])[\p{Cc}\p{Cf}\p{Zl}\p{Zp}]/gu;
+const visible = (text) => String(text).replace(INVISIBLE, (found) => `\\u{${found.codePointAt(0).toString(16)}}`);
+
+function el(name, attributes = {}, ...children) {
+  const node = document.createElement(name);
+  for (const [key, value] of Object.entries(attributes)) if (value !== null && value !== undefined) node.setAttribute(key, visible(value));
+  node.append(...children.filter((child) => child !== null && child !== undefined).map((child) => (child instanceof Node ? child : visible(child))));
+  return node;
+}
+function svg(name, attributes, text) {
+  const node = document.createElementNS("http://www.w3.org/2000/svg", name);
+  for (const [key, value] of Object.entries(attributes)) node.setAttribute(key, value);
+  if (text !== undefined) node.textContent = text;
+  return node;
+}
+const fill = (id, nodes) => $(id).replaceChildren(...nodes);
+
+function button(attributes, text, run) {
+  const node = el("button", { type: "button", ...attributes }, text);
+  node.addEventListener("click", run);
+  return node;
+}
+// Right-to-left letters in a stranger's text must not reorder the text around it.
+const isolated = (text) => el("bdi", { dir: "ltr" }, text);
+const pill = (tone, text) => el("span", { class: `pill ${tone}` }, text);
+const cell = (label, attributes, ...content) => el("td", { "data-label": label, ...attributes }, ...content);
+const emptyRow = (columns, text) => el("tr", {}, el("td", { class: "none", colspan: columns }, text));
+const pairs = (facts) => el("dl", { class: "kv" }, ...facts.filter((fact) => fact[1]).flatMap(([name, value]) => [el("dt", {}, name), el("dd", {}, value)]));
+// Shows what stands between backticks as code.
+const withCode = (text) => text.split("`").map((part, at) => (at % 2 ? el("code", {}, part) : part));
+
+// Screen readers announce every write to a live region, so write only changes.
+function setText(node, text) {
+  if (node.textContent !== visible(text)) node.textContent = visible(text);
+}
+// Like `fill`, but leaves unchanged elements in place, so that a selection, a click and the keyboard focus survive.
+function redraw(id, nodes) {
+  const controls = () => [...$(id).querySelectorAll("a, button")];
+  const focused = document.activeElement, place = controls().indexOf(focused);
+  update($(id), nodes);
+  if (place < 0 || focused.isConnected) return;
+  const drawn = controls(), next = drawn.find((one) => one.isEqualNode(focused)) || drawn[Math.min(place, drawn.length - 1)];
+  if (next) next.focus({ preventScroll: true });
+}
+function update(parent, nodes) {
+  nodes.forEach((node, at) => {
+    const old = parent.childNodes[at];
+    if (!old) parent.append(node);
+    else if (old.isEqualNode(node)) return;
+    else if (old.hasChildNodes() && old.nodeName !== "BUTTON" && old.cloneNode().isEqualNode(node.cloneNode())) update(old, [...node.childNodes]);
+    else old.replaceWith(node);
+  });
+  while (parent.childNodes.length > nodes.length) parent.lastChild.remove();
+}
+
+// ---- number formatting ----
+const whole = (n) => Math.round(n).toLocaleString("en").replaceAll(",", "\u202f");
+const ms = (n) => (n === null || n === undefined ? "–" : n >= 100 ? whole(n) : String(Number(n.toFixed(n >= 10 ? 1 : 2))));
+function bytes(n) {
+  const units = ["B", "KiB", "MiB", "GiB", "TiB"];
+  let at = 0;
+  while (n >= 1024 && at < units.length - 1) { n /= 1024; at++; }
+  return `${n >= 100 || at === 0 ? Math.round(n) : n.toFixed(1)} ${units[at]}`;
+}
+function span(seconds) {
+  if (seconds === null || seconds === undefined) return "–";
+  const s = Math.max(0, Math.floor(seconds));
+  if (s < 60) return `${s} s`;
+  if (s < 3600) return `${Math.floor(s / 60)} min ${s % 60} s`;
+  if (s < 86400) return `${Math.floor(s / 3600)} h ${Math.floor(s / 60) % 60} min`;
+  return `${Math.floor(s / 86400)} d ${Math.floor(s / 3600) % 24} h`;
+}
+const clock = (time) => new Date(time * 1000).toLocaleTimeString("en-GB");
+const day = (time) => new Date(time * 1000).toLocaleDateString("en-GB", { day: "numeric", month: "short", year: "numeric" });
+const moment = (time) => (day(time) === day(Date.now() / 1000) ? clock(time) : `${day(time)}, ${clock(time)}`);
+const counted = (count, one, several) => `${whole(count)} ${count === 1 ? one : several}`;

@@ -1,0 +1,135 @@
+// The search, the list of waiting messages, and the dialog with a message's story and its actions.
+
+const QUEUE_EVERY_MS = 3000;
+const STATE_TONES = { delivered: "good", deferred: "warn", waiting: "warn", held: "lead", returned: "bad", refused: "bad", poison: "bad" };
+const STEP_TONES = { delivered: "good", deferred: "warn", failed: "bad", expired: "bad", refused: "bad" };
+let search = null;  // the search that is shown: its query, results and last answer
+let story = null;  // the dialog's content: the queue id, the result, the header fields
+
+const statePill = (state) => pill(STATE_TONES[state] || "", state);
+const senderOf = (mail) => isolated(mail.sender || "<>");
+const withMore = (first, count) => [isolated(first ?? "–"), count > 1 ? ` +${count - 1}` : ""];
+const isQueued = (result) => ["waiting", "held"].includes(result.state);
+
+// ---- the search ----
+function startSearch() {
+  const query = new URLSearchParams([...new FormData($("search-form"))].map(([name, value]) => [name, value.trim()]));
+  if (query.get("since")) query.set("since", Math.floor((last ? last.time : Date.now() / 1000) - query.get("since")));
+  search = { query, results: [], answer: {} };
+  return continueSearch();
+}
+async function continueSearch() {
+  const mine = search;
+  if (mine.isBusy) return;
+  mine.isBusy = true;
+  setText($("search-status"), "Asking all nodes…");
+  const answer = await talk(`/v1/search?${mine.query}&after=${encodeURIComponent(mine.answer.next || "")}`);
+  mine.isBusy = false;
+  if (mine !== search) return;  // a newer search is under way
+  if (answer.ok) Object.assign(mine, { answer, results: [...mine.results, ...answer.results] });
+  drawResults();
+  if (!answer.ok) setText($("search-status"), errorOf(answer));
+}
+function drawResults() {
+  const { results, answer } = search, { next, since, unanswered = [], problems = [], gaps = [] } = answer;
+  const found = results.length ? `${counted(results.length, "result", "results")}${next ? " so far" : ""}${results.length > 1 ? ", newest first" : ""}.` : next ? "Nothing found so far." : "Nothing found.";
+  setText($("search-status"), `${found}${since && !next ? ` The history begins ${day(since)}, ${clock(since)}.` : ""}`);
+  redraw("search-notes", [
+    ...(unanswered.length ? [`No answer from ${unanswered.join(", ")}: mail that was refused there is missing.`] : []),
+    ...problems.map((problem) => `${problem.node}: ${problem.text}`),
+    ...gaps.map((gap) => `There is no history from ${moment(gap.since)} to ${moment(gap.until)}.`),
+  ].map((text) => el("li", {}, text)));
+  $("results").hidden = !results.length;
+  if (!next && document.activeElement === $("search-more")) $("results").focus({ preventScroll: true });
+  $("search-more").hidden = !next;
+  redraw("result-rows", results.map((result, place) => {
+    const reply = result.steps.findLast((step) => step.reply)?.reply ?? (result.id ? "–" : result.steps[0].text);
+    const name = `${moment(result.time)}: ${result.id || "a refusal"}, from ${result.sender || "<>"}`;
+    return el("tr", {},
+      cell("", {}, button({ class: "link", "aria-label": name }, moment(result.time), () => openStory(search.results[place].id, search.results[place]))),
+      cell("State", {}, statePill(result.state)), cell("From", { class: "clip" }, senderOf(result)),
+      cell("To", { class: "clip" }, ...withMore(result.recipients[0], result.recipient_count)), cell("Last reply", { class: "long" }, isolated(reply)));
+  }));
+}
+
+// ---- the oldest messages ----
+async function loadWaiting() {
+  const answer = await talk("/v1/queue?linearizable=0&limit=12&recipients=1");
+  if (!answer.ok) return;
+  const rows = answer.messages.map((message) => el("tr", {},
+    cell("", {}, button({ class: "id" }, message.id, () => openStory(message.id))), cell("State", {}, statePill(message.is_poison ? "poison" : message.state)),
+    cell("From", { class: "clip" }, senderOf(message)), cell("To", { class: "clip" }, ...withMore(message.recipients[0].address, message.recipient_count)),
+    cell("Last reply", { class: "long" }, isolated(message.last_reply || "–")), cell("Age", { class: "num" }, span(Date.now() / 1000 - message.arrival_time))));
+  redraw("message-rows", rows.length ? rows : [emptyRow(6, "The queue is empty.")]);
+}
+
+// ---- one message ----
+function openStory(id, result) {
+  story = { id, result, headers: null };
+  setText($("message-title"), id || "A refusal");
+  setText($("message-status"), "");
+  fill("message-actions", []);
+  fill("message-body", [el("p", { class: "none" }, "Asking all nodes…")]);
+  $("message").showModal();
+  if (result) drawStory();
+  if (id) loadStory();
+}
+async function loadStory() {
+  const mine = story, turn = (mine.turn = (mine.turn || 0) + 1);
+  const answer = await talk(`/v1/search?q=${mine.id}`);
+  const result = answer.results?.find((one) => one.id === mine.id);
+  if (result && mayOperate && isQueued(result) && !mine.headers) mine.headers = (await talk(`/v1/queue/${mine.id}/headers`)).headers;
+  if (mine !== story || turn !== mine.turn) return;
+  if (!result) {
+    fill("message-actions", []);
+    fill("message-body", [el("p", { class: "none" }, answer.ok ? "It has left the queue, and no node has its history." : errorOf(answer))]);
+    return;
+  }
+  mine.result = result;
+  drawStory();
+  const place = search ? search.results.findIndex((one) => one.id === mine.id) : -1;
+  if (place >= 0) { search.results[place] = result; drawResults(); }
+}
+function drawStory() {
+  const { result, headers } = story, foreign = (text) => text && isolated(text);
+  const more = result.recipient_count - result.recipients.length;
+  redraw("message-body", [
+    pairs([
+      ["State", statePill(result.state)], ["Refused by", foreign(result.rule)],
+      ["Subject", foreign(headers?.find(([name]) => name.toLowerCase() === "subject")?.[1])], ["From", senderOf(result)],
+      ["To", result.recipients.length && el("ul", {}, ...result.recipients.map((one) => el("li", {}, isolated(one))), more > 0 ? el("li", {}, `and ${whole(more)} more`) : null)],
+      ["Message-ID", foreign(result.message_id)], ["Client", foreign([result.client, result.helo && `(${result.helo})`].filter(Boolean).join(" "))],
+      ["Login", foreign(result.user)], ["TLS", foreign(result.tls)], ["Size", result.size_bytes && bytes(result.size_bytes)],
+    ]),
+    el("h3", {}, "Its story"),
+    el("ol", { class: "steps" }, ...result.steps.map((step) => el("li", {},
+      el("span", { class: "soft" }, step.time ? moment(step.time) : ""), el("b", { class: STEP_TONES[step.what] }, step.what),
+      el("span", {}, step.node ? `${step.node}: ` : "", isolated(step.text))))),
+  ]);
+  redraw("message-actions", mayOperate && isQueued(result) ? actionsOf(result) : []);
+  if ($("message").open && !document.activeElement.closest("dialog")) $("message-close").focus();
+}
+
+// ---- retry, hold, release and delete ----
+function actionsOf({ id, state }) {
+  const action = (text, name, done) => button({ "data-id": id }, text, async () => {
+    const mine = story, answer = await talk(`/v1/queue/${name}`, { ids: [id] });
+    if (mine === story) afterAction(answer, done);
+  });
+  const others = state === "held" ? [action("Release", "release", "Released.")] : [action("Hold", "hold", "Held."), action("Retry now", "flush", "It is tried again now.")];
+  return [...others, button({ class: "wrong", "data-id": id }, "Delete…", () => askToDelete(id))];
+}
+function askToDelete(id) {
+  let answer = null;
+  askToChange({
+    title: `Delete ${id}?`, note: "The recipients that still wait will not get it, and its sender is not notified. This cannot be undone.", button: "Delete",
+    run: async () => (answer = await talk("/v1/queue/delete", { ids: [id] })), after: () => afterAction(answer, "Deleted."),
+  });
+}
+function afterAction(answer, done) {
+  setText($("message-status"), !answer.ok ? errorOf(answer) : answer.changed ? done : "Nothing changed: its state is another by now.");
+  loadStory();
+  loadWaiting();
+}
+$("search-form").addEventListener("submit", (event) => { event.preventDefault(); startSearch(); });
+$("search-more").addEventListener("click", continueSearch);

@@ -1,0 +1,101 @@
+"""Decides whether the queue ages: whether mail waits long for other reasons than one foreign domain that is down."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections import Counter
+from collections.abc import Callable, Iterable
+from typing import Final, NamedTuple
+
+import msgspec
+
+from smtpraft.admin.views import MessageView
+from smtpraft.errors import SmtpRaftError
+from smtpraft.spool.client import SpoolClient
+
+AGED_S: Final = 3600.0  # greylisting is over by then
+AGED_MIN: Final = 5  # a few mistyped addresses are normal
+EXAMINED_MAX: Final = 1000  # the oldest messages
+PAGE: Final = 50  # decoded in one step of the loop
+RECIPIENTS_MAX: Final = 10
+FRESH_S: Final = 30.0
+
+_MESSAGE: Final = msgspec.json.Decoder(MessageView)
+
+
+class AgedMail(NamedTuple):
+    """The messages that have waited for more than `AGED_S`."""
+
+    messages: int = 0
+    reply: str = ""
+    """The most frequent of their last replies."""
+
+
+class OldMessage(NamedTuple):
+    """A message that has waited for more than `AGED_S`."""
+
+    foreign_domain: str
+    """The domain that it waits for; "" if it waits for a mail store."""
+    reply: str
+
+
+def aged_mail(old: Iterable[OldMessage]) -> AgedMail:
+    """Count `old` without the foreign domain that has most of them. Fewer than `AGED_MIN` count as none."""
+    messages = list(old)
+    domains = Counter(message.foreign_domain for message in messages if message.foreign_domain)
+    excused = [domain for domain, _ in domains.most_common(1)]
+    replies = Counter(message.reply for message in messages if message.foreign_domain not in excused)
+    return AgedMail(replies.total(), replies.most_common(1)[0][0]) if replies.total() >= AGED_MIN else AgedMail()
+
+
+class QueueAgeing:
+    """Examines the oldest messages, on request and at most every `FRESH_S`."""
+
+    def __init__(self, client: SpoolClient, is_ours: Callable[[str], bool]) -> None:
+        """`is_ours` returns True if mail for an address goes to a mail store."""
+        self._client = client
+        self._is_ours = is_ours
+        self._found = AgedMail()
+        self._found_at = -FRESH_S
+        self._examining: asyncio.Task[None] | None = None
+
+    async def current(self, oldest_age_s: float | None, timeout_s: float) -> AgedMail:
+        """Return the aged mail. If the disk takes more than `timeout_s`, return the previous result."""
+        if oldest_age_s is not None and oldest_age_s < AGED_S:
+            self._found, self._found_at = AgedMail(), -FRESH_S
+        elif time.monotonic() - self._found_at >= FRESH_S and (self._examining is None or self._examining.done()):
+            self._examining = asyncio.create_task(self._examine(), name="queue-ageing")
+            await asyncio.wait([self._examining], timeout=timeout_s)
+        return self._found
+
+    async def close(self) -> None:
+        """Stop an examination that is under way."""
+        if self._examining is not None:
+            self._examining.cancel()
+            await asyncio.wait([self._examining])
+
+    async def _examine(self) -> None:
+        with contextlib.suppress(SmtpRaftError):  # the node is stopping, or its queue is being replaced
+            self._found = aged_mail(await self._old_messages())
+        self._found_at = time.monotonic()
+
+    async def _old_messages(self) -> list[OldMessage]:
+        before_s = self._client.now_ms() / 1000 - AGED_S
+        found: list[OldMessage] = []
+        after = None
+        for _ in range(EXAMINED_MAX // PAGE):
+            page, after = await self._client.listing(
+                limit=PAGE, after=after, recipients_max=RECIPIENTS_MAX, linearizable=False
+            )
+            for message in map(_MESSAGE.decode, page):
+                if message.arrival_time > before_s:
+                    return found
+                waiting = (each.address for each in message.recipients if each.state in ("queued", "deferred"))
+                if message.state != "held" and (address := next(waiting, None)) is not None:
+                    domain = "" if self._is_ours(address) else address.rpartition("@")[2].lower()
+                    found.append(OldMessage(domain, message.last_reply or ""))
+            if after is None:
+                break
+        return found

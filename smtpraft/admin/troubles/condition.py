@@ -1,0 +1,63 @@
+"""What a member knows of its own mail service, as it tells the others. Nodes of older releases do not answer."""
+
+from __future__ import annotations
+
+from typing import Final, Literal
+
+from msgspec import Struct
+
+from smtpraft.cluster.base.addresses import is_loopback, parse_listen
+
+OPERATION: Final = "condition"
+# With these limits, an answer fits the 12 KiB of an RPC.
+OUTAGES_MAX: Final = 4
+FILTERS_MAX: Final = 8
+NAME_BYTES_MAX: Final = 300
+REASON_BYTES_MAX: Final = 1500  # a line of an SMTP reply has 512 (RFC 5321 §4.5.3.1.5)
+
+_WILDCARDS: Final = frozenset({"", "0.0.0.0", "::"})  # noqa: S104 -- recognized, not listened on
+
+
+class ServerOutage(Struct):
+    """A mail store or relay that is down while mail waits for it."""
+
+    kind: Literal["store", "relay"]
+    name: str
+    reason: str
+    waiting: int
+
+
+class FilterFailure(Struct):
+    """A filter that has failed recently."""
+
+    name: str
+    count: int
+    is_optional: bool
+
+
+class NodeCondition(Struct, kw_only=True):
+    """A member's answer to the RPC."""
+
+    hostname: str = ""
+    outages: list[ServerOutage] = []
+    filters: list[FilterFailure] = []
+    history_problem: str = ""
+    admin_host: str = ""
+    admin_port: int = 0
+    admin_tls: bool = False
+
+    def page_url(self, cluster_address: str) -> str | None:
+        """Return the URL of the member's status page, or None if it listens only on another machine's loopback."""
+        if not self.admin_port:
+            return None
+        host, reached_at = self.admin_host, parse_listen(cluster_address)[0]
+        if host in _WILDCARDS:
+            host = self.hostname if self.admin_tls and "." in self.hostname else reached_at  # a certificate has names
+        elif is_loopback(host) and not is_loopback(reached_at):
+            return None
+        return f"{'https' if self.admin_tls else 'http'}://{f'[{host}]' if ':' in host else host}:{self.admin_port}/"
+
+
+def cut(text: str, size_bytes: int) -> str:
+    """Return the longest start of `text` that has at most `size_bytes` in UTF-8."""
+    return text[:size_bytes].encode("utf-8", "replace")[:size_bytes].decode("utf-8", "ignore")

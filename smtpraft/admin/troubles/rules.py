@@ -1,0 +1,236 @@
+"""Turns the state of all members into troubles, each with its remedy, and into one headline. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Annotated, Any, Final
+
+from msgspec import Struct
+
+from smtpraft.admin.troubles.ageing import AgedMail
+from smtpraft.admin.troubles.certificates import ExpiryLimits, certificate_faults
+from smtpraft.admin.troubles.condition import FilterFailure, NodeCondition, ServerOutage
+from smtpraft.admin.troubles.findings import CheckLevel, worst_level
+from smtpraft.admin.views import DifferenceView, choices, doc
+
+KINDS: Final = (
+    *("majority", "store", "relay", "filter", "ageing", "poison", "certificate"),
+    *("settings", "suspended", "disk", "node", "history"),
+)
+"""In the order in which troubles of one level are listed."""
+FILTER_WINDOW_S: Final = 300
+SUSPENSIONS_MAX: Final = 5
+
+_WARNING: Final = "warning"
+_CRITICAL: Final = "critical"
+
+
+class TroubleView(Struct):
+    """Something that needs an operator."""
+
+    kind: Annotated[str, choices(*KINDS)]
+    level: Annotated[str, choices(_WARNING, _CRITICAL), doc("critical: it stops some mail, or is about to.")]
+    title: str
+    details: Annotated[list[str], doc("Lines for people. They may quote the replies of other servers.")]
+    remedy: Annotated[str, doc("What to do. Commands and settings stand between backticks.")]
+
+
+class TroublesView(Struct):
+    """The troubles of the whole cluster, the most serious first."""
+
+    level: Annotated[str, choices("ok", _WARNING, _CRITICAL)]
+    headline: Annotated[str, doc("The title of the first trouble, or a line that says that there is none.")]
+    troubles: list[TroubleView]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ClusterFacts:
+    """All that the rules judge. Mappings by node id have only the members that answered."""
+
+    now: float
+    voters: Sequence[str]
+    has_quorum: bool
+    missing: Sequence[str] = ()
+    """The members that did not answer."""
+    abstaining: Sequence[str] = ()
+    draining: Sequence[str] = ()
+    disks: Mapping[str, str] = field(default_factory=dict)
+    conditions: Mapping[str, NodeCondition] = field(default_factory=dict)
+    certificates: Sequence[Mapping[str, Any]] = ()
+    """As `/v1/certificates` lists them."""
+    differences: Sequence[DifferenceView] = ()
+    suspended: Mapping[str, str] = field(default_factory=dict)
+    """The reason, by destination."""
+    poison: int = 0
+    aged: AgedMail = field(default_factory=AgedMail)
+
+
+def judge(facts: ClusterFacts) -> TroublesView:
+    """Return the troubles: the critical ones first, and within a level those of mail before those of nodes."""
+    rules = (_majority, _outages, _filters, _queue, _certificates, _settings, _disks, _nodes)
+    troubles = [trouble for rule in rules for trouble in rule(facts)]
+    troubles.sort(key=lambda trouble: (trouble.level != _CRITICAL, KINDS.index(trouble.kind)))
+    if not troubles:
+        return TroublesView("ok", "Healthy: mail is accepted and delivered", [])
+    return TroublesView(troubles[0].level, troubles[0].title, troubles)
+
+
+def _majority(facts: ClusterFacts) -> Iterator[TroubleView]:
+    if facts.has_quorum:
+        return
+    voters = len(facts.voters)
+    up = len(set(facts.voters).difference(facts.missing))
+    if not voters:
+        remedy = "Start the other founding nodes or, in a cluster that runs, add this one with `smtpraft member add`."
+        yield TroubleView("majority", _CRITICAL, "This node waits for its cluster: no mail is accepted", [], remedy)
+    elif up > voters // 2:
+        remedy = "An election normally takes less than a second. If this stays, see `smtpraft events`."
+        yield TroubleView("majority", _WARNING, "No leader: new mail waits for an election", [], remedy)
+    else:
+        yield TroubleView(
+            "majority",
+            _CRITICAL,
+            f"No majority: {up} of {voters} nodes answer, no mail is accepted",
+            [f"No answer from {', '.join(facts.missing)}. Senders keep their mail and try again."],
+            "Start the missing nodes, or repair the network between the nodes.",
+        )
+
+
+def _outages(facts: ClusterFacts) -> Iterator[TroubleView]:
+    servers: dict[tuple[str, str], dict[str, ServerOutage]] = {}
+    for node, condition in facts.conditions.items():
+        for outage in condition.outages:
+            servers.setdefault((outage.kind, outage.name), {})[node] = outage
+    for (kind, name), seen in servers.items():
+        what = "mail store" if kind == "store" else "relay"
+        waiting = sum(outage.waiting for outage in seen.values())
+        nodes_by_reason: dict[str, list[str]] = {}
+        for node, outage in seen.items():
+            nodes_by_reason.setdefault(outage.reason, []).append(node)
+        yield TroubleView(
+            kind,
+            _CRITICAL,
+            f"The {what} is down: {_count(waiting, 'message waits', 'messages wait')}",
+            [f"{name}, from {', '.join(nodes)}: {reason}" for reason, nodes in nodes_by_reason.items()],
+            f"Start or repair the {what}. The mail stays in the queue; `smtpraft queue flush` then sends it at once.",
+        )
+
+
+def _filters(facts: ClusterFacts) -> Iterator[TroubleView]:
+    filters: dict[str, dict[str, FilterFailure]] = {}
+    for node, condition in facts.conditions.items():
+        for failure in condition.filters:
+            filters.setdefault(failure.name, {})[node] = failure
+    for name, seen in filters.items():
+        is_optional = all(failure.is_optional for failure in seen.values())
+        counts = ", ".join(f"{_count(each.count, 'time', 'times')} on {node}" for node, each in seen.items())
+        yield TroubleView(
+            "filter",
+            _WARNING if is_optional else _CRITICAL,
+            f"A filter fails: mail {'passes unchecked' if is_optional else 'is refused for now'}",
+            [f"{name} failed {counts}."],
+            "Start or repair the filter. The node's log has the reason, in lines with `verdict=fail`. "
+            f"This notice ends {FILTER_WINDOW_S // 60} minutes after the last failure.",
+        )
+
+
+def _queue(facts: ClusterFacts) -> Iterator[TroubleView]:
+    if facts.aged.messages:
+        yield TroubleView(
+            "ageing",
+            _WARNING,
+            f"The queue ages: {facts.aged.messages} messages have waited for over an hour",
+            [f"The most frequent reply: {facts.aged.reply}"] if facts.aged.reply else [],
+            "See why with `smtpraft queue list`. Once that is repaired, run `smtpraft queue flush`.",
+        )
+    if facts.poison:
+        yield TroubleView(
+            "poison",
+            _WARNING,
+            f"{_count(facts.poison, 'message is', 'messages are')} held as poison",
+            ["Processing such a message fails. It does not expire, and its sender is not notified."],
+            "See why with `smtpraft queue list --state held`, and report it as a bug. Then release or delete it.",
+        )
+    if facts.suspended:
+        shown = list(facts.suspended.items())[:SUSPENSIONS_MAX]
+        yield TroubleView(
+            "suspended",
+            _WARNING,
+            f"Delivery to {_count(len(facts.suspended), 'destination', 'destinations')} is suspended",
+            [f"{name}: {why}" for name, why in shown],
+            "To deliver again, run `smtpraft queue resume DESTINATION`.",
+        )
+
+
+def _certificates(facts: ClusterFacts) -> Iterator[TroubleView]:
+    hostnames = {node: condition.hostname for node, condition in facts.conditions.items()}
+    faults = certificate_faults(facts.certificates, hostnames, facts.now, ExpiryLimits())
+    findings = [finding for found in faults.values() for finding in found]
+    if findings:
+        yield TroubleView(
+            "certificate",
+            _CRITICAL if worst_level(findings) is CheckLevel.CRITICAL else _WARNING,
+            _certificate_title(facts),
+            [finding.text for finding in findings],
+            "Afterwards, `smtpraft check cert` checks the certificates of all nodes.",
+        )
+
+
+def _certificate_title(facts: ClusterFacts) -> str:
+    orders = [node["acme"] for node in facts.certificates if node["acme"]]
+    if any(order["problem"] for order in orders):
+        return "The order of a certificate fails"
+    if not all(order["issued"] for order in orders):
+        return "A certificate is being ordered"
+    shown = [each for node in facts.certificates for each in node["certificates"]]
+    ends = [each["until"] for each in shown if ExpiryLimits().level(each["since"], each["until"], facts.now)]
+    if not ends:
+        return "A certificate is faulty"
+    hours = (min(ends) - facts.now) / 3600
+    if hours <= 0:
+        return "A certificate has expired"
+    if hours <= 24:
+        return "A certificate expires within a day"
+    return f"A certificate expires in {_count(round(hours / 24), 'day', 'days')}"
+
+
+def _settings(facts: ClusterFacts) -> Iterator[TroubleView]:
+    if facts.differences:
+        yield TroubleView(
+            "settings",
+            _WARNING,
+            "The nodes have different settings",
+            [difference.text for difference in facts.differences],
+            "Make these settings equal in the nodes' files, then run `smtpraft reload` there.",
+        )
+
+
+def _disks(facts: ClusterFacts) -> Iterator[TroubleView]:
+    for node, state in facts.disks.items():
+        title = f"The disk of {node} is {state}"
+        if state == "slow":
+            yield TroubleView("disk", _WARNING, title, [], "Move its data directory to a faster disk.")
+        elif state != "ok":
+            yield TroubleView("disk", _CRITICAL, f"{title}: it refuses mail", [], "Make room, or repair the disk.")
+
+
+def _nodes(facts: ClusterFacts) -> Iterator[TroubleView]:
+    if facts.missing and facts.has_quorum:
+        title = f"Mail is accepted, but {', '.join(facts.missing)} {'is' if len(facts.missing) == 1 else 'are'} missing"
+        remedy = f"Start {', '.join(facts.missing)}, or repair the network. Meanwhile the other nodes deliver all mail."
+        yield TroubleView("node", _WARNING, title, [], remedy)
+    for node in facts.abstaining:
+        remedy = "Keep the other nodes running until it has copied the missing part from them, and check its disk."
+        yield TroubleView("node", _WARNING, f"{node} does not vote: its log is damaged", [], remedy)
+    for node in facts.draining:
+        yield TroubleView("node", _WARNING, f"{node} is stopping", [], "Start it again before you stop another node.")
+    for node, condition in facts.conditions.items():
+        if condition.history_problem:
+            remedy = "Check its disk. Mail is not affected, but a search may miss some."
+            title = f"{node} does not write its history"
+            yield TroubleView("history", _WARNING, title, [condition.history_problem], remedy)
+
+
+def _count(number: int, one: str, several: str) -> str:
+    return f"{number} {one if number == 1 else several}"

@@ -1,0 +1,51 @@
+"""The process in which a node checks DNS for its status page. `node/monitoring/dnscheck.py` starts it."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import time
+from collections.abc import Collection
+from typing import Final
+
+import msgspec
+
+from smtpraft.admin.domains import RECORDS_MAX, DnsCheckView, DnsRecordView
+from smtpraft.cli.dns.certified import certificates_in
+from smtpraft.cli.dns.record import DnsRecord, RecordState
+from smtpraft.cli.dns.survey import survey
+from smtpraft.node.monitoring.dnscheck import DnsCheckRequest
+
+LINES_MAX: Final = 50
+
+
+async def check(request: DnsCheckRequest) -> DnsCheckView:
+    """Compare the records that the node's configuration needs with the published ones."""
+    found = await survey(request.config, request.identities, "", certificates_in(request.certificates))
+    domains = {domain.name for domain in found.domains}
+    records = sorted(found.records, key=lambda record: record.state is RecordState.RIGHT)
+    return DnsCheckView(
+        time=time.time(),
+        records=[_view(record, domains) for record in records[:RECORDS_MAX]],
+        record_count=len(records),
+        problems=[*found.nodes.problems, *found.nodes.doubts][:LINES_MAX],
+        hints=found.hints[:LINES_MAX],
+    )
+
+
+def _view(record: DnsRecord, domains: Collection[str]) -> DnsRecordView:
+    domain = record.name.rpartition("._domainkey.")[2].removeprefix("_dmarc.")
+    return DnsRecordView(
+        domain=domain if domain in domains else None,
+        name=record.name,
+        type=record.type,
+        values=list(record.values),
+        state=record.state.value,
+        purpose=record.purpose,
+        advice=record.advice,
+    )
+
+
+if __name__ == "__main__":
+    _request = msgspec.json.decode(sys.stdin.buffer.read(), type=DnsCheckRequest)
+    sys.stdout.buffer.write(msgspec.json.encode(asyncio.run(check(_request))))

@@ -1,0 +1,122 @@
+"""Reports the condition of this node's mail service: its mail stores, relays and filters."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping
+from typing import Final, Literal
+
+import msgspec
+
+from smtpraft.admin.domains import DomainView
+from smtpraft.admin.troubles.condition import (
+    FILTERS_MAX,
+    NAME_BYTES_MAX,
+    OUTAGES_MAX,
+    REASON_BYTES_MAX,
+    FilterFailure,
+    NodeCondition,
+    ServerOutage,
+    cut,
+)
+from smtpraft.admin.troubles.rules import FILTER_WINDOW_S
+from smtpraft.cluster.network.rpc import Arguments
+from smtpraft.config import Config, configured_filters
+from smtpraft.delivery.delivery import Delivery
+from smtpraft.delivery.routes import NO_ROUTE, Destination, RouteKind, Routes
+
+DESTINATIONS_MAX: Final = 1000  # the busiest
+
+
+class FilterFailures:
+    """Finds the filters that have failed in the last `FILTER_WINDOW_S`, from the counters of their verdicts."""
+
+    def __init__(self) -> None:
+        self._totals: Counter[str] = Counter()
+        self._runs: dict[str, tuple[int, float]] = {}
+        """By filter: its failures since the last pause of a whole window, and the time of the latest."""
+
+    def observe(self, verdicts: Mapping[tuple[str, str, str], int], now: float) -> None:
+        """Note the failures since the previous call. `verdicts` is `SmtpStatistics.filter_verdicts`."""
+        totals: Counter[str] = Counter()
+        for (name, _, verdict), count in verdicts.items():
+            if verdict == "fail":
+                totals[name] += count
+        for name, count in (totals - self._totals).items():
+            self._runs[name] = self.recent(now).get(name, 0) + count, now
+        self._totals = totals
+
+    def recent(self, now: float) -> dict[str, int]:
+        """Return the number of failures of each filter that has failed recently."""
+        return {name: count for name, (count, at) in self._runs.items() if now - at < FILTER_WINDOW_S}
+
+
+class OwnCondition:
+    """Answers the RPC `condition`, and knows which destinations are the operator's own."""
+
+    def __init__(
+        self,
+        config: Callable[[], Config],
+        delivery: Delivery,
+        history_problem: Callable[[], str],
+        admin_address: Callable[[], tuple[str, int]],
+    ) -> None:
+        self._config = config
+        self._delivery = delivery
+        self._history_problem = history_problem
+        self._admin_address = admin_address
+        self._stores: tuple[Routes, frozenset[Destination]] | None = None
+        self.filters = FilterFailures()
+
+    async def report(self, arguments: Arguments) -> object:
+        """Answer the RPC of a member with a `NodeCondition`."""
+        config = self._config()
+        host, port = self._admin_address()
+        failed = self.filters.recent(time.monotonic())
+        filters = [
+            FilterFailure(cut(entry.use, NAME_BYTES_MAX), failed[entry.use], entry.is_optional)
+            for _, entry in configured_filters(config.smtp)
+            if entry.use in failed
+        ]
+        condition = NodeCondition(
+            hostname=config.smtp.hostname,
+            outages=sorted(self._outages(), key=lambda outage: -outage.waiting)[:OUTAGES_MAX],
+            filters=filters[:FILTERS_MAX],
+            history_problem=cut(self._history_problem(), NAME_BYTES_MAX),
+            admin_host=host,
+            admin_port=port,
+            admin_tls=bool(config.admin.tls_cert_file),
+        )
+        return msgspec.to_builtins(condition)
+
+    def domains(self) -> Iterator[DomainView]:
+        """Yield the local domains."""
+        for domain in self._config().smtp.local_domains:
+            yield DomainView(domain, str(self._delivery.routes.find(f"postmaster@{domain}") or NO_ROUTE))
+
+    def is_ours(self, address: str) -> bool:
+        """True if mail for `address` goes to a mail store, or has no route."""
+        destination = self._delivery.routes.find(address)
+        return destination is None or self._kind(destination) == "store"
+
+    def _outages(self) -> Iterator[ServerOutage]:
+        # Without waiting mail a destination is not probed, so its outage may be over.
+        for queue, waiting in self._delivery.busiest(DESTINATIONS_MAX):
+            if queue.outage is not None and waiting and not queue.suspended and (kind := self._kind(queue.destination)):
+                reason = cut(queue.outage.answer.text or "no connection", REASON_BYTES_MAX)
+                yield ServerOutage(kind, cut(str(queue.destination), NAME_BYTES_MAX), reason, waiting)
+
+    def _kind(self, destination: Destination) -> Literal["store", "relay"] | None:
+        """Return None for the servers of a foreign domain."""
+        if destination.mx:
+            return None
+        if destination.transport in (RouteKind.LMTP, RouteKind.MAILDIR):
+            return "store"
+        routes = self._delivery.routes
+        if destination in routes.smart_hosts:
+            return "relay"
+        if self._stores is None or self._stores[0] is not routes:
+            found = (routes.find(f"postmaster@{domain}") for domain in self._config().smtp.local_domains)
+            self._stores = routes, frozenset(filter(None, found))
+        return "store" if destination in self._stores[1] else None

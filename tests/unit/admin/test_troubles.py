@@ -1,0 +1,105 @@
+"""What counts as a trouble, and which one becomes the headline."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+import pytest
+
+from smtpraft.admin.troubles import condition
+from smtpraft.admin.troubles.ageing import AgedMail, OldMessage, aged_mail
+from smtpraft.admin.troubles.condition import FilterFailure, NodeCondition, ServerOutage, cut
+from smtpraft.admin.troubles.rules import FILTER_WINDOW_S, ClusterFacts, TroublesView, judge
+from smtpraft.node.monitoring.condition import FilterFailures
+
+DAY_S = 86_400
+STORE = NodeCondition(outages=[ServerOutage("store", "lmtp://store:24", "connection refused", 2)])
+
+
+def judged(**facts: Any) -> TroublesView:
+    return judge(ClusterFacts(**{"now": 0, "voters": ["a", "b", "c"], "has_quorum": True} | facts))
+
+
+def certificates(days_left: float, **acme: Any) -> list[dict[str, Any]]:
+    until = days_left * DAY_S
+    shown = {"names": ["mx.example.org"], "names_digest": "", "key": "RSA", "since": until - 90 * DAY_S, "until": until}
+    return [{"id": "a", "answers": True, "problem": "", "acme": acme or None, "certificates": [shown]}]
+
+
+@pytest.mark.parametrize(
+    ("facts", "level", "headline"),
+    [
+        ({"certificates": certificates(60)}, "ok", "Healthy"),
+        ({"certificates": certificates(12)}, "warning", "A certificate expires in 12 days"),
+        ({"certificates": certificates(-1)}, "critical", "A certificate has expired"),
+        ({"certificates": certificates(25, issued=True, problem="refused")}, "warning", "The order of a certificate"),
+        ({"has_quorum": False, "missing": ["c"]}, "warning", "No leader"),
+        ({"has_quorum": False, "missing": ["b", "c"], "conditions": {"a": STORE}}, "critical", "No majority: 1 of 3"),
+        ({"has_quorum": False, "voters": []}, "critical", "This node waits for its cluster"),
+        ({"missing": ["c"], "poison": 2}, "warning", "2 messages are held as poison"),
+        ({"disks": {"a": "slow", "b": "full"}, "poison": 1}, "critical", "The disk of b is full"),
+        ({"suspended": {"mx:example.net": "asked to"}}, "warning", "Delivery to 1 destination is suspended"),
+        ({"conditions": {"a": NodeCondition(filters=[FilterFailure("f", 3, True)])}}, "warning", "A filter fails"),
+        ({"conditions": {"b": NodeCondition(history_problem="no room")}}, "warning", "b does not write its history"),
+        ({"abstaining": ["b"]}, "warning", "b does not vote"),
+    ],
+)
+def test_the_most_serious_trouble_is_the_headline(facts: dict[str, Any], level: str, headline: str) -> None:
+    view = judged(**facts)
+    assert view.level == level
+    assert view.headline.startswith(headline)
+    assert all(trouble.remedy for trouble in view.troubles)
+
+
+def test_a_store_that_several_nodes_cannot_reach_is_one_trouble() -> None:
+    (trouble,) = judged(conditions={"a": STORE, "b": NodeCondition(), "c": STORE}).troubles
+    assert trouble.title == "The mail store is down: 4 messages wait"
+    assert trouble.details == ["lmtp://store:24, from a, c: connection refused"]
+
+
+def test_the_foreign_domain_with_most_old_mail_does_not_count() -> None:
+    dead = [OldMessage("dead.example", "timed out")] * 500
+    others = [OldMessage(f"{number}.example", "blocked") for number in range(5)]
+    assert aged_mail(dead + others[:4]) == AgedMail()
+    assert aged_mail(dead + others) == AgedMail(5, "blocked")
+    assert aged_mail([OldMessage("", "over quota")] * 5) == AgedMail(5, "over quota")
+
+
+def test_a_filter_has_failed_until_a_window_passes_without_a_failure() -> None:
+    failures = FilterFailures()
+    failures.observe({("f", "mail", "fail"): 1, ("g", "data", "refuse"): 9}, 0)
+    failures.observe({("f", "mail", "fail"): 1, ("f", "data", "fail"): 2}, 100)
+    failures.observe({("f", "mail", "fail"): 1, ("f", "data", "fail"): 2}, 200)
+    assert failures.recent(99 + FILTER_WINDOW_S) == {"f": 3}
+    assert failures.recent(100 + FILTER_WINDOW_S) == {}
+    failures.observe({("f", "mail", "fail"): 2, ("f", "data", "fail"): 2}, 1000)
+    assert failures.recent(1000) == {"f": 1}
+
+
+@pytest.mark.parametrize(
+    ("listen", "tls", "address", "url"),
+    [
+        ("127.0.0.1", False, "127.0.0.1:5000", "http://127.0.0.1:8025/"),
+        ("127.0.0.1", False, "192.0.2.2:5000", None),
+        ("198.51.100.2", False, "192.0.2.2:5000", "http://198.51.100.2:8025/"),
+        ("::", False, "[2001:db8::2]:5000", "http://[2001:db8::2]:8025/"),
+        ("::", True, "192.0.2.2:5000", "https://mx2.example.org:8025/"),
+    ],
+)
+def test_the_link_to_a_members_page(listen: str, tls: bool, address: str, url: str | None) -> None:
+    told = NodeCondition(hostname="mx2.example.org", admin_host=listen, admin_port=8025, admin_tls=tls)
+    assert told.page_url(address) == url
+
+
+def test_the_largest_condition_fits_one_answer() -> None:
+    name, reason = (
+        cut("\udc80\U0001f4ec" * 9999, size) for size in (condition.NAME_BYTES_MAX, condition.REASON_BYTES_MAX)
+    )
+    largest = NodeCondition(
+        hostname=name,
+        outages=[ServerOutage("store", name, reason, 10**9)] * condition.OUTAGES_MAX,
+        filters=[FilterFailure(name, 10**9, True)] * condition.FILTERS_MAX,
+        history_problem=name,
+    )
+    assert len(msgspec.msgpack.encode(largest)) < 11 * 1024
