@@ -29,6 +29,15 @@ def pytest_configure(config: pytest.Config) -> None:
     config.stash[_FIGURES] = Figures()
 
 
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Leave out the variant with workers of a test's long form: it is slow twice over."""
+    items[:] = [item for item in items if not (_uses_workers(item) and len(list(item.iter_markers("slow"))) > 1)]
+
+
+def _uses_workers(item: pytest.Item) -> bool:
+    return any("workers" in mark.args for mark in item.iter_markers("usefixtures"))
+
+
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
     """Say what was measured. Nothing of it decides: a shared machine is no place for that."""
     lines = config.stash[_FIGURES].lines() if _FIGURES in config.stash else []

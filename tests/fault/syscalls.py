@@ -15,7 +15,7 @@ import subprocess
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final, Self
+from typing import Any, Final, Self
 
 import pytest
 
@@ -47,8 +47,12 @@ class Strace:
     """`async with Strace(nodes, path)`: from here to there everything they write and sync is in `path`."""
 
     def __init__(self, nodes: Sequence[DemoNode], path: Path, *, inject: str = "", only: Iterable[Path] = ()) -> None:
-        """`inject`: what happens to them, as in strace's `-e inject=`; `only`: to calls on these files."""
+        """`inject`: what happens to them, as in strace's `-e inject=`; `only`: to calls on these files.
+
+        Without `inject` the nodes' workers are traced too, because they write the replies.
+        """
         self._nodes = nodes
+        self._traces_workers = not inject
         self._path = path
         self._options = ["-s", str(STRING_BYTES), "-e", f"trace={TRACED}"]
         if inject:
@@ -66,14 +70,19 @@ class Strace:
         if program is None:
             pytest.skip("strace is not installed")
         command = [program, "-f", "-ttt", "-y", "-o", str(self._path), *self._options]
+        pids = []
         for node in self._nodes:
             assert node.process is not None
-            command += ["-p", str(node.process.pid)]
+            pids.append(node.process.pid)
+            if self._traces_workers:
+                status: Any = await asyncio.to_thread(node.status)
+                pids += [worker["pid"] for worker in status.get("smtp_workers", ())]
+        command += [f"--attach={pid}" for pid in pids]
         self._messages = self._path.with_suffix(".messages")
         self._process = self._launch(command)
         try:
             async with asyncio.timeout(ATTACH_S):
-                while self._messages.read_text().count(" attached") < len(self._nodes):
+                while self._messages.read_text().count(" attached") < len(pids):
                     if self._process.poll() is not None:
                         pytest.skip(f"strace may not look: {self._messages.read_text().strip()[-200:]}")
                     await asyncio.sleep(0.02)

@@ -22,7 +22,7 @@ from .cluster import Stage
 from .state import at_one_index, difference, read_state
 from .town import Line
 
-pytestmark = [pytest.mark.fault, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.fault, pytest.mark.timeout(180), pytest.mark.usefixtures("workers")]
 
 QUEUED: Final = 60
 

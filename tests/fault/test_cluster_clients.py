@@ -14,7 +14,7 @@ from smtpraft.demo.book import AttemptOutcome
 from .cluster import Stage
 from .talk import Talk
 
-pytestmark = [pytest.mark.fault, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.fault, pytest.mark.timeout(180), pytest.mark.usefixtures("workers")]
 
 CLIENTS: Final = 30
 TRICKLE_S: Final = 0.01

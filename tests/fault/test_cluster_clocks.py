@@ -19,7 +19,7 @@ from tests.waiting import until
 from .cluster import Stage, log_of
 from .test_cluster_commands import typed
 
-pytestmark = [pytest.mark.fault, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.fault, pytest.mark.timeout(240), pytest.mark.usefixtures("workers")]
 
 HOUR_S: Final = 3600
 MESSAGES: Final = 9

@@ -11,7 +11,7 @@ import pytest
 
 from .cluster import Stage
 
-pytestmark = [pytest.mark.fault, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.fault, pytest.mark.timeout(120), pytest.mark.usefixtures("workers")]
 
 
 async def typed(port: int, *words: str) -> tuple[int, str, str]:

@@ -20,7 +20,7 @@ from .journal import Fault
 from .syscalls import Strace
 from .talk import Talk
 
-pytestmark = [pytest.mark.fault, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.fault, pytest.mark.timeout(180), pytest.mark.usefixtures("workers")]
 
 WRITES: Final = "pwritev,pwritev2"  # the compiled writer's, and Python's
 HANG_US: Final = 5_000_000

@@ -16,7 +16,7 @@ from .cluster import PATIENT, Stage, log_of
 from .members import succeed, wipe
 from .tapped import Tapped, wait_encrypted
 
-pytestmark = [pytest.mark.fault, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.fault, pytest.mark.timeout(180), pytest.mark.usefixtures("workers")]
 
 TEXT: Final = b"for the recipient alone"
 ACCOUNT: Final = "ann.private@example.org"

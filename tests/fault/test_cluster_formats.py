@@ -32,7 +32,7 @@ from smtpraft.versions import IDENTITY, NOTES, PROMISES, SEGMENT
 
 from .cluster import Stage
 
-pytestmark = [pytest.mark.fault, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.fault, pytest.mark.timeout(120), pytest.mark.usefixtures("workers")]
 
 
 def newer_segment(data: Path) -> str:

@@ -17,7 +17,7 @@ from tests.waiting import until
 from .cluster import Stage
 from .figures import Figures
 
-pytestmark = [pytest.mark.fault, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.fault, pytest.mark.timeout(180), pytest.mark.usefixtures("workers")]
 
 MESSAGES = 600
 

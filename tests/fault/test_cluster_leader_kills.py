@@ -42,10 +42,10 @@ class Rounds:
         return self.journal.kills
 
 
-async def kill_leaders(directory: Path, rounds: int, *, count: int = 3) -> Rounds:
+async def kill_leaders(directory: Path, rounds: int, *, count: int = 3, workers: int = 0) -> Rounds:
     """Kill the leader, and of five nodes another one with it, under load, `rounds` times; each time they come back."""
     source = random.Random(20)
-    async with Stage(directory, count=count, forks=False) as stage:
+    async with Stage(directory, count=count, settings={"SMTP__WORKERS": str(workers)}, forks=False) as stage:
         journal = stage.journal
         async with stage.load(clients_per_node=15 // count) as load:
             for _ in range(rounds):
@@ -133,6 +133,17 @@ def test_a_killed_leader_is_mostly_not_waited_for(directory: Path, figures: Figu
     result.journal.check_repeats()
     result.journal.check_sessions()
     assert result.noticed_at_once > ROUNDS_SLOW
+
+
+@pytest.mark.slow
+def test_the_same_holds_with_workers(directory: Path, figures: Figures) -> None:
+    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+        result = runner.run(kill_leaders(directory, ROUNDS, workers=1))
+    note(figures, result, "leader killed, with workers")
+    result.journal.check_mail()
+    result.journal.check_repeats()
+    result.journal.check_sessions()
+    assert result.queues == [0] * 3
 
 
 @pytest.mark.slow

@@ -14,7 +14,7 @@ from .figures import Figures
 from .links import Links
 from .talk import Talk
 
-pytestmark = [pytest.mark.fault, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.fault, pytest.mark.timeout(120), pytest.mark.usefixtures("workers")]
 
 BYTES_PER_S: Final = 1_000_000
 LONG: Final = b"Subject: photographs\r\n\r\n" + (b"x" * 70 + b"\r\n") * 40_000

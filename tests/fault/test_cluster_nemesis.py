@@ -22,7 +22,7 @@ from .cluster import Stage
 from .figures import Figures
 from .journal import Fault, Outage
 
-pytestmark = [pytest.mark.fault, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.fault, pytest.mark.timeout(600), pytest.mark.usefixtures("workers")]
 
 FAULTS: Final = (
     "kill leader",
@@ -176,6 +176,7 @@ def seeds(*fixed: int) -> list[int]:
     return [int(wanted)] if wanted else list(fixed)
 
 
+@pytest.mark.parametrize("workers", [0, 1], indirect=True, ids="workers={}".format)  # neither is slow
 @pytest.mark.parametrize("seed", seeds(1))
 async def test_a_few_faults_in_random_order(directory: Path, seed: int) -> None:
     await many_faults(directory, seed, ROUNDS)

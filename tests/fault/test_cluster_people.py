@@ -62,6 +62,7 @@ def check(town: Town, figures: Figures, name: str) -> None:
     figures.add(f"{name}: strangers refused or taken, as it should be", [sum(town.replies.values())], "times")
 
 
+@pytest.mark.usefixtures("workers")
 async def test_the_leader_is_killed_while_people_send_and_strangers_knock(directory: Path, figures: Figures) -> None:
     async with open_town(directory, people=PEOPLE // 5) as town:  # each has five programs: a new account costs 0.1 s
         await kill_leaders(town, 2)
@@ -170,6 +171,7 @@ async def test_changes_at_one_node_reach_an_open_session_in_a_worker_of_another(
             assert await line.reply() == ""
 
 
+@pytest.mark.usefixtures("workers")
 async def test_a_node_that_is_left_alone_lets_nobody_in_and_refuses_nobody_for_good(directory: Path) -> None:
     async with open_town(directory, people=1) as town:
         (ann,), (first, second, third) = town.people, town.stage.cluster.nodes

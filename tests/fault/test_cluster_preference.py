@@ -16,7 +16,7 @@ from tests.waiting import until
 from .cluster import PATIENT, Stage
 from .figures import Figures
 
-pytestmark = [pytest.mark.fault, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.fault, pytest.mark.timeout(120), pytest.mark.usefixtures("workers")]
 
 
 async def ask(node: DemoNode, method: str, path: str, body: Json | None = None) -> object:

@@ -18,7 +18,7 @@ from tests.waiting import until
 from .cluster import Stage
 from .test_cluster_backup import config_of, smtpraft
 
-pytestmark = [pytest.mark.fault, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.fault, pytest.mark.timeout(180), pytest.mark.usefixtures("workers")]
 
 QUEUED: Final = 40
 

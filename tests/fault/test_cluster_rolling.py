@@ -15,7 +15,7 @@ from .figures import Figures
 from .members import members
 from .test_cluster_transfers import quiet_waits_ms, small_messages
 
-pytestmark = [pytest.mark.fault, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.fault, pytest.mark.timeout(180), pytest.mark.usefixtures("workers")]
 
 
 async def test_all_nodes_are_restarted_one_by_one(directory: Path, figures: Figures) -> None:

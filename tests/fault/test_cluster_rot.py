@@ -29,7 +29,7 @@ from .cluster import Stage, log_of
 from .figures import Figures
 from .test_cluster_transfers import small_messages
 
-pytestmark = [pytest.mark.fault, pytest.mark.timeout(280)]
+pytestmark = [pytest.mark.fault, pytest.mark.timeout(280), pytest.mark.usefixtures("workers")]
 
 PLACES: Final = 200
 CHUNK: Final = 4

@@ -20,7 +20,7 @@ from .cluster import PATIENT, Stage, log_of
 from .figures import Figures
 from .journal import Journal
 
-pytestmark = [pytest.mark.fault, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.fault, pytest.mark.timeout(180), pytest.mark.usefixtures("workers")]
 
 MIB: Final = 1024 * 1024
 MESSAGE_BYTES: Final = 100_000

@@ -20,7 +20,7 @@ from .cluster import Stage
 from .figures import Figures
 from .journal import Outage
 
-pytestmark = [pytest.mark.fault, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.fault, pytest.mark.timeout(240), pytest.mark.usefixtures("workers")]
 
 SETTINGS: Final = {
     "CLUSTER__MAX_LOG_ENTRIES": "50",

@@ -20,7 +20,7 @@ from tests.waiting import until
 from .cluster import Stage, log_of
 from .members import succeed, voting
 
-pytestmark = [pytest.mark.fault, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.fault, pytest.mark.timeout(180), pytest.mark.usefixtures("workers")]
 
 TROUBLE: Final = (" ERROR ",)
 """Here a log may have lines of that level: they are what is tested."""

@@ -18,7 +18,7 @@ from .cluster import PATIENT, Stage
 from .figures import Figures
 from .journal import Journal
 
-pytestmark = pytest.mark.fault
+pytestmark = [pytest.mark.fault, pytest.mark.usefixtures("workers")]
 
 SPAN_S: Final = 0.25  # what was sent or answered so soon after a transfer began may have waited for it
 REST_S: Final = 0.03

@@ -34,7 +34,7 @@ from tests.waiting import until
 from .cluster import PATIENT, Stage
 from .town import HOME, Line, Town, furnish
 
-pytestmark = pytest.mark.fault
+pytestmark = [pytest.mark.fault, pytest.mark.usefixtures("workers")]
 
 MEMORY_BYTES_MAX: Final = 1000**3
 CONNECTIONS: Final = 200

@@ -23,7 +23,7 @@ from .journal import Fault
 from .mounts import MIB, Mounts, fill, take_inodes
 from .talk import Talk
 
-pytestmark = [pytest.mark.fault, pytest.mark.privileged, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.fault, pytest.mark.privileged, pytest.mark.timeout(240), pytest.mark.usefixtures("workers")]
 
 SMALL: Final = {
     "CLUSTER__SEGMENT_BYTES": str(4 * MIB),
