@@ -90,7 +90,7 @@ class Mounts:
 def fill(directory: Path) -> Path:
     """Take all the room there is; return the file that does."""
     filler = directory / "filler"
-    with filler.open("wb", buffering=0) as file:
+    with filler.open("ab", buffering=0) as file:
         for size in (MIB, 4096, 1):
             try:
                 while True:

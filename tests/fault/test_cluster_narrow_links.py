@@ -39,5 +39,5 @@ async def test_a_long_message_at_a_node_with_a_narrow_link_is_taken_and_sent_onc
             figures.add("3 MB over a link of 8 Mbit/s and back", [time.monotonic() - began], "s")
             for pair in ((far.id, leader.id), (leader.id, far.id)):
                 assert links.carried_bytes[pair] - before[pair] < 1.3 * len(LONG), f"{pair[0]} to {pair[1]}"
-        await stage.wait_delivered()
+            await stage.wait_delivered()  # without its links the node has no lease, and sends nothing
         stage.check_mail()

@@ -100,6 +100,7 @@ async def test_a_node_with_another_secret_never_gets_in(directory: Path) -> None
         for node in cluster.nodes:
             await until(lambda node=node: "waiting for " in log_of(node), f"{node.id} waits")  # type: ignore[misc]
             assert "a new cluster begins when all of its nodes are there" in log_of(node)
+            await until(lambda node=node: " serving node=" in log_of(node), f"{node.id} serves")  # type: ignore[misc]
             assert await cluster.ask(node, "/livez") == b"ok\n"
             status = await asyncio.to_thread(node.status)
             assert status is not None
@@ -110,6 +111,7 @@ async def test_a_node_with_another_secret_never_gets_in(directory: Path) -> None
         cluster.launch(stranger)
         for node in cluster.nodes:
             await cluster.wait_ready(node)
+        await cluster.wait_logged([stranger])  # its starts are counted below
         stranger.kill()
         cluster.launch(stranger, CLUSTER__SECRET_FILE=str(wrong))
         async with stage.load(pair) as load:

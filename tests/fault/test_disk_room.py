@@ -57,6 +57,11 @@ async def disk_of(node: DemoNode) -> object:
     return status and status["disk"]
 
 
+async def is_full(node: DemoNode, stage: Stage) -> bool:
+    fill(data(node))  # again: a node makes room by itself, by deleting its ballast, its history and old segments
+    return await refuses(node, stage) and await disk_of(node) == "full"
+
+
 async def start_small(stage: Stage, mounts: Mounts, options: str = "size=96m") -> None:
     for node in stage.cluster.nodes:
         mounts.tmpfs(data(node), options)
@@ -87,9 +92,8 @@ async def test_a_full_disk_takes_no_mail_and_loses_none(directory: Path, figures
                 fillers = [fill(data(node)) for node in victims]
                 began = time.monotonic()
                 for node in victims:
-                    await until(lambda node=node: refuses(node, stage), f"{node.id} says 452")  # type: ignore[misc]
+                    await until(lambda node=node: is_full(node, stage), f"{node.id} says 452, and full")  # type: ignore[misc]
                 figures.add(f"full disk ({who}): 452 after", [time.monotonic() - began], "s")
-                assert all([await disk_of(node) == "full" for node in victims])
                 if who != "all":
                     others = stage.cluster.others(*victims)
                     await until(lambda: any_leads(stage, others), "one with room leads")
