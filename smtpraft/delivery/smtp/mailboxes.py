@@ -111,6 +111,11 @@ class Mailboxes:
             server = self._servers[destination] = _Server(destination, self._hostname, self._settings)
         server.ask(address, answered)
 
+    def unavailable(self, within_s: float) -> dict[Destination, str]:
+        """Return the destinations whose last lookup failed, at most `within_s` ago, each with the reason."""
+        failures = ((destination, server.failure(within_s)) for destination, server in self._servers.items())
+        return {destination: reason for destination, reason in failures if reason is not None}
+
     async def close(self) -> None:
         """Close the connections, and answer all pending lookups with `UNKNOWN`."""
         await asyncio.gather(*(server.close() for server in self._servers.values()))
@@ -131,6 +136,7 @@ class _Server:
         self._task: asyncio.Task[None] | None = None
         self._connection: SmtpConnection | None = None
         self._is_silent = False
+        self._last_failure = ("", 0.0)  # its reason and time
         self._silent_until = self._no_other_until = 0.0
         self._loop = asyncio.get_running_loop()
 
@@ -144,6 +150,10 @@ class _Server:
             self._waiting[address] = [answered]
             if self._task is None:
                 self._task = self._loop.create_task(self._run(), name=f"mailboxes {self._destination}")
+
+    def failure(self, within_s: float) -> str | None:
+        reason, at = self._last_failure
+        return reason if self._is_silent and self._loop.time() - at < within_s else None
 
     async def close(self) -> None:
         if self._task is not None:
@@ -234,6 +244,7 @@ class _Server:
         if not self._is_silent:
             log.warning("mailboxes cannot be asked for server=%s reason=%r", self._destination, reason)
         self._is_silent = True
+        self._last_failure = reason, self._loop.time()
         self._silent_until = self._loop.time() + pause_s
         if self._connection is not None:
             self._connection.abort()
