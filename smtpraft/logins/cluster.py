@@ -256,8 +256,11 @@ class ClusterLogins:
 def _matches(password: str, kept: Hash | ImportedHash) -> bool:
     if isinstance(kept, Hash):
         return matches(password, kept)
-    # crypt(3) and HMAC ignore what follows a NUL, and the login would make that part of the password.
-    return parse(kept.text)(password.encode()) and "\0" not in password
+    # crypt(3) and HMAC ignore what follows a NUL, and the login would make that part of the password. libxcrypt fails
+    # from 512 bytes on, which would look like a fault of this machine. An empty password never logs in.
+    encoded = password.encode()
+    is_possible = 0 < len(encoded) <= PASSWORD_BYTES_MAX and b"\0" not in encoded
+    return parse(kept.text)(encoded[:PASSWORD_BYTES_MAX]) and is_possible
 
 
 def _passwords(account: Account | None) -> tuple[Hash | AppHash, ...]:

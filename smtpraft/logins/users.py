@@ -58,6 +58,7 @@ PASSWORD_BYTES_MAX: Final = 255
 APP_PASSWORDS_MAX: Final = 100
 LABEL_CHARS_MAX: Final = 64
 RETIRED_KEYS_MAX: Final = 8
+_IMPORT_NEEDS_UPGRADE: Final = "imported passwords need this release on all nodes: upgrade the older ones first"
 KEYS_LEVEL: Final = 3
 TRIES: Final = 10
 OPERATOR: Final = ""  # the operator's key in the hashing queue
@@ -184,9 +185,11 @@ class Users:
         except (UnusableHash, NoCrypt) as error:
             raise UserError(f"{name}: {error}; give it a new password with `smtpraft user add`") from None
         await self._check_unused(name)
+        imported = ImportedHash(text, secrets.token_bytes(SALT_BYTES)) if password is None else None
         if not dry_run:
-            imported = ImportedHash(text, secrets.token_bytes(SALT_BYTES)) if password is None else None
             await self._create(name, password or "", imported)
+        elif self._records.level < _level_for(imported):
+            raise LevelTooLow(_IMPORT_NEEDS_UPGRADE)
 
     def _new_name(self, text: str) -> str:
         name = _name(text)
@@ -205,15 +208,14 @@ class Users:
         salt = secrets.token_bytes(SALT_BYTES)
         kept = await self._hashed(password, salt, SCRAM_ROUNDS)
         account = Account(self._now_ms(), salt, SCRAM_ROUNDS, kept, imported=imported)
-        level = LEVEL if imported is None else KEYS_LEVEL
         try:
-            await self._records.write(Space.USERS, name, _encode(account), expected=0, level=level)
+            await self._records.write(Space.USERS, name, _encode(account), expected=0, level=_level_for(imported))
         except KeyConflict:
             raise UserExists(f"{name} was added by somebody else meanwhile") from None
-        except LevelTooLow as error:
+        except LevelTooLow:
             if imported is None:
                 raise
-            raise LevelTooLow(f"imported passwords need this release on all nodes, but {error}") from None
+            raise LevelTooLow(_IMPORT_NEEDS_UPGRADE) from None
 
     async def change_password(self, name: str, password: str) -> None:
         """Replace a user's password on all nodes. App passwords stay valid.
@@ -331,6 +333,11 @@ def with_own_hash(account: Account, password: str) -> bytes:
     assert account.imported is not None
     kept = hashed(password, account.scram_salt, account.scram_rounds, account.imported.salt)
     return _record(msgspec.structs.replace(account, password=kept, imported=None), KEYS_LEVEL)
+
+
+def _level_for(imported: ImportedHash | None) -> int:
+    """Return the lowest level at which a new account can be stored."""
+    return LEVEL if imported is None else KEYS_LEVEL
 
 
 def _record(account: Account, level: int) -> bytes:

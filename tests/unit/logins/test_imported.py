@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
 from pathlib import Path
 from typing import Final
 
@@ -100,6 +101,18 @@ async def test_the_first_login_replaces_the_hash_and_turns_scram_on(site: Site, 
     assert not is_valid(logins, both[0])
 
 
+async def test_the_hash_of_an_empty_password_lets_nobody_in(site: Site, logins: ClusterLogins) -> None:
+    await site.users.add_imported(ANNA, "{SHA256}" + hashlib.sha256(b"").hexdigest())
+    for client in (plain, login):
+        assert (await client(logins, ANNA, "")).outcome is LoginResult.WRONG
+
+
+async def test_a_password_that_is_too_long_for_crypt_is_wrong(site: Site, logins: ClusterLogins) -> None:
+    await site.users.add_imported(ANNA, SHA512)
+    for name in (ANNA, "nobody@example.org"):
+        assert (await plain(logins, name, "€" * 200)).outcome is LoginResult.WRONG
+
+
 async def test_a_password_change_during_the_first_login_wins(
     site: Site, logins: ClusterLogins, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -157,8 +170,10 @@ async def test_an_import_waits_for_the_level_and_overwrites_nothing(
 ) -> None:
     monkeypatch.setattr(recordclient, "RISE_S", 0)
     site.level = 2
-    with pytest.raises(recordclient.LevelTooLow, match="this release on all nodes"):
-        await site.users.add_imported(ANNA, SSHA)
+    for dry_run in (True, False):
+        with pytest.raises(recordclient.LevelTooLow, match="this release on all nodes"):
+            await site.users.add_imported(ANNA, SSHA, dry_run=dry_run)
+    await site.users.add_imported(ANNA, "{PLAIN}short", dry_run=True)
     await site.users.add_imported(ANNA, "{PLAIN}short")
     assert b"short" not in site.records.of(Space.USERS)[ANNA]
     with pytest.raises(UserExists):
