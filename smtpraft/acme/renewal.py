@@ -55,7 +55,7 @@ class Renewal:
         self._clock = clock
         self._reloaded = asyncio.Event()
         self._failure: OrderFailure | None = None
-        self._retry_at = 0.0  # by the loop's clock
+        self._retry_at = self._first_failure_at = 0.0  # by the loop's clock
         self._listen_problem = self._save_problem = ""
         self.failures = 0
         """The number of orders that have failed in a row."""
@@ -191,10 +191,13 @@ class Renewal:
             advice = f"Not serving the challenge: {members} (down, without [acme], or without its port)"
             failure = OrderFailure(failure.kind, f"{failure.problem}. {advice}")
         self._failure = failure
+        now, failed_at = self._clock(), asyncio.get_running_loop().time()
+        if not self.failures:
+            self._first_failure_at = failed_at
         self.failures += 1
-        now = self._clock()
-        wait_s = schedule.retry_wait_s(failure, self.failures, self.certificate if self.is_issued else None, now)
-        self._retry_at = asyncio.get_running_loop().time() + wait_s
+        issued = self.certificate if self.is_issued else None
+        wait_s = schedule.retry_wait_s(failure, self.failures, failed_at - self._first_failure_at, issued, now)
+        self._retry_at = failed_at + wait_s
         log.warning(
             "order failed kind=%s failures=%d next_attempt=%s problem=%r",
             failure.kind.value,

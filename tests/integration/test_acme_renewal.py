@@ -189,6 +189,16 @@ async def test_a_failed_order_is_repeated_on_schedule(scene: Scene, failure: Ord
 
 
 @virtual_time
+async def test_a_name_that_stays_wrong_is_ordered_less_and_less_often(scene: Scene) -> None:
+    """Let's Encrypt pauses an account after about a thousand failed validations in a row."""
+    scene.failure = OrderFailure(FailureKind.CHALLENGE, "x")
+    async with scene.running():
+        await asyncio.sleep(2 * DAY_S)
+    assert scene.waits_s[:6] == [900] * 5 + [1125]
+    assert scene.waits_s[-6:] == [4 * HOUR_S] * 6
+
+
+@virtual_time
 async def test_a_short_lived_certificate_gets_twenty_attempts_before_it_ends(scene: Scene) -> None:
     scene.lifetime_s = 600
     async with scene.running():
