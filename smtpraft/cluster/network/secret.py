@@ -45,14 +45,14 @@ def check_secret_policy(secret: bytes | None, listen: tuple[str, int], peers: Se
 def read_secret(path: str) -> bytes:
     """Return the secret in the file at `path`, without the newline that ends it.
 
-    A file that its group or others can read is used, with a warning.
+    A file that others can read is used, with a warning. So is one that its group can read, unless the node needs that.
 
     Raises:
         ConfigError: the file cannot be read, or what it holds is too short or too long.
     """
     try:
         secret = read_shared_secret(path).value
-        mode = stat.S_IMODE(os.stat(path).st_mode)
+        status = os.stat(path)
     except UnreadableFile as error:
         raise ConfigError(f"cluster.secret_file: cannot read {path!r}: {error.cause}") from None
     except (UnusableFile, OSError) as error:
@@ -63,8 +63,15 @@ def read_secret(path: str) -> bytes:
             f"cluster.secret_file: {path!r} must hold {SECRET_BYTES_MIN} to {SECRET_BYTES_MAX} bytes, it has {size}; "
             "make one with `openssl rand -hex 32`"
         )
-    # systemd grants a credential by an ACL, whose mask shows as the group's bits.
-    is_credential = str(Path(path).parent) == os.environ.get("CREDENTIALS_DIRECTORY")
-    if mode & stat.S_IROTH or (mode & stat.S_IRGRP and not is_credential):
-        log.warning("secret readable by others path=%r mode=%o advice=%r", path, mode, f"chmod 600 {path}")
+    mode, needs_group = stat.S_IMODE(status.st_mode), _needs_group_access(path, status)
+    if mode & stat.S_IROTH or (mode & stat.S_IRGRP and not needs_group):
+        advice = f"chmod {640 if needs_group else 600} {path}"
+        log.warning("secret readable by others path=%r mode=%o advice=%r", path, mode, advice)
     return secret
+
+
+def _needs_group_access(path: str, status: os.stat_result) -> bool:
+    """True if this process reads the file through its group's permissions, as with `fsGroup` in Kubernetes."""
+    if str(Path(path).parent) == os.environ.get("CREDENTIALS_DIRECTORY"):
+        return True  # systemd grants a credential by an ACL, whose mask shows as the group's bits
+    return os.geteuid() not in (0, status.st_uid) and status.st_gid in (os.getegid(), *os.getgroups())

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 from pathlib import Path
 
 import pytest
@@ -97,4 +98,17 @@ def test_a_credential_of_systemd_gets_no_warning(tmp_path, caplog, monkeypatch):
     read_secret(write(tmp_path / "secret", SECRET, 0o440))
     assert not caplog.records
     read_secret(write(tmp_path / "public", SECRET, 0o444))
-    assert "chmod 600" in caplog.text
+    assert "chmod 640" in caplog.text
+
+
+def test_a_secret_that_the_node_reads_through_its_group_gets_no_warning(tmp_path, caplog, monkeypatch):
+    """Kubernetes mounts it so: the owner is root, and the group is the pod's `fsGroup`."""
+    path = write(tmp_path / "secret", SECRET, 0o440)
+    owner, group = os.stat(path).st_uid, os.stat(path).st_gid
+    monkeypatch.setattr(os, "geteuid", lambda: owner + 1)
+    monkeypatch.setattr(os, "getegid", lambda: group + 1)
+    monkeypatch.setattr(os, "getgroups", lambda: [group])
+    read_secret(path)
+    assert not caplog.records
+    read_secret(write(tmp_path / "public", SECRET, 0o444))
+    assert "chmod 640" in caplog.text
