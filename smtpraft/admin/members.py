@@ -196,7 +196,8 @@ class MemberHandlers(Handlers):
         chosen = await self._node.change_members("transfer", to=body.to)
         if not chosen:
             raise ApiError(503, "nobody took leadership over")
-        log.info("leadership transferred from=%s to=%s", before.leader_id, chosen)
+        if chosen != before.leader_id:
+            log.info("leadership transferred from=%s to=%s", before.leader_id, chosen)
         return TransferView(from_=before.leader_id or None, to=str(chosen))
 
     @post("/v1/leader/step-down", errors=(409,))

@@ -96,6 +96,8 @@ def transfer(client: ApiClient, arguments: Namespace) -> int:
     facts = answer.json()
     if arguments.write_out == "json":
         print_json(facts)
+    elif facts.get("from") == facts.get("to"):
+        print(f"{facts.get('to')} is already the leader")
     else:
         print(f"Leadership transferred from {facts.get('from')} to {facts.get('to')}")
     return Exit.OK

@@ -194,3 +194,15 @@ async def test_status_says_how_much_of_the_mail_took_the_lane(
         assert status == 0, errors
         assert "LANE" in output
         assert ("75%" if lane.COMPILED else " 0%") in output
+
+
+async def test_a_transfer_to_the_leader_succeeds_and_changes_nothing(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    async with daemon(tmp_path) as (node, _):
+        before = node.node.status()
+        status, output, complaint = await typed(
+            capsys, "leader", "transfer", node.node.id, "--endpoints", endpoint(node)
+        )
+        assert (status, output) == (0, f"{node.node.id} is already the leader\n"), complaint
+        assert node.node.status().term == before.term

@@ -102,6 +102,8 @@ class MembershipChanges:
                 return self._list()
             case "transfer":
                 to = arguments.get("to")
+                if to == self._driver.id:  # already done, so the request may be repeated
+                    return to
                 return await hand_over(self._driver, NodeId(to) if isinstance(to, str) and to else None)
             case priority.OPERATION:
                 return await self._prefer(arguments)
