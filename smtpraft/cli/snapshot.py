@@ -100,9 +100,11 @@ def restore_into(file: str, config_path: str | None) -> dict[str, object]:
     Raises:
         CommandError: the restore failed. Anything that it had created is removed.
     """
+    from smtpraft.acme.store import FOLDER as ACME_FOLDER
     from smtpraft.cluster.snapshot.backup import CannotRestore
     from smtpraft.cluster.snapshot.backup import restore as restore_node
     from smtpraft.errors import SmtpRaftError
+    from smtpraft.node.comparison.exchange import FILE_NAME as MEMBER_SETTINGS
     from smtpraft.spool.machine import SpoolMachine
 
     options = options_of(config_path)
@@ -116,8 +118,10 @@ def restore_into(file: str, config_path: str | None) -> dict[str, object]:
 
     checked(file)
     before = _names_in(options.data_dir)
+    # These do not depend on the log. `history` does, and the node would delete its record of mail since the backup.
+    kept = (ACME_FOLDER, MEMBER_SETTINGS)
     try:
-        info, index = restore_node(file, options, make_machine)
+        info, index = restore_node(file, options, make_machine, kept)
     except CannotRestore as error:
         raise CommandError(Exit.CONFIG, str(error)) from None
     except BaseException as error:

@@ -38,6 +38,26 @@ async def test_a_restore_that_fails_leaves_nothing_and_is_typed_again(
     assert (facts["restored_as"], facts["messages"]) == ("node-9", "1")
 
 
+async def test_a_restore_keeps_the_certificate_and_refuses_an_old_history(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    saved, home, config = tmp_path / "saved", tmp_path / "new", tmp_path / "new.toml"
+    async with daemon(tmp_path / "old") as (node, _):
+        assert (await typed(capsys, "snapshot", "save", str(saved), "--endpoints", endpoint(node)))[0] == 0
+    config.write_text(f'[cluster]\nname = "other"\n[node]\nid = "node-9"\ndata_dir = "{home}"\n')
+    for folder in ("acme", "history"):
+        (home / folder).mkdir(parents=True)
+    for file in ("acme/tls.key", "member-settings"):
+        (home / file).write_text("kept")
+    command = ("snapshot", "restore", str(saved), "--config", str(config))
+    status, _, complaint = await typed(capsys, *command)
+    assert (status, "is not empty (history" in complaint) == (Exit.CONFIG, True), complaint
+    (home / "history").rmdir()
+    status, _, complaint = await typed(capsys, *command)
+    assert status == 0, complaint
+    assert (home / "acme/tls.key").read_text() == "kept"
+
+
 async def test_a_backup_has_all_that_was_acknowledged(tmp_path: Path) -> None:
     async with daemon(tmp_path) as (node, _):
         for _ in range(20):

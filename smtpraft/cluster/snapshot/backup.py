@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import hashlib
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Final
 
 from smtpraft import fastlog
@@ -58,8 +58,8 @@ def check_file(path: str) -> tuple[SnapshotInfo, int]:
     return info, start
 
 
-def check_target(info: SnapshotInfo, options: NodeOptions) -> None:
-    """Check that a snapshot may be restored as the node of `options`.
+def check_target(info: SnapshotInfo, options: NodeOptions, kept: Collection[str] = ()) -> None:
+    """Check that a snapshot may be restored as the node of `options`. Its data directory may hold the names in `kept`.
 
     Raises:
         CannotRestore: the data directory is not empty, or the cluster id is the snapshot's.
@@ -70,7 +70,7 @@ def check_target(info: SnapshotInfo, options: NodeOptions) -> None:
             "node of the old cluster can take part in the new one, nor the other way round"
         )
     if os.path.isdir(options.data_dir):
-        names = sorted(set(os.listdir(options.data_dir)) - HARMLESS)
+        names = sorted(set(os.listdir(options.data_dir)) - HARMLESS - set(kept))
         if names:
             raise CannotRestore(
                 f"{options.data_dir} is not empty ({', '.join(names[:3])}…): a snapshot is restored into a new data "
@@ -78,17 +78,19 @@ def check_target(info: SnapshotInfo, options: NodeOptions) -> None:
             )
 
 
-def restore(path: str, options: NodeOptions, make_machine: Callable[[], StateMachine]) -> tuple[SnapshotInfo, int]:
+def restore(
+    path: str, options: NodeOptions, make_machine: Callable[[], StateMachine], kept: Collection[str] = ()
+) -> tuple[SnapshotInfo, int]:
     """Create the data directory of `options`; return the snapshot's description and the last index of the new log.
 
     `make_machine` returns an unopened machine, and is called once the directory exists. The identity is written last,
-    so that no node can start from an incomplete directory.
+    so that no node can start from an incomplete directory. The names in `kept` may exist there, and are left alone.
 
     Raises:
         BadSnapshotFile, CannotRestore, SmtpRaftError, OSError: remove the directory if it was created.
     """
     info, start = check_file(path)
-    check_target(info, options)
+    check_target(info, options, kept)
     disk = RealDisk()
     disk.make_directory(options.data_dir)
     state = os.path.join(options.data_dir, STATE_FILE)
