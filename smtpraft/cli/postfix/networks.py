@@ -12,6 +12,7 @@ from smtpraft.cli.postfix.tables import UnreadTable, read_rows, take_items
 Network: TypeAlias = IPv4Network | IPv6Network
 
 LOOPBACK: Final = (ip_network("127.0.0.1/32"), ip_network("::1/128"))
+PREFIX_BITS_MIN: Final = 7  # fc00::/7 is the widest network that one site can have
 _ADVICE: Final = "add the networks that may relay to smtp.relay_networks"
 
 
@@ -32,6 +33,10 @@ def take_networks(parameters: Parameters) -> list[Network]:
         if is_negated:
             excluded += found
         else:
+            if wide := [each for each in found if each.prefixlen < PREFIX_BITS_MIN]:
+                # Only a firewall kept such a Postfix from being an open relay, and the nodes may have none.
+                report.urgent(where, f"{wide[0]} is left out, because it would let strangers relay; {_ADVICE}")
+                found = [*(each for each in found if each.prefixlen >= PREFIX_BITS_MIN), *common(wide, LOOPBACK)]
             networks += _without(found, excluded)
         # Postfix fails a lookup that reaches a network with host bits, so nothing after it can relay.
         if not is_exact and (is_negated or ("/" in item and not _is_table(item))):

@@ -103,6 +103,13 @@ def test_only_clients_that_postfix_let_relay_may_relay(convert: Convert, main: s
     assert networks or "smtp.relay_networks" in result.report
 
 
+@pytest.mark.parametrize("everybody", ["0.0.0.0/0", "!192.0.2.1 0.0.0.0/0", "0.0.0.0/1 128.0.0.0/1 [2000::]/3"])
+def test_a_postfix_that_let_everybody_relay_does_not_become_an_open_relay(convert: Convert, everybody: str) -> None:
+    result = convert(f"mynetworks = {everybody} 10.0.0.0/8 [fc00::]/7")
+    assert result.config.smtp.relay_networks == ["127.0.0.1/32", "10.0.0.0/8", "fc00::/7"]
+    assert "would let strangers relay" in result.report
+
+
 def test_a_network_that_could_relay_on_one_port_only_cannot_relay(convert: Convert) -> None:
     result = convert(master=f"{SMTP}2525 inet n - y - - smtpd -omynetworks=10.0.0.0/25,192.168.0.0/16\n")
     assert (result.config.smtp.listen, result.config.smtp.relay_networks) == (
