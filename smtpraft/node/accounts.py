@@ -45,12 +45,12 @@ class Accounts:
         """
         self._config = config
         self.logins = NodeLogins(config, records, now_ms=client.now_ms)
-        self._mailboxes = Mailboxes(
+        self.mailboxes = Mailboxes(
             config.delivery,
             hostname=config.smtp.hostname,
             local_domains=[*config.smtp.local_domains, config.smtp.hostname],
         )
-        self.book = AddressBook(config, records=records, store=self._mailboxes, now_ms=client.now_ms)
+        self.book = AddressBook(config, records=records, store=self.mailboxes, now_ms=client.now_ms)
         self._recipients = ConfirmedBook(self.book, records, is_known_elsewhere=is_known_elsewhere)
         # The book reports every change of the records, and so also those of passwords.
         self.people = People(
@@ -96,7 +96,7 @@ class Accounts:
     def reload(self, config: Config, routes: Routes, moved_domains: Sequence[str]) -> None:
         """Apply new settings. `routes` are those of `config`; for `moved_domains`, see `AddressBook.reload`."""
         self._config = config
-        self._mailboxes.configure(routes, hostname=config.smtp.hostname)
+        self.mailboxes.configure(routes, hostname=config.smtp.hostname)
         self.logins.reload(config)
         self.book.reload(config, moved_domains)
 
@@ -108,4 +108,4 @@ class Accounts:
         """Stop all lookups and close their connections."""
         self._recipients.close()
         await self.logins.close()
-        await self._mailboxes.close()
+        await self.mailboxes.close()

@@ -305,6 +305,7 @@ class Daemon:
                 config=lambda: self.config,
                 differences=lambda: self.comparison.differences,
                 history=self.history,
+                mailboxes=self.accounts.mailboxes,
                 identities=self.identities,
                 admin_address=lambda: self.admin.address if self._serving else ("", 0),
             )

@@ -374,6 +374,20 @@ def test_a_dead_mail_store_turns_the_headline(
     page.wait_text("#verdict.good", HEALTHY)
 
 
+def test_a_dead_mail_store_turns_the_headline_although_no_mail_is_queued(page: Page, watched: Watched) -> None:
+    watched.store.greeting = "421 4.3.0 the user database is gone"
+    with smtplib.SMTP(
+        "127.0.0.1", watched.nodes[2].smtp_port, "a.example", source_address=("127.0.0.2", 0)
+    ) as stranger:
+        stranger.ehlo()
+        stranger.mail("ann@example.net")
+        assert stranger.rcpt("never.seen@example.org")[0] == 450
+    page.wait_text("#verdict.bad", "The mail store is down")
+    page.wait_text("#troubles", "the user database is gone")
+    watched.store.greeting = "220 here"
+    page.wait_text("#verdict.good", HEALTHY)
+
+
 def test_a_dead_relay_turns_the_headline(page: Page, watched: Watched) -> None:
     watched.relay.greeting = "421 4.3.2 closed for repairs"
     name = watched.send(watched.nodes[2], "dora@example.net")

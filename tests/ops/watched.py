@@ -66,6 +66,7 @@ routes = [
 [smtp]
 listen = ["127.0.0.1:{node.smtp_port}"]
 hostname = "{node.id}.example.org"
+relay_networks = ["127.0.0.1/32"]
 local_domains = ["example.org"]
 """
 

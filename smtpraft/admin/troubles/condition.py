@@ -6,7 +6,7 @@ from typing import Final, Literal
 
 from msgspec import Struct
 
-from smtpraft.cluster.base.addresses import is_loopback, parse_listen
+from smtpraft.cluster.base.addresses import is_loopback
 
 OPERATION: Final = "condition"
 # With these limits, an answer fits the 12 KiB of an RPC.
@@ -19,7 +19,7 @@ _WILDCARDS: Final = frozenset({"", "0.0.0.0", "::"})  # noqa: S104 -- recognized
 
 
 class ServerOutage(Struct):
-    """A mail store or relay that is down while mail waits for it."""
+    """A mail store or relay that is down. `waiting` is 0 if only the lookup of a recipient has failed."""
 
     kind: Literal["store", "relay"]
     name: str
@@ -50,7 +50,7 @@ class NodeCondition(Struct, kw_only=True):
         """Return the URL of the member's status page, or None if it listens only on another machine's loopback."""
         if not self.admin_port:
             return None
-        host, reached_at = self.admin_host, parse_listen(cluster_address)[0]
+        host, reached_at = self.admin_host, cluster_address.rpartition(":")[0].strip("[]")
         if host in _WILDCARDS:
             host = self.hostname if self.admin_tls and "." in self.hostname else reached_at  # a certificate has names
         elif is_loopback(host) and not is_loopback(reached_at):

@@ -111,9 +111,9 @@ def _outages(facts: ClusterFacts) -> Iterator[TroubleView]:
         yield TroubleView(
             kind,
             _CRITICAL,
-            f"The {what} is down: {_count(waiting, 'message waits', 'messages wait')}",
+            f"The {what} is down" + (f": {_count(waiting, 'message waits', 'messages wait')}" if waiting else ""),
             [f"{name}, from {', '.join(nodes)}: {reason}" for reason, nodes in nodes_by_reason.items()],
-            f"Start or repair the {what}. The mail stays in the queue; `smtpraft queue flush` then sends it at once.",
+            f"Start or repair the {what}. No mail is lost meanwhile; `smtpraft queue flush` then sends what waits.",
         )
 
 

@@ -25,8 +25,11 @@ from smtpraft.cluster.network.rpc import Arguments
 from smtpraft.config import Config, configured_filters
 from smtpraft.delivery.delivery import Delivery
 from smtpraft.delivery.routes import NO_ROUTE, Destination, RouteKind, Routes
+from smtpraft.delivery.smtp.mailboxes import Mailboxes
 
 DESTINATIONS_MAX: Final = 1000  # the busiest
+LOOKUP_WINDOW_S: Final = 300.0  # how long a failed lookup of a recipient counts, unless a later one succeeds
+PROBE_S: Final = 5.0
 
 
 class FilterFailures:
@@ -59,14 +62,17 @@ class OwnCondition:
         self,
         config: Callable[[], Config],
         delivery: Delivery,
+        mailboxes: Mailboxes,
         history_problem: Callable[[], str],
         admin_address: Callable[[], tuple[str, int]],
     ) -> None:
         self._config = config
         self._delivery = delivery
+        self._mailboxes = mailboxes
+        self._probed_at = -PROBE_S
         self._history_problem = history_problem
         self._admin_address = admin_address
-        self._stores: tuple[Routes, frozenset[Destination]] | None = None
+        self._stores: tuple[Routes, dict[Destination, str]] | None = None
         self.filters = FilterFailures()
 
     async def report(self, arguments: Arguments) -> object:
@@ -101,11 +107,34 @@ class OwnCondition:
         return destination is None or self._kind(destination) == "store"
 
     def _outages(self) -> Iterator[ServerOutage]:
-        # Without waiting mail a destination is not probed, so its outage may be over.
+        # A mail store that cannot confirm recipients may get no mail queued, so delivery alone would miss it.
+        down = {store: (reason, 0) for store, reason in self._failed_lookups().items()}
         for queue, waiting in self._delivery.busiest(DESTINATIONS_MAX):
-            if queue.outage is not None and waiting and not queue.suspended and (kind := self._kind(queue.destination)):
-                reason = cut(queue.outage.answer.text or "no connection", REASON_BYTES_MAX)
-                yield ServerOutage(kind, cut(str(queue.destination), NAME_BYTES_MAX), reason, waiting)
+            # Without waiting mail a destination is not probed, so its outage may be over.
+            if queue.outage is not None and waiting:
+                down[queue.destination] = queue.outage.answer.text, waiting
+        for destination, (reason, waiting) in down.items():
+            if (kind := self._kind(destination)) and (name := str(destination)) not in self._delivery.suspended:
+                reason = cut(reason or "no connection", REASON_BYTES_MAX)
+                yield ServerOutage(kind, cut(name, NAME_BYTES_MAX), reason, waiting)
+
+    def _failed_lookups(self) -> dict[Destination, str]:
+        """Return the stores that could not be asked for a recipient, and why. Ask them again, to see them return."""
+        failed = self._mailboxes.unavailable(LOOKUP_WINDOW_S)
+        failed = {store: reason for store, reason in failed.items() if store in self._postmasters()}
+        if failed and time.monotonic() - self._probed_at >= PROBE_S:
+            self._probed_at = time.monotonic()
+            for store in failed:
+                self._mailboxes.ask(self._postmasters()[store], lambda _: None)
+        return failed
+
+    def _postmasters(self) -> dict[Destination, str]:
+        """Return the destinations of the local domains, each with an address that is routed there."""
+        routes = self._delivery.routes
+        if self._stores is None or self._stores[0] is not routes:
+            addresses = (f"postmaster@{domain}" for domain in self._config().smtp.local_domains)
+            self._stores = routes, {store: address for address in addresses if (store := routes.find(address))}
+        return self._stores[1]
 
     def _kind(self, destination: Destination) -> Literal["store", "relay"] | None:
         """Return None for the servers of a foreign domain."""
@@ -113,10 +142,6 @@ class OwnCondition:
             return None
         if destination.transport in (RouteKind.LMTP, RouteKind.MAILDIR):
             return "store"
-        routes = self._delivery.routes
-        if destination in routes.smart_hosts:
+        if destination in self._delivery.routes.smart_hosts:
             return "relay"
-        if self._stores is None or self._stores[0] is not routes:
-            found = (routes.find(f"postmaster@{domain}") for domain in self._config().smtp.local_domains)
-            self._stores = routes, frozenset(filter(None, found))
-        return "store" if destination in self._stores[1] else None
+        return "store" if destination in self._postmasters() else None

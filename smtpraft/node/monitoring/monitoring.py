@@ -32,6 +32,7 @@ from smtpraft.admin.views import DifferenceView
 from smtpraft.cluster.node import Node
 from smtpraft.config import Config
 from smtpraft.delivery.delivery import Delivery
+from smtpraft.delivery.smtp.mailboxes import Mailboxes
 from smtpraft.errors import SmtpRaftError
 from smtpraft.history.node import NodeHistory
 from smtpraft.node.monitoring.condition import OwnCondition
@@ -63,6 +64,7 @@ class Monitoring:
         config: Callable[[], Config],
         differences: Callable[[], Sequence[DifferenceView]],
         history: NodeHistory,
+        mailboxes: Mailboxes,
         identities: Identities,
         admin_address: Callable[[], tuple[str, int]],
     ) -> None:
@@ -78,7 +80,7 @@ class Monitoring:
         self._watch = Watch(self.feed, node.status, node.wait_changed)
         self._history = History(self._sample)
         self._charts = charts.Charts(node, node.id, Path(data_dir), self._sample(), ACK_SECONDS_BOUNDS)
-        self._condition = OwnCondition(config, delivery, lambda: history.keeper.problem, admin_address)
+        self._condition = OwnCondition(config, delivery, mailboxes, lambda: history.keeper.problem, admin_address)
         self._ageing = QueueAgeing(client, self._condition.is_ours)
         self._domains = DomainHandlers(self._condition.domains, self._check_dns)
         self._overview = Overview(

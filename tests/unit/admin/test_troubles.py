@@ -84,6 +84,8 @@ def test_a_filter_has_failed_until_a_window_passes_without_a_failure() -> None:
         ("127.0.0.1", False, "192.0.2.2:5000", None),
         ("198.51.100.2", False, "192.0.2.2:5000", "http://198.51.100.2:8025/"),
         ("::", False, "[2001:db8::2]:5000", "http://[2001:db8::2]:8025/"),
+        ("::", False, "2001:db8::2:5000", "http://[2001:db8::2]:8025/"),
+        ("127.0.0.1", False, "mx2.example.org:5000", None),
         ("::", True, "192.0.2.2:5000", "https://mx2.example.org:8025/"),
     ],
 )
