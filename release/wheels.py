@@ -133,6 +133,8 @@ def export(target: Path) -> None:
         if source.is_file():
             (target / name).parent.mkdir(parents=True, exist_ok=True)
             shutil.copyfile(source, target / name)
+        elif source.is_dir():  # git lists a link to a folder as one file
+            shutil.copytree(source, target / name)
 
 
 def make_sdist(work: Path, epoch: str) -> Path:
