@@ -21,6 +21,15 @@ from .programs import needed
 
 START_S: Final = 30.0
 ANSWER_S: Final = 60.0  # Chromium draws in software; what the page must do in time, the tests say
+# Aims and clicks in one step, because the live page may move between two commands.
+_CLICK: Final = """one => {
+  one?.scrollIntoView({block: "center"});
+  const box = one?.getClientRects()[0];
+  if (!box || !one.contains(document.elementFromPoint(box.x + box.width / 2, box.y + box.height / 2))) return false;
+  one.focus();
+  one.click();
+  return true;
+}"""
 
 
 class Page:
@@ -111,14 +120,9 @@ class Page:
             time.sleep(0.05)
 
     def click(self, selector: str, text: str = "") -> None:
-        """Click with the mouse on the first visible element that matches and has `text` in it, once there is one."""
+        """Click the first element that matches and has `text` in it, once a mouse could reach it."""
         found = f"{_all(selector)}.find(one => one.checkVisibility() && one.textContent.includes({json.dumps(text)}))"
-        self.wait(f"Boolean({found})")
-        scrolled = "one => (one.scrollIntoView({block: 'center'}), one.getBoundingClientRect().toJSON())"
-        box = self.run(f"({scrolled})({found})")
-        x, y = box["x"] + box["width"] / 2, box["y"] + box["height"] / 2
-        for kind in ("mousePressed", "mouseReleased"):
-            self.call("Input.dispatchMouseEvent", type=kind, x=x, y=y, button="left", clickCount=1)
+        self.wait(f"({_CLICK})({found})")
 
     def enter(self, selector: str, text: str) -> None:
         """Replace the text of an input, and press Enter there."""
