@@ -71,6 +71,8 @@ def trace(client: ApiClient, arguments: Namespace) -> int:
     filters = filters_of(arguments)
     if arguments.id is None and not filters:
         raise CommandError(Exit.USAGE, "say what to find: an id, a Message-ID, an address, or a filter such as --since")
+    if not filters and not arguments.id.strip():
+        raise CommandError(Exit.NO_SUCH, "no such message: the id is empty")
     if not filters and _QUEUE_OR_RECEIVED_ID.fullmatch(arguments.id.strip()):
         answer = client.request("GET", f"/v1/queue/{_id(arguments)}/trace")
         if answer.status != 404:

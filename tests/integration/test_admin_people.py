@@ -14,8 +14,10 @@ import aiohttp
 import pytest
 
 from smtpraft.client.exits import Exit
+from smtpraft.cluster.base.level import LEVEL
 from smtpraft.spool import recordclient
 from tests.fault.cluster import Stage
+from tests.waiting import until
 
 from .test_admin_site import daemon
 from .test_cli_status import typed
@@ -226,6 +228,7 @@ async def test_a_passwd_file_is_imported_and_the_rest_is_named(
     )
     async with daemon(tmp_path / "data") as (node, _):
         there = ("--endpoints", f"127.0.0.1:{node.admin.address[1]}")
+        await until(lambda: node.node.status().level == LEVEL, "the cluster has reached its level")
         words = ("user", "import", str(path), "--scheme", "SSHA", "-w", "json", *there)
         assert (await typed(capsys, *words))[0] == Exit.USAGE, "ann has no domain"
         words += ("--domain", "example.org")

@@ -186,6 +186,9 @@ def test_a_socket_that_is_no_listener_is_a_matter_of_configuration(manager: Mana
 def test_the_units_are_sound_and_the_service_is_locked_down(tmp_path: Path) -> None:
     """Exposure at most 2.0 of 10: the unit is not to become laxer without being noticed."""
     for unit in UNITS.iterdir():
+        if unit.is_dir():  # drop-ins, which systemd reads with their unit
+            shutil.copytree(unit, tmp_path / unit.name)
+            continue
         text = unit.read_text().replace("/opt/smtpraft/bin/smtpraft", sys.executable)
         (tmp_path / unit.name.replace("@.", "@node-1.")).write_text(text)
         (tmp_path / unit.name).write_text(text)
