@@ -32,6 +32,10 @@ _CLICK: Final = """one => {
 }"""
 
 
+class Navigated(Exception):
+    """The tab went to another document during a command."""
+
+
 class Page:
     """One tab. `complaints` are what its console and the browser had to say against it."""
 
@@ -52,6 +56,8 @@ class Page:
         while True:
             message = json.loads(self._connection.recv(timeout=max(0.1, deadline - time.monotonic())))
             if message.get("id") == number:
+                if "navigated" in message.get("error", {}).get("message", ""):
+                    raise Navigated(method)
                 assert "error" not in message, f"{method}: {message['error']}"
                 result = message["result"]
                 assert isinstance(result, dict)
@@ -99,10 +105,16 @@ class Page:
     def wait(self, expression: str, timeout_s: float = LIMIT_S) -> float:
         """Return the seconds it took until `expression` was true."""
         began = time.monotonic()
-        while not self.run(expression):
+        while not self._is_true(expression):
             assert time.monotonic() - began < timeout_s, f"not within {timeout_s} s: {expression}"
             time.sleep(0.03)
         return time.monotonic() - began
+
+    def _is_true(self, expression: str) -> bool:
+        try:
+            return bool(self.run(expression))
+        except Navigated:
+            return False
 
     def text(self, selector: str) -> str:
         """Return the text of all elements that match, one a line."""

@@ -343,7 +343,7 @@ def test_rafts_numbers_and_the_other_nodes_are_one_click_away(page: Page, watche
     assert "Committed" in page.run("document.body.innerText")
     assert page.count("#raft-rows tr") == 3
     page.click("#node-rows a", "node-3")
-    page.wait(f"location.href === {json.dumps(url_of(watched.nodes[2]))}")
+    page.wait(f"location.href === {json.dumps(url_of(watched.nodes[2]))} && document.readyState === 'complete'")
     page.open(url_of(watched.nodes[0]))
 
 
