@@ -665,7 +665,8 @@ class Wal:
     def close(self) -> None:
         """Sync the log, end it with a mark, and close the files. Idempotent.
 
-        The mark lets recovery recognise damage even in the last batch.
+        The mark lets recovery recognise damage even in the last batch. If the file system is read-only, the log ends
+        without one, as after a crash.
 
         Raises:
             WalFailed: the disk failed during this call. Data that was synced earlier is safe.
@@ -678,7 +679,8 @@ class Wal:
                 if self._failure is None:
                     if self._durable < self._number:
                         self._sync()
-                    self._vouch()
+                    with suppress(WalFull):
+                        self._vouch()
                     if self._durable < self._number:
                         self._sync()
             finally:

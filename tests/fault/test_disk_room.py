@@ -199,7 +199,9 @@ async def test_a_node_whose_file_system_becomes_read_only_promises_nothing_more(
                     stage.terminate(victim)
                 assert victim.process is not None
                 code = await asyncio.to_thread(victim.process.wait, 20)
-                if not stays:
+                if stays:
+                    assert code == Exit.OK, victim.log_tail()
+                else:
                     figures.add(f"read-only file system ({who}): ended after", [time.monotonic() - began], "s")
                     assert code == Exit.SOFTWARE, victim.log_tail()
                     # A sync that is under way when the journal aborts gets EIO; what begins later gets EROFS.

@@ -360,6 +360,24 @@ def test_a_log_that_may_not_be_written_waits_and_vouches_later(monkeypatch: pyte
     assert bench.failures == []
 
 
+def test_a_log_that_may_not_be_written_closes_without_its_mark(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("smtpraft.storage.writer.VOUCH_AFTER_S", 3600)
+    bench = Bench(promises=True)
+    bench.submit(b"a")
+    bench.wait(lambda: bench.done == [1])
+    bench.writer.close()
+    refused: list[DiskOperation] = []
+
+    def refuse(operation: DiskOperation) -> None:
+        refused.append(operation)
+        raise OSError(errno.EROFS, os.strerror(errno.EROFS))
+
+    bench.disk.hook = refuse
+    bench.wal.close()
+    assert [operation.kind for operation in refused] == ["write"]
+    assert bench.wal.failure is None
+
+
 @pytest.mark.parametrize("path", ["/wal/promises", ".wal"])
 def test_a_sync_that_a_read_only_file_system_refuses_ends_the_writer(path: str) -> None:
     bench = Bench(promises=True)
