@@ -70,8 +70,14 @@ class Mounts:
         trigger.write_text("1")
 
     def repair(self, path: Path, image: Path) -> None:
-        """Check the file system, which nobody uses any more, and mount it again."""
+        """Check the file system, which nobody uses any more, and mount it again.
+
+        A mount namespace that was created meanwhile, as for any container, keeps the failed file system alive, and
+        mounting the same file would bring it back. So a copy replaces the image.
+        """
         run("umount", path)
+        run("cp", "--sparse=always", image, copy := image.with_suffix(".copy"))
+        copy.replace(image)
         done = subprocess.run(["e2fsck", "-y", "-f", str(image)], capture_output=True, text=True, check=False)
         assert done.returncode in (0, 1), done.stdout
         run("mount", "-o", "loop,errors=remount-ro", image, path)
