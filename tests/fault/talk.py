@@ -40,6 +40,8 @@ class Talk:
         self.writer.close()
 
     def write(self, data: bytes) -> None:
+        if self.writer.is_closing():  # uvloop would raise RuntimeError
+            raise ConnectionResetError("the connection is closed")
         self.writer.write(data)
 
     async def say(self, line: str) -> str:
