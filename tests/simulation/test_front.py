@@ -5,7 +5,10 @@ from __future__ import annotations
 import pytest
 
 from smtpraft.simulator.campaign import RunSpec, run_spec
+from smtpraft.simulator.mail.checker import MailChecker
+from smtpraft.simulator.mail.traffic import MailTraffic
 from smtpraft.smtp import SmtpServer, server
+from smtpraft.spool import commands
 from smtpraft.spool.uploads import Uploads
 
 
@@ -43,9 +46,23 @@ def test_long_letters_travel_in_parts(monkeypatch: pytest.MonkeyPatch) -> None:
     assert accept.calls
 
 
+def test_mail_is_proposed_in_the_versions_of_level_3(monkeypatch: pytest.MonkeyPatch) -> None:
+    """And the checker reads them: it needs the recorded deliveries to judge a duplicate."""
+    monkeypatch.setattr(MailTraffic, "check_all", check_all := counted(MailTraffic.check_all))
+    monkeypatch.setattr(MailChecker, "check", check := counted(MailChecker.check))
+    history(RunSpec(2, nodes=3, seconds=3, only=frozenset({"mail"})))
+    headers = [commands.decode(command.data)[1] for _, command in check_all.arguments[1]]
+    accepted = [header for header in headers if isinstance(header, commands.FullAcceptHeader)]
+    reported = [header for header in headers if isinstance(header, commands.FullOutcomesHeader)]
+    assert any(header.message_id.endswith("@client.example>") for header in accepted)
+    assert any(header.outcomes[0].results[0].server for header in reported)
+    assert accepted[-1].recipients[0] in check.arguments[1]
+
+
 def counted(method):
     def call(*arguments):
         call.calls += 1
+        call.arguments = arguments
         return method(*arguments)
 
     call.calls = 0

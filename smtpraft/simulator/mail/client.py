@@ -170,7 +170,8 @@ class MailClient(Party):
         lines = 1000 if random.random() < 0.02 else random.choice((1, 10, 100))
         text = random.choice((b"", b".\r\n", b"..a line with dots\r\n", b"a line\r\n" * lines))
         # As relayed mail, the message gets neither `Date:` nor `Message-ID:` from the node.
-        content = b"Received: relay %d\r\nX-Letter: %d\r\n\r\n%b" % (number, number, text)
+        message_id = b"Message-ID: <%d@client.example>\r\n" % number if number % 4 else b""
+        content = b"Received: relay %d\r\nX-Letter: %d\r\n%b\r\n%b" % (number, number, message_id, text)
         message = self._checker.write(tuple(recipients), content)
         message.node = self._node
         return message

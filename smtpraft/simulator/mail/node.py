@@ -22,7 +22,7 @@ from smtpraft.smtp import Services, SmtpServer
 from smtpraft.spool import SpoolClient
 from smtpraft.spool.client import Submission
 from smtpraft.spool.machine import SpoolMachine
-from smtpraft.spool.queue import POISON
+from smtpraft.spool.queue import DETAILS, POISON
 
 PORT: Final = 25
 DESTINATIONS: Final = {domain: (f"192.0.2.{number}", PORT) for number, domain in enumerate(DOMAINS, 1)}
@@ -88,7 +88,7 @@ class MailSide:
         on_failure: Callable[[BaseException], None],
     ) -> None:
         self._proposals = proposals
-        self._client = SpoolClient(node, machine, random_bits=random.getrandbits)
+        self._client = SpoolClient(node, machine, random_bits=random.getrandbits, level=lambda: node.status().level)
         self._smtp = SmtpServer(
             SmtpSettings(
                 listen=["{}:{}".format(*smtp_address(number))],
@@ -101,6 +101,7 @@ class MailSide:
                 submit=self._submit,
                 ready=lambda: True,  # Even without a majority: the commit decides whether a message is accepted.
                 full=lambda: node.short_of_room,
+                takes_held=lambda: node.status().level >= DETAILS,
                 clock=wall,
                 instance=node.id,
             ),

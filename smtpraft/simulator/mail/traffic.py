@@ -96,7 +96,7 @@ class MailTraffic:
             match decoded[1]:
                 case commands.AcceptHeader() as accepted:
                     recipients[number_of(id_of_entry(command.index))] = accepted.recipients
-                case commands.OutcomesHeader() as header:
+                case commands.OutcomesHeader() | commands.FullOutcomesHeader() as header:
                     for outcome in header.outcomes:
                         for result in outcome.results:
                             if result.state == DELIVERED and outcome.number in recipients:

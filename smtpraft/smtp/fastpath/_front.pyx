@@ -144,8 +144,6 @@ cdef class Front:
             self._asked_at = now
             self._ready = False  # in case the call raises
             self._ready = not self._handler.mail_refusal()
-            if self._id_bytes < 0 and self._handler.keeps_details():
-                self._id_bytes = 0
             self._log_event = event_writer(reception_log)
             self.update_date()
         return self._ready
@@ -582,6 +580,8 @@ cdef class FrontSession(SmtpSession):
             if completion.offset:
                 return False
             added_bytes_max = FIELDS_BYTES_MAX
+        if front._id_bytes < 0 and front._handler.keeps_details():
+            front._id_bytes = 0
         if self._head_bytes() + added_bytes_max + size > front._entry_bytes_max:
             return False  # it may need several entries
         message = ProposedMessage.__new__(ProposedMessage)
