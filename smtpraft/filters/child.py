@@ -41,6 +41,7 @@ from smtpraft.filters.frames import (
     value_frame,
 )
 from smtpraft.filters.interface import FilterFailed
+from smtpraft.filters.probe import probe_for_reload
 from smtpraft.sandbox.child import yield_to_node
 
 log = logging.getLogger("smtpraft.filters.child")
@@ -75,10 +76,13 @@ class _Parent(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         try:
-            text = self.format(record)[:LOG_CHARS_MAX].encode(errors="replace").decode()
-            self.send(value_frame(LogLine(record.name, record.levelno, text)))
+            self.send(value_frame(LogLine(record.name, record.levelno, _sendable(self.format(record)))))
         except Exception:
             self.handleError(record)
+
+
+def _sendable(text: str) -> str:
+    return text[:LOG_CHARS_MAX].encode(errors="replace").decode()
 
 
 class _Open:
@@ -150,6 +154,9 @@ class _Service:
         logging.getLogger().setLevel(setup.log_level)
         self._settings = setup.settings
         self._catalog = catalog_of(setup.settings, setup.nameservers)
+        if setup.is_trial:
+            self._trial = asyncio.create_task(self._try_filters(), name="filter-trial")
+            return
         for configured in self._catalog if setup.is_eager else ():
             try:
                 configured.instance()
@@ -158,6 +165,10 @@ class _Service:
             except (Exception, SystemExit):
                 log.exception("filter cannot be used filter=%r", configured.entry.use)
         self._parent.send(value_frame(Started()))
+
+    async def _try_filters(self) -> None:
+        problems, warnings = (list(map(_sendable, texts)) for texts in await probe_for_reload(self._catalog))
+        self._parent.send(value_frame(Started(problems, warnings)))
 
     def _running(self, session: int, index: int) -> None:
         self._parent.send(value_frame(AtWork(session, index)))

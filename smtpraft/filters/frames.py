@@ -43,6 +43,8 @@ class FilterSetup(_Value, frozen=True):
     log_level: int
     is_eager: bool
     """True to create all filters now, False to create each at its first use."""
+    is_trial: bool = False
+    """True to try the filters for a reload, and to report the result in `Started`."""
 
 
 class MailStep(_Value, frozen=True):
@@ -79,7 +81,10 @@ class EndSession(_Value, frozen=True):
 
 
 class Started(_Value, frozen=True):
-    """The filter process takes steps from now on."""
+    """The filter process takes steps from now on. The fields are the result of a trial."""
+
+    problems: list[str] = []
+    warnings: list[str] = []
 
 
 class AtWork(_Value, frozen=True):

@@ -553,15 +553,20 @@ class Daemon:
         """Do the steps of a reload that may fail.
 
         Raises:
-            ConfigError: the configuration, or a file that it names, is invalid. Nothing has changed.
+            ConfigError: the configuration, or a file or handler that it names, is invalid. Nothing has changed.
         """
         assert self._reread is not None
         wanted = await asyncio.to_thread(self._reread)
         prepared = await asyncio.to_thread(
             prepare, self.config, wanted, keys=self._keys, routes=self._own_routes, data_dir=self._data_dir
         )
+        config = prepared.change.merged
+        if configured_filters(config.smtp):
+            from smtpraft.smtp.external.process import try_filters
+
+            prepared.warnings.extend(await try_filters(config.smtp, config.delivery.nameservers))
         self.delivery.prepare(prepared.routes)
-        await self._certificates.reread(prepared.change.merged)  # last, because it installs them
+        await self._certificates.reread(config)  # last, because it installs them
         return prepared
 
     def _apply_reload(self, prepared: Prepared, *, has_new_certificates: bool) -> ReloadView:

@@ -1,4 +1,4 @@
-"""SIGHUP in a node of this process: the loop goes on while the settings are read, and the last signal decides."""
+"""Reloads of a node in this process: the loop goes on meanwhile, the last signal decides, and filters are tried."""
 
 from __future__ import annotations
 
@@ -6,9 +6,10 @@ import asyncio
 import threading
 from pathlib import Path
 
+import pytest
 from msgspec import structs
 
-from smtpraft.config import Config
+from smtpraft.config import Config, FilterSettings
 from tests.waiting import LIMIT_S, until
 
 from .test_admin_site import daemon
@@ -39,4 +40,28 @@ async def test_a_node_serves_during_a_reload_and_outlives_one_that_fails(tmp_pat
         assert node.smtp.settings.hostname == "first.example"
         node._request_reload()
         await until(lambda: node.smtp.settings.hostname == "last.example")
+        serving.cancel()
+
+
+@pytest.mark.nodes
+async def test_a_handler_that_does_not_load_refuses_the_reload_and_a_missing_milter_does_not(tmp_path: Path) -> None:
+    file = tmp_path / "checks.py"
+    handlers, milters = [FilterSettings(f"{file}:Checks")], [FilterSettings(f"unix:{tmp_path}/none")]
+    async with daemon(tmp_path) as (node, session):
+        before = node.config
+        wanted = structs.replace(before, smtp=structs.replace(before.smtp, handlers=handlers, milters=milters))
+        node._reread = lambda: wanted
+        serving = asyncio.create_task(node._reloads.serve(node._reload))
+        for source, reason in (("class Checks(", "it raised SyntaxError"), ("import os; os._exit(3)", "ended at")):
+            file.write_text(source)
+            async with session.post("/v1/reload", json={}) as answer:
+                assert answer.status == 409
+                assert reason in (await answer.json())["error"]
+            assert (node.config, node.smtp.settings) == (before, before.smtp)
+
+        file.write_text("class Checks:\n    async def handle_DATA(self, *_): return '250 Ok'")
+        async with session.post("/v1/reload", json={}) as answer:
+            result = await answer.json()
+        assert sorted(result["changed"]) == ["smtp.handlers", "smtp.milters"]
+        assert any(text.startswith("smtp.milters") and "cannot connect" in text for text in result["warnings"])
         serving.cancel()

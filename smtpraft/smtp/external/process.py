@@ -22,7 +22,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from smtpraft import __version__
-from smtpraft.config import SmtpSettings
+from smtpraft.config import ConfigError, SmtpSettings
 from smtpraft.errors import SmtpRaftError
 from smtpraft.filters.frames import (
     PART,
@@ -79,6 +79,8 @@ class FilterLink(WorkerLink):
         super().__init__(loop)
         self.ready: asyncio.Future[bool] = loop.create_future()
         """Its result is False if the process ended before it was ready."""
+        self.started = Started()
+        """What the process reported when it was ready."""
         self.ended = asyncio.Event()
         self.is_blocked = False
         self.sessions: set[int] = set()
@@ -148,7 +150,8 @@ class FilterLink(WorkerLink):
                     request.index, request.active_at, request.is_overdue = index, self._loop.time(), False
             case LogLine(logger, level, text):
                 logging.getLogger(logger).log(level, "%s", text)
-            case Started():
+            case Started() as started:
+                self.started = started
                 self.ready.set_result(True)
 
     def link_lost(self) -> None:
@@ -179,8 +182,11 @@ class FilterLink(WorkerLink):
 class FilterProcess:
     """The filter process of one server under one set of settings. It is started again whenever it is needed."""
 
-    def __init__(self, settings: SmtpSettings, nameservers: Sequence[str], statistics: SmtpStatistics) -> None:
+    def __init__(
+        self, settings: SmtpSettings, nameservers: Sequence[str], statistics: SmtpStatistics, *, is_trial: bool = False
+    ) -> None:
         self._settings = settings
+        self._is_trial = is_trial
         self._nameservers = list(nameservers)
         self._statistics = statistics
         self._link: FilterLink | None = None
@@ -250,7 +256,7 @@ class FilterProcess:
                 process = _spawn(theirs, type(loop).__module__.partition(".")[0])
             self._statistics.filter_processes += 1
             level = min(logging.getLogger().level, logging.INFO)
-            link.send(value_frame(FilterSetup(self._settings, self._nameservers, level, is_eager)))
+            link.send(value_frame(FilterSetup(self._settings, self._nameservers, level, is_eager, self._is_trial)))
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(START_S):
                     await link.ended.wait()
@@ -269,6 +275,26 @@ class FilterProcess:
                     log.error("filter process killed pid=%d reason='a filter blocked its event loop'", process.pid)
                 elif is_unexpected:
                     log.error("filter process ended pid=%d status=%d", process.pid, status)
+
+
+async def try_filters(settings: SmtpSettings, nameservers: Sequence[str]) -> list[str]:
+    """Load the filters of `settings` in a filter process that gets no mail, and return the warnings.
+
+    Raises:
+        ConfigError: a handler cannot be loaded, or the process does not start.
+    """
+    process = FilterProcess(settings, nameservers, SmtpStatistics(), is_trial=True)
+    link = process.start()
+    try:
+        is_ready = await asyncio.shield(link.ready)
+    finally:
+        await process.close()
+    if not is_ready:
+        what = f"was not ready within {START_S:g} s" if link.is_blocked else "ended at its start"
+        raise ConfigError(f"a new filter process {what}; see the node's log, and try `smtpraft config check`")
+    if link.started.problems:
+        raise ConfigError(*link.started.problems)
+    return link.started.warnings
 
 
 def _spawn(link: socket.socket, loop_name: str) -> subprocess.Popen[bytes]:
