@@ -42,6 +42,7 @@ PAGE_BYTES: Final = 10 * 1024  # an answer has at most 12 KiB
 ASK_S: Final = 2.0
 RETRY_FIRST_S: Final = 0.05
 RETRY_MAX_S: Final = 60.0
+RETRY_SILENT_MAX_S: Final = 1.0
 RETRY_FACTOR: Final = 4
 
 
@@ -234,7 +235,8 @@ class ProfileExchange:
                 del self._syncing[peer]
                 return
             await asyncio.sleep(pause_s)
-            pause_s = min(RETRY_FACTOR * pause_s, RETRY_MAX_S)
+            # Delivery may be waiting for the peer's first response.
+            pause_s = min(RETRY_FACTOR * pause_s, RETRY_MAX_S if self._asked.get(peer) else RETRY_SILENT_MAX_S)
 
     async def _exchange(self, peer: NodeId) -> None:
         has_responded = False

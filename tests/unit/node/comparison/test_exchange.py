@@ -16,9 +16,9 @@ import pytest
 from smtpraft.cluster.base.status import NodeStatus, PeerStatus
 from smtpraft.cluster.network.member_facts import MemberFacts
 from smtpraft.cluster.network.rpc import ANSWER_BYTES_MAX, Arguments, Declined
-from smtpraft.errors import NotReplicated
+from smtpraft.errors import NotReplicated, OutcomeUnknown
 from smtpraft.node.comparison.comparison import Comparison
-from smtpraft.node.comparison.exchange import FILE_NAME, PAGE
+from smtpraft.node.comparison.exchange import FILE_NAME, PAGE, RETRY_SILENT_MAX_S
 from smtpraft.node.comparison.profile import Packed
 from smtpraft.types import NodeId
 from tests.waiting import until
@@ -60,6 +60,8 @@ class Member:
         await asyncio.sleep(0)
         if member not in self._network.up:
             raise NotReplicated(member)
+        if member in self._network.silent:
+            raise OutcomeUnknown(member)
         facts = self._network.up[member].member_facts
         if not facts.knows(operation):
             raise Declined(operation)
@@ -71,6 +73,7 @@ class Network:
         self.directory = directory
         self.names = NAMES
         self.up: dict[NodeId, Member] = {}
+        self.silent: set[NodeId] = set()
         self.nodes: dict[NodeId, Comparison] = {}
         self.queries: Counter[str] = Counter()
 
@@ -193,3 +196,29 @@ async def test_a_member_whose_profile_cannot_be_read_is_unknown_too(network: Net
     await network.start(A, serving())
     await until(lambda: network.nodes[A].member_domains().is_complete)
     assert network.states(A) == ["current", "unknown", "unknown"]
+
+
+@pytest.mark.virtual_time
+async def test_a_member_that_was_silent_for_long_is_asked_again_soon(network: Network) -> None:
+    network.silent = {B}
+    await network.start(B, None)
+    await network.start(A, serving())
+    await asyncio.sleep(30)
+    assert not network.nodes[A].member_domains().is_complete
+    network.silent.clear()
+    await asyncio.sleep(RETRY_SILENT_MAX_S)
+    assert network.nodes[A].member_domains().is_complete
+
+
+async def test_a_single_node_waits_for_nobody(network: Network) -> None:
+    network.names = (A,)
+    await network.start(A, serving())
+    assert network.nodes[A].member_domains().is_complete
+
+
+async def test_a_file_that_cannot_be_read_or_written_holds_up_nothing(network: Network) -> None:
+    (network.directory / A / FILE_NAME).mkdir(parents=True)
+    await network.start(A, serving())
+    await network.start(B, serving("b.example"))
+    assert network.nodes[A].member_domains().is_complete
+    assert network.domains(A) == {"b.example"}
