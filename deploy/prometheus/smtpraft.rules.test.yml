@@ -125,6 +125,21 @@ tests:
               summary: "c differs from the other nodes in smtp.local_domains"
               description: "Mail may be deferred. `smtpraft status` shows the difference; correct the file and reload."
 
+  - name: a history that cannot be written, on one node for long
+    interval: 1m
+    input_series:
+      - {series: 'smtpraft_history_failing{instance="a"}', values: "1x20"}
+      - {series: 'smtpraft_history_failing{instance="b"}', values: "1x5 0x15"}
+    alert_rule_test:
+      - {eval_time: 5m, alertname: SmtpraftHistoryFailing}
+      - eval_time: 15m
+        alertname: SmtpraftHistoryFailing
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: a}
+            exp_annotations:
+              summary: "a cannot write its history of mail"
+              description: "Mail is not affected, but `smtpraft trace` may miss some. The node's log says why."
+
   - name: a first certificate that cannot be ordered
     interval: 1m
     input_series:

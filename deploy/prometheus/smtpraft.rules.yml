@@ -202,6 +202,14 @@ groups:
           summary: "{{ $labels.member }} differs from the other nodes in {{ $labels.setting }}"
           description: "Mail may be deferred. `smtpraft status` shows the difference; correct the file and reload."
 
+      - alert: SmtpraftHistoryFailing
+        expr: smtpraft_history_failing == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot write its history of mail"
+          description: "Mail is not affected, but `smtpraft trace` may miss some. The node's log says why."
+
       - alert: SmtpraftNotCompiled
         expr: smtpraft_build_info{compiled="no"} == 1
         labels: {severity: warning}
