@@ -224,6 +224,11 @@ def change(client: ApiClient, arguments: Namespace) -> int:
             return Exit.OK
     if "ALL" in ids and len(ids) > 1:
         raise CommandError(Exit.USAGE, "ALL cannot be combined with queue ids")
+    if "domain" in filters and action == "delete":
+        filters = _only_to_domain(client, filters)
+    elif "domain" in filters:
+        domain = printable(filters["domain"])
+        print(f"smtpraft: --domain selects mail from {domain} as well as mail to it", file=sys.stderr)
     by_id = ids not in ([], ["ALL"])
     if arguments.dry_run:
         return _dry_run(client, arguments, filters, ids if by_id else None)
@@ -234,6 +239,23 @@ def change(client: ApiClient, arguments: Namespace) -> int:
         changed = facts.get("changed")
         print(f"{_DONE[action]}: {changed} message{'' if changed == 1 else 's'}")
     return _report_unknown(_list(facts, "unknown"))
+
+
+def _only_to_domain(client: ApiClient, filters: dict[str, str]) -> dict[str, str]:
+    """Return `filters` with `domain` replaced by `recipient`, so that a deletion never matches by the sender alone.
+
+    Raises:
+        CommandError: the operator might mean the mail from that domain.
+    """
+    others = dict(filters)
+    domain = "@" + others.pop("domain").removeprefix("@")
+    if "sender" in others or "recipient" in others or any(client.queue(1, others | {"sender": domain})):
+        raise CommandError(
+            Exit.USAGE,
+            "nothing was deleted: --domain can mean mail from a domain as well as mail to it",
+            f"say which: --sender {printable(domain)} or --recipient {printable(domain)}",
+        )
+    return others | {"recipient": domain}
 
 
 def _report_unknown(unknown: Sequence[JsonValue]) -> int:

@@ -195,6 +195,13 @@ async def test_queue_commands_act_on_a_filter(directory: Path) -> None:
             assert (answer["matched"], answer["changed"]) == (count, 0)
         status, out, _ = await run(node, "queue", "delete", "--sender", "@example.com", "--dry-run")
         assert (status, eve in out, out.splitlines()[-1]) == (0, True, "Dry run: delete would apply to 1 message")
+        for arguments in (("example.org",), ("example.org", "--dry-run"), ("example.net", "--sender", "<>")):
+            status, _, error = await run(node, "queue", "delete", "--domain", *arguments)
+            assert (status, f"--sender @{arguments[0]} or --recipient @{arguments[0]}" in error) == (Exit.USAGE, True)
+        status, out, _ = await run(node, "queue", "delete", "--domain", "example.net", "--dry-run")
+        assert (status, out.splitlines()[-1]) == (0, "Dry run: delete would apply to 2 messages")
+        _, out, error = await run(node, "queue", "hold", "--domain", "example.org", "--dry-run")
+        assert (ann in out, "mail from example.org as well" in error) == (True, True)
         assert await are_deferred()
 
         assert (await run(node, "queue", "hold", "example.net"))[1] == "Placed on hold: 2 messages\n"

@@ -42,7 +42,7 @@ class FilterView(Struct, kw_only=True, forbid_unknown_fields=True):
     message_id: Annotated[_Text, doc("The Message-ID, with or without angle brackets.")] | UnsetType = UNSET
     sender: Annotated[_Text, doc("An address, `@domain`, or `<>` for the null sender.")] | UnsetType = UNSET
     recipient: Annotated[_Text, doc("An address, or `@domain`.")] | UnsetType = UNSET
-    domain: Annotated[_Text, doc("The domain of the sender or of a recipient.")] | UnsetType = UNSET
+    domain: Annotated[_Text, doc("Mail from this domain, and also mail to it.")] | UnsetType = UNSET
     since: Annotated[_Seconds, doc("Arrived at or after this time, in seconds since 1970."), _TIME] | UnsetType = UNSET
     until: Annotated[_Seconds, doc("Arrived before this time."), _TIME] | UnsetType = UNSET
     state: Annotated[str, choices(*FILTER_STATES), doc("`waiting` is `queued` or `deferred`.")] | UnsetType = UNSET

@@ -9,6 +9,8 @@ from smtpraft.cli.parser.options import positive, remote, slow_remote
 
 _QUEUE_STATES: Final = ("waiting", "queued", "deferred", "held")
 _ID: Final = "00000000N000"
+_DOMAIN: Final = "mail from this domain, and also mail to it"
+_DOMAIN_TO_DELETE: Final = "mail to this domain; refused if mail from it matches too"
 
 
 def trace(commands: Commands) -> None:
@@ -98,7 +100,7 @@ def _add_changes(actions: Commands) -> None:
         domain = "" if action == "delete" else "the recipients' domain, "
         change.add_argument("ids", metavar="ID", nargs="*", help=f"queue ids, - for ids from stdin, {domain}or ALL")
         change.add_argument("--dry-run", action="store_true", help="list the messages, and change nothing")
-        _add_filters(change, _QUEUE_STATES)
+        _add_filters(change, _QUEUE_STATES, _DOMAIN_TO_DELETE if action == "delete" else _DOMAIN)
 
 
 def _add_destinations(actions: Commands) -> None:
@@ -131,13 +133,13 @@ def _add_destinations(actions: Commands) -> None:
         parser.add_argument("destination", metavar="DESTINATION", help="a domain, or a name from `queue destinations`")
 
 
-def _add_filters(parser: Parser, states: tuple[str, ...]) -> None:
+def _add_filters(parser: Parser, states: tuple[str, ...], domain_help: str = _DOMAIN) -> None:
     """Declare the options that select mail. `cli.queue.filters_of` reads them."""
     add = parser.add_argument_group("filters (all must match)").add_argument
     add("--message-id", metavar="ID", help="the Message-ID, with or without <>")
     add("--sender", metavar="ADDRESS", help="the envelope's sender, @DOMAIN, or <> for notifications")
     add("--recipient", metavar="ADDRESS", help="one of the recipients, or @DOMAIN")
-    add("--domain", metavar="DOMAIN", help="the domain of the sender or of a recipient")
+    add("--domain", metavar="DOMAIN", help=domain_help)
     add("--since", metavar="TIME", help="arrived at or after: an age such as 2h, or 2026-12-24 [18:00]")
     add("--until", metavar="TIME", help="arrived before")
     add("--state", metavar="STATE", choices=states, help=f"waiting (queued or deferred), {', '.join(states[1:])}")
