@@ -49,7 +49,7 @@ def new(arguments: Namespace) -> int:
     print(f"1. Publish this record in the zone of {domain}:\n\n{in_zone(name, 'TXT', record)}\n")
     print("2. Copy the file to every node. The user that the node runs as must be able to read it.")
     print(f"   Under smtpraft@.service: chgrp {KEY_GROUP} FILE; chmod 640 FILE\n")
-    print("3. Once the record is published, add the key to the configuration of every node:\n")
+    print("3. Once the record is published, add the key to the configuration of every node, beside any others:\n")
     print(f"[dkim]\nkeys = {keys}\n")
-    print("4. Reload the nodes: systemctl reload, or SIGHUP.")
+    print("4. Run `smtpraft reload` on each machine.")
     return Exit.OK

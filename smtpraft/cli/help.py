@@ -6,7 +6,7 @@ from argparse import Namespace
 
 from smtpraft.cli.grammar import read
 from smtpraft.cli.parser import build_parser
-from smtpraft.cli.parser.helptext import command_help, connection_help, postfix_help
+from smtpraft.cli.parser.helptext import SETTINGS_HELP, command_help, connection_help, postfix_help
 from smtpraft.cli.parser.mistakes import unknown_command
 from smtpraft.cli.parser.postfix import ALIASES, equivalents
 from smtpraft.client.exits import CommandError, Exit
@@ -26,6 +26,8 @@ def _text(words: list[str]) -> str:
     command = read(build_parser())
     if words == ["connection"]:
         return connection_help(command)
+    if words == ["settings"]:
+        return SETTINGS_HELP
     if words == ["postfix"]:
         return postfix_help()
     if words and words[0] in ALIASES:

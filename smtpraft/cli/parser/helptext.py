@@ -16,8 +16,34 @@ _NAME_WIDTH_MAX: Final = 26  # a longer name gets a line of its own
 _TOPICS: Final = (
     ("smtpraft help COMMAND", "what a command does, with its options and examples"),
     ("smtpraft help connection", "which node a command asks: --endpoints, --config"),
+    ("smtpraft help settings", "how to add a domain, connect rspamd or use a relay"),
     ("smtpraft help postfix", "what replaces postqueue, postsuper and postconf"),
 )
+
+SETTINGS_HELP: Final = """\
+Each node has its own file, such as /etc/smtpraft/mx1.toml. Edit it, run
+`smtpraft config check` and `smtpraft reload`, and repeat that on each machine.
+`smtpraft config show --effective` lists all settings.
+
+To add a domain (its route must come before the one for "*"):
+  [smtp]
+  local_domains = ["example.org", "example.net"]
+  [delivery]
+  routes = [..., { domain = "example.net", to = "lmtp://10.0.0.9:24" }, ...]
+  Then follow `smtpraft dkim new example.net` and `smtpraft dns example.net`.
+
+To connect rspamd, or another milter on the node's machine:
+  [smtp]
+  milters = ["localhost:11332"]
+
+To send through a provider's server, give the route for "*" these keys:
+  to = "smtps://relay.example.net"
+  user = "me"
+  password_file = "/etc/smtpraft/keys/relay.pass"
+
+The manual has more: docs/tasks.md and docs/configuration.md.
+"""
+"""The text of `smtpraft help settings`: the everyday tasks that have no command of their own."""
 
 
 def usage(command: Subcommand) -> str:

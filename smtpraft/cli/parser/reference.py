@@ -13,7 +13,7 @@ def help(commands: Commands) -> None:  # noqa: A001 - named after its command, l
         "cli.help:show_help",
         "show the help of a command or a topic",
         examples=["smtpraft help queue flush", "smtpraft help postfix"],
-    ).add_argument("words", metavar="COMMAND", nargs="*", help="a command, or one of the topics connection and postfix")
+    ).add_argument("words", metavar="COMMAND", nargs="*", help="a command, or a topic: connection, settings or postfix")
 
 
 def manual(commands: Commands) -> None:

@@ -90,7 +90,7 @@ def reload(commands: Commands) -> None:
 
 def config(commands: Commands) -> None:
     """Declare `config` and its actions."""
-    actions = commands.group("config", "check and show the settings", "To change one, edit the file and reload.")
+    actions = commands.group("config", "check and show the settings", "To change one, see smtpraft help settings.")
     check = actions.add(
         "check",
         "cli.configuration:check",

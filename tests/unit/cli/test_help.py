@@ -16,6 +16,7 @@ from smtpraft.cli.parser import build_parser
 from smtpraft.cli.parser.helptext import command_help
 from smtpraft.cli.parser.postfix import EQUIVALENTS
 from smtpraft.cli.sendmail import options as sendmail_options
+from smtpraft.config import SETTINGS
 
 PARSER = build_parser()
 ROOT = read(PARSER)
@@ -102,6 +103,17 @@ def test_there_are_several_ways_to_the_same_help(line: str, capsys: pytest.Captu
     status, output, _ = typed(line, capsys)
     assert status == 0
     assert output == typed("queue list --help", capsys)[1]
+
+
+def test_the_help_leads_to_the_tasks_that_are_settings(capsys: pytest.CaptureFixture[str]) -> None:
+    assert "smtpraft help settings" in typed("--help", capsys)[1]
+    status, output, _ = typed("help settings", capsys)
+    assert status == 0
+    assert max(map(len, output.splitlines())) <= 80
+    named = {f"{section}.{key}" for section, key in re.findall(r"\[(\w+)\]\n  (\w+) =", output)}
+    assert named == {"smtp.local_domains", "delivery.routes", "smtp.milters"} <= SETTINGS.keys()
+    for command in re.findall(r"`(smtpraft .*?)`", output):
+        assert PARSER.parse_args(words_of(command)).command
 
 
 def test_the_connection_options_are_described_once(capsys: pytest.CaptureFixture[str]) -> None:
