@@ -76,11 +76,11 @@ class Exchangers(Cluster):
             chain, key = _parted(certificate, node.directory)
             text = configuration(n)
             for place, own in {
-                "/var/lib/smtpraft": node.directory / "data",
+                "/var/lib/smtpraft/mx1": node.directory / "data",
                 "/etc/smtpraft/secret": directory / "secret",
-                "/etc/smtpraft/dkim.pem": papers.key.file,
-                f"/etc/letsencrypt/live/mx{n}.{DOMAIN}/fullchain.pem": chain,
-                f"/etc/letsencrypt/live/mx{n}.{DOMAIN}/privkey.pem": key,
+                "/etc/smtpraft/keys/dkim.pem": papers.key.file,
+                "/etc/smtpraft/keys/fullchain.pem": chain,
+                "/etc/smtpraft/keys/privkey.pem": key,
                 "[delivery]\n": f'[delivery]\nsource_address = "{PUBLIC[n - 1]}"\n',
                 "0.0.0.0": PUBLIC[n - 1],  # noqa: S104 -- a text in a file
             }.items():

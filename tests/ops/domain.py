@@ -32,13 +32,13 @@ from benches.system import debian
 from tests.internet.dovecot import Dovecot
 from tests.internet.names import SILENT, Kind, name_service
 from tests.internet.namespace import own_network
+from tests.manual import WITHOUT_THE_PACKAGE, to_type
 from tests.pebble import Pebble
 from tests.waiting import until_blocking
 
 from .machine import Machine, machine
 from .programs import needed
 
-PAGE: Final = Path(__file__).parents[2] / "docs/domain.md"
 NODES: Final = {f"mx{number}": f"203.0.113.{number}" for number in (1, 2, 3)}
 STORE: Final = "10.0.0.9"
 ELSEWHERE: Final = "203.0.113.25"
@@ -168,7 +168,9 @@ class Domain:
 def commands_of_page() -> list[tuple[str, str]]:
     """Return the commands of docs/domain.md in their order, each with its node."""
     found = []
-    for block in re.findall(r"^```sh\n(.*?)^```$", PAGE.read_text(), re.MULTILINE | re.DOTALL):
+    for block in to_type("domain.md"):
+        if block in to_type("domain.md", WITHOUT_THE_PACKAGE):
+            continue
         where, *lines = block.replace("\\\n", "").splitlines()
         nodes = re.findall(r"\bmx\d\b", where)
         assert nodes, f"the block does not say where to type it: {block}"

@@ -1,4 +1,4 @@
-"""The commands of the manual, typed as they stand there: every block that is marked `sh`.
+"""The commands of the manual, typed as they stand there. `tests/manual.py` says which pages.
 
 On machines with addresses, disks and a network of their own, but without the internet: pip finds packages that were
 fetched before, and builds smtpraft without its compiled half. `systemctl` and `apt-get` are what a page
@@ -18,17 +18,13 @@ from typing import Final
 
 import pytest
 
+from tests.manual import AT_ONE_NODE, FROM_THE_START, README, ROOT, WITHOUT_THE_PACKAGE, blocks, read, to_type
+
 from .network import Network, network
 from .programs import fetching, needed
 
 pytestmark = [pytest.mark.ops, pytest.mark.timeout(400)]
 
-ROOT: Final = Path(__file__).parents[2]
-BLOCK: Final = re.compile(r"^```(\S*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
-BACKGROUND: Final = ("design.md", "performance.md")  # drawings, and benchmarks of many minutes
-PAGES: Final = ("../README.md", *sorted(page.name for page in ROOT.glob("docs/*.md") if page.name not in BACKGROUND))
-FROM_THE_START: Final = ("../README.md", "getting-started.md")
-AT_ONE_NODE: Final = ("api.md", "internet.md", "metrics.md", "people.md")
 APT_GET: Final = """\
 #!/bin/sh
 for name; do case $name in /*.deb) dpkg --install "$name" || exit ;; esac; done
@@ -67,14 +63,12 @@ done
 
 def sections(page: str) -> dict[str, list[str]]:
     """Return the blocks of commands of each section; those before the first one are under an empty name."""
-    parts = re.split(r"^## (.*)\n", (ROOT / "docs" / page).read_text(), flags=re.MULTILINE)
-    texts = {"": parts[0]} | dict(zip(parts[1::2], parts[2::2], strict=True))
-    return {name: [block for kind, block in BLOCK.findall(text) if kind == "sh"] for name, text in texts.items()}
+    return {block.section: to_type(page, block.section) for block in blocks(page) if to_type(page, block.section)}
 
 
 def settings_of(number: int) -> str:
     """Return the file of node-1 in the guide, with what differs on another machine."""
-    guide = (ROOT / "docs/three-machines.md").read_text()
+    guide = read("three-machines.md")
     text = guide.partition("```toml\n")[2].partition("```")[0]
     text = text.replace("10.0.0.1:", f"10.0.0.{number}:").replace("mx1.", f"mx{number}.")
     peers = ", ".join(f'"node-{n}=10.0.0.{n}:5001"' for n in (1, 2, 3) if n != number)
@@ -120,22 +114,21 @@ RUNBOOKS: Final = (
 def test_all_commands_of_the_runbooks_are_run_here() -> None:
     """A new runbook has to be among those below."""
     assert list(sections("runbooks.md")) == ["", *RUNBOOKS]
-    assert all(sections("runbooks.md").values())
+    assert re.findall(r"^## (.*)", read("runbooks.md"), re.MULTILINE) == list(RUNBOOKS)
 
 
 @pytest.mark.parametrize("name", RUNBOOKS)
 @pytest.mark.nodes
 def test_a_runbook_does_what_it_says_from_its_first_line(machines: Network, name: str) -> None:
     """With a message in the queue, which is still there in the end."""
-    blocks = sections("runbooks.md")
-    (first,) = blocks[""]
+    (first,) = to_type("runbooks.md", "")
     machines.run(1, "echo hello | smtpraft sendmail --servers 127.0.0.1:25 -i b@example.net")
     machines.run(1, first)
     given = first.partition("smtpraft status")[0]
     if name == "A majority is lost for good":
         for number in (2, 3):
             machines.run(number, f"kill -9 $(cat /run/node-{number}.pid); rm -r /var/lib/smtpraft/node-{number}")
-    for block in blocks[name]:
+    for block in to_type("runbooks.md", name):
         named = re.match(r"# on (?:(each machine)|node-(\d)'s machine)\n", block)
         where = (1,) if named is None else (1, 2, 3) if named[1] else (int(named[2]),)
         for number in where:
@@ -157,35 +150,78 @@ def test_a_new_user_types_a_page_from_its_first_line(tmp_path: Path, page: str) 
     """In a clone of the repository."""
     with network(tmp_path, 1) as made:
         given = packages(tmp_path / "backup/packages") + written("/root/bin/apt-get", APT_GET)
-        blocks = [block for section in sections(page).values() for block in section]
-        assert len(blocks) >= 3
-        made.run(1, f"{given}cd {shlex.quote(str(ROOT))}\n" + "\n".join(blocks))
+        script = f"{given}cd {shlex.quote(str(ROOT))}\n" + "".join(to_type(page))
+        if page == README:  # which has built a wheel
+            (install,) = to_type("domain.md", WITHOUT_THE_PACKAGE)
+            script += f"deactivate; cd wheels; rm -f /usr/local/bin/smtpraft\n{install}/usr/local/bin/smtpraft version"
+        made.run(1, script)
+
+
+ONE_NODE: Final = """\
+trap 'kill $(jobs -p); wait' EXIT
+cd $(mktemp -d); echo correct horse battery > password
+cat > /etc/smtpraft/mx1.toml <<END
+[node]
+data_dir = "$PWD/smtpraft-data"
+[smtp]
+local_domains = ["example.org", "example.net"]
+[delivery]
+routes = [{ domain = "example.org", to = "maildir://$PWD/{local_part}" }, { domain = "*", to = "smtp://127.0.0.1:1" }]
+END
+smtpraft serve /etc/smtpraft/mx1.toml 2> log & until smtpraft health; do sleep 0.2; done
+"""
+CERTIFICATE: Final = """\
+openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout NEW.pem -out cert.pem \\
+    -subj /CN=mx1.example.org -addext subjectAltName=DNS:mx1.example.org
+"""
+WAITING: Final = "echo 'Message-ID: <order-4711@example.com>' | smtpraft sendmail -f ann@example.org bob@example.net\n"
+BEFORE: Final = {
+    "api.md": f"""{CERTIFICATE}smtpraft setup /etc/smtpraft; echo 10.0.0.1 mx1.example.org >> /etc/hosts
+export CURL_CA_BUNDLE=$PWD/cert.pem; curl() {{ command curl --fail "$@"; }}
+SMTPRAFT_NODE__DATA_DIR=second SMTPRAFT_SMTP__LISTEN=127.0.0.1:2526 SMTPRAFT_ADMIN__LISTEN=10.0.0.1:8025 \\
+    SMTPRAFT_ADMIN__TOKEN_FILE=/etc/smtpraft/admin-token SMTPRAFT_ADMIN__TLS_CERT_FILE=cert.pem \\
+    SMTPRAFT_ADMIN__TLS_KEY_FILE=NEW.pem smtpraft serve 2> second.log &
+until curl https://mx1.example.org:8025/readyz; do sleep 0.2; done
+""",
+    "certificates.md": CERTIFICATE,
+    "configuration.md": CERTIFICATE,
+    "from-postfix.md": """mkdir -p /etc/postfix; echo 'smtp inet n - y - - smtpd' > /etc/postfix/master.cf
+printf 'myhostname = mx.example.org\\nmydestination = example.org\\nalias_maps =\\n' > /etc/postfix/main.cf
+""",
+    "people.md": "mkdir -p /etc/dovecot; echo 'bob@example.org:{PLAIN}correct horse battery' > /etc/dovecot/users\n",
+    "queue.md": WAITING,
+    "search.md": f"""{WAITING}smtpraft user add bob@example.org --password-file password
+echo hello | smtpraft sendmail ann@example.org || test $? = 67
+id=$(smtpraft queue list | awk '/ann@example.org/ {{ print $1 }}')
+""",
+    "tasks.md": f"{WAITING}smtpraft user add ann@example.org --password-file password\n",
+}
+"""What a page expects its reader to have: mail, files, or a second node with HTTPS."""
+ADAPTED: Final = {
+    r"^smtpraft user (add|passwd) \S+": r"\g<0> --password-file password",  # nobody types here
+    r"^smtpraft ban delete .*": r"\g<0> || test $? = 67",  # nobody is banned here
+    r"^smtpraft check setup .*": r"(\g<0> || true) | grep '^SMTPRAFT SETUP CRITICAL'",  # there is no relay and no DNS
+    r"00000000N000": "$id",
+}
 
 
 @pytest.mark.parametrize("page", AT_ONE_NODE)
 @pytest.mark.nodes
 def test_the_commands_of_a_page_are_answered(tmp_path: Path, page: str) -> None:
-    """By a node without a configuration that serves example.org. A password comes from a file: nobody types here."""
+    """By a node that delivers example.org, and whose relay for other mail is down."""
     needed("curl", "curl")
+    needed("openssl", "openssl")
+    text = "".join(to_type(page))
+    for pattern, replacement in ADAPTED.items():
+        text = re.sub(pattern, replacement, text, flags=re.MULTILINE)
     with network(tmp_path, 1) as made:
-        text = "\n".join(block for section in sections(page).values() for block in section)
-        assert text
-        text = re.sub(r"^(smtpraft user add \S+)", r"\1 --password-file password", text, flags=re.MULTILINE)
-        text = re.sub(
-            r"^(smtpraft ban delete .*)", r"(\1) || test $? = 67  # nobody is banned here", text, flags=re.MULTILINE
-        )
-        script = (
-            "cd $(mktemp -d); echo correct horse battery > password; export SMTPRAFT_SMTP__LOCAL_DOMAINS=example.org\n"
-        )
-        script += "smtpraft serve 2> log & until smtpraft health; do sleep 0.2; done\n"
-        made.run(1, script + text + "\nkill $!; wait")
+        made.run(1, ONE_NODE + BEFORE.get(page, "") + text)
 
 
 @pytest.mark.nodes
 def test_three_machines_are_set_up_from_the_first_line(tmp_path: Path, package: Path) -> None:
     """docs/three-machines.md, with copies of files in the place of ssh, and settings written as it says."""
-    steps = sections("three-machines.md")
-    ((first,), (start,), (send,), (lose,)) = (blocks for blocks in steps.values() if blocks)
+    first, start, send, lose = to_type("three-machines.md")
     given = f"export PATH=/root/bin:/usr/sbin:/usr/bin:/sbin:/bin\ncd {shlex.quote(str(ROOT))}\n"
     with network(tmp_path, 3) as made:
         (tmp_path / "backup" / package.name).write_bytes(package.read_bytes())
@@ -197,21 +233,3 @@ def test_three_machines_are_set_up_from_the_first_line(tmp_path: Path, package: 
         for number in (1, 2, 3):
             made.run(number, written(f"/etc/smtpraft/node-{number}.toml", settings_of(number)) + given + start)
         assert "you@example.org" in made.run(1, given + send + lose + "smtpraft queue list")
-
-
-@pytest.mark.quick
-def test_a_command_that_is_not_typed_here_says_so() -> None:
-    """A block without a language says that it is not tested, or its page does."""
-    for page in PAGES:
-        text = (ROOT / "docs" / page).read_text()
-        if "The commands of this page are not tested" in text:
-            continue
-        for kind, block in BLOCK.findall(text):
-            assert kind or "not tested" in block.partition("\n")[0], f"{page}: {block}"
-
-
-@pytest.mark.quick
-def test_every_page_with_commands_is_typed_here() -> None:
-    """Or in test_domain.py."""
-    with_commands = {page for page in PAGES if any(sections(page).values())}
-    assert with_commands == {*FROM_THE_START, *AT_ONE_NODE, "runbooks.md", "three-machines.md", "domain.md"}

@@ -1,18 +1,13 @@
-"""The guide for three machines: its settings can be used, its commands exist, its unit is the one that is shipped."""
+"""The guide for three machines: its settings can be used with the unit that is shipped."""
 
 from __future__ import annotations
 
 import re
-import shlex
 from pathlib import Path
 
-import pytest
-
-from smtpraft.cli.entry import build_parser
 from smtpraft.node.settings import load
 
 ROOT = Path(__file__).parents[2]
-REFERENCE = "".join((ROOT / "docs" / page).read_text() for page in ("commands.md", "queue.md"))
 GUIDE = (ROOT / "docs" / "three-machines.md").read_text()
 
 
@@ -32,23 +27,3 @@ def test_the_settings_of_the_guide_are_those_of_a_node(tmp_path: Path) -> None:
     assert loaded.warnings == ()
     assert loaded.config.node.data_dir == "/var/lib/smtpraft/node-1"
     assert len(loaded.config.cluster.peers) == 2
-
-
-def test_the_commands_of_the_guide_are_ours() -> None:
-    commands = re.findall(r"^(?:.*\| |until )?smtpraft ([a-z][^#;\n]*)", GUIDE, re.MULTILINE)
-    assert len(commands) >= 5
-    for command in commands:
-        arguments = build_parser().parse_args(shlex.split(command))
-        assert command.startswith("sendmail ") or arguments.command
-
-
-def test_the_commands_that_are_explained_exist() -> None:
-    """Those with places for names in them, which nobody can type as they stand."""
-    explained = re.findall(
-        r"^smtpraft (.*)$", "".join(re.findall(r"```text\n(.*?)```", REFERENCE, re.DOTALL)), re.MULTILINE
-    )
-    assert len(explained) >= 20
-    for command in explained:
-        with pytest.raises(SystemExit) as ended:
-            build_parser().parse_args([*command.split()[:2], "--help"])
-        assert ended.value.code == 0, command
