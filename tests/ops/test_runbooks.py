@@ -190,7 +190,7 @@ printf 'myhostname = mx.example.org\\nmydestination = example.org\\nalias_maps =
 """,
     "people.md": "mkdir -p /etc/dovecot; echo 'bob@example.org:{PLAIN}correct horse battery' > /etc/dovecot/users\n",
     "queue.md": WAITING,
-    "search.md": f"""{WAITING}smtpraft user add bob@example.org --password-file password
+    "finding-mail.md": f"""{WAITING}smtpraft user add bob@example.org --password-file password
 echo hello | smtpraft sendmail ann@example.org || test $? = 67
 id=$(smtpraft queue list | awk '/ann@example.org/ {{ print $1 }}')
 """,
