@@ -8,6 +8,7 @@ setup --install FOLDER               this machine becomes the node of that folde
 
 from __future__ import annotations
 
+import os
 import shlex
 import sys
 from argparse import Namespace
@@ -53,12 +54,12 @@ _Value = TypeVar("_Value")
 
 
 def setup(arguments: Namespace) -> int:
-    """Do what the options ask for. Without any, ask for a domain if this is a terminal."""
+    """Do what the options ask for. Without any, ask for a domain if a person typed the command."""
     if arguments.install is not None:
         _refuse_beside("install", ("directory", *_PLAN_OPTIONS), arguments)
         return _install(Path(arguments.install), arguments.write_out)
     if not any(_is_given(arguments, name) for name in _PLAN_OPTIONS):
-        if arguments.directory is None and _may_ask(arguments):
+        if arguments.directory is None and _may_ask(arguments) and not _is_in_script():
             print(f"Enter a domain to set up a cluster for it, or nothing to make only the secret and token in {ETC}.")
             arguments.domain = _ask("Mail domain", parse_domain, is_optional=True)
         if not arguments.domain:
@@ -196,6 +197,11 @@ def _ask(question: str, parse: Callable[[str], _Value], *, is_optional: bool = F
 
 def _may_ask(arguments: Namespace) -> bool:
     return arguments.write_out != "json" and all(stream and stream.isatty() for stream in (sys.stdin, sys.stdout))
+
+
+def _is_in_script() -> bool:
+    """An interactive shell gives each command a process group of its own; a script does not."""
+    return os.getpgrp() != os.getpid()
 
 
 def _parsed(option: str, parse: Callable[[str], _Value], texts: Sequence[str] | None) -> list[_Value]:

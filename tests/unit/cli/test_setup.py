@@ -50,6 +50,7 @@ def answering(monkeypatch: pytest.MonkeyPatch, *answers: str) -> list[str]:
         return left.pop(0)
 
     monkeypatch.setattr("builtins.input", answer)
+    monkeypatch.setattr(os, "getpgrp", os.getpid)
     for stream in (sys.stdin, sys.stdout):
         monkeypatch.setattr(stream, "isatty", lambda: True)
     return left
@@ -198,6 +199,16 @@ def test_a_terminal_is_asked_until_each_answer_is_valid(monkeypatch: pytest.Monk
     assert left == []
     assert "two nodes have the address 203.0.113.1" in capsys.readouterr().out
     assert (DIRECTORY / "mx1/mx1.toml").read_text() == (ROOT / "deploy/mx1.toml").read_text()
+
+
+def test_a_script_on_a_terminal_gets_the_two_secrets_without_a_question(
+    monkeypatch: pytest.MonkeyPatch, capsys: Capture
+) -> None:
+    answering(monkeypatch)
+    monkeypatch.setattr(os, "getpgrp", os.getppid)
+    monkeypatch.setattr("smtpraft.cli.setup.ETC", Path())
+    assert main(["setup"]) == 0
+    assert contents().keys() == {"secret", "admin-token"}
 
 
 def test_the_end_of_the_answers_writes_nothing(monkeypatch: pytest.MonkeyPatch, capsys: Capture) -> None:
