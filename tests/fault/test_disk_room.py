@@ -183,7 +183,6 @@ async def test_a_node_whose_file_system_becomes_read_only_promises_nothing_more(
             others = stage.cluster.others(victim)
             async with stage.load(others) as load, stage.load([victim]) as lost:
                 await load.wait_acknowledged(60)
-                await until(lambda: has_left_first_segment(victim), "it writes to a segment that was filled before")
                 outage = stage.journal.outage(victim.id, Fault.ENDS)
                 mounts.fail(data(victim))
                 began = time.monotonic()
@@ -220,15 +219,6 @@ async def test_a_node_whose_file_system_becomes_read_only_promises_nothing_more(
             await stage.settle()
             stage.check_mail()
             stage.journal.check_sessions()
-
-
-def has_left_first_segment(node: DemoNode) -> bool:
-    """The first segment is allocated but not filled with zeros, so a write to it needs ext4's journal.
-
-    If the journal aborts just then, `fdatasync` can report success for a write that is lost. The node would notice the
-    loss after the repair, and need one more start to fetch the entry.
-    """
-    return any(not path.name.startswith(f"{1:016x}") for path in (data(node) / "wal").glob("*.wal"))
 
 
 def promised_since(stage: Stage, node: DemoNode, moment: float) -> int:
