@@ -270,7 +270,7 @@ class Overview(Handlers):
         )
         return msgspec.to_builtins(facts) | {
             "round_trips": {peer.id: peer.round_trip_ms for peer in status.peers if peer.round_trip_ms is not None},
-            "destinations": [[name[:TEXT_MAX], count, links, why[:TEXT_MAX]] for name, count, links, why in waiting],
+            "destinations": [[name[:TEXT_MAX], count, links, _shortened(why)] for name, count, links, why in waiting],
             "next_tries": {name: round(at, 1) for name, at in self._next_tries().items()},
             "slot": History.slot_now(),
             "slots": [slot.packed() for slot in self._history.slots],
@@ -458,3 +458,8 @@ class Overview(Handlers):
                 ack_p99_ms=quantile_ms(recent.acks, self._ack_bounds, 0.99),
             ),
         )
+
+
+def _shortened(text: str) -> str:
+    """Return at most `TEXT_MAX` characters; an ellipsis marks a cut."""
+    return text if len(text) <= TEXT_MAX else f"{text[: TEXT_MAX - 1]}…"

@@ -28,8 +28,8 @@ function drawTiles({ queue }) {
   const total = (name) => (charts.hour ? whole(sum(charts.hour[name])) : "–");
   const waiting = queue.queued + queue.deferred + queue.held;
   redraw("tiles", [
-    tile("Accepted, last hour", total("accepted"), `${total("refused")} refused`),
-    tile("Delivered, last hour", total("delivered"), `${total("returned")} returned`),
+    tile("Accepted, last hour", total("accepted"), `messages; ${total("refused")} refused`),
+    tile("Delivered, last hour", total("delivered"), `recipients; ${total("returned")} returned`),
     tile("In the queue", whole(waiting), `${bytes(queue.bytes)}, ${counted(queue.recipients, "recipient", "recipients")}`),
     tile("Oldest message", waiting ? span(queue.oldest_age_s) : "–", waiting ? `${whole(queue.deferred)} deferred` : "nothing waits"),
   ]);

@@ -53,7 +53,7 @@ function drawQueue(view) {
 function destinationRow({ name, down, suspended, next_try: nextTry, waiting, connections }) {
   const state = suspended ? pill("warn", "suspended") : down ? pill("bad", "down") : null;
   const reason = state && el("div", { class: "soft" }, isolated(suspended || down), !suspended && nextTry ? `; next try ${clock(nextTry)}` : "");
-  return el("tr", {}, el("td", { class: "long" }, isolated(name), " ", state, reason), el("td", { class: "num" }, whole(waiting)), el("td", { class: "num" }, whole(connections)));
+  return el("tr", {}, cell("", { class: "long" }, el("div", {}, isolated(name), " ", state), reason), cell("Waiting", { class: "num" }, whole(waiting)), cell("Connections", { class: "num" }, whole(connections)));
 }
 function drawEvent(event) {
   const tones = { "leader": "lead", "leader-lost": "bad", "peer-lost": "bad", "taken-over": "bad", "peer-up": "good", "delivers": "good" };

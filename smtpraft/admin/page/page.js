@@ -25,6 +25,8 @@ function drawHealth({ health, cluster, nodes, time }) {
     ...trouble.details.map((line) => el("p", {}, isolated(line))), el("p", { class: "remedy" }, ...withCode(trouble.remedy)))));
 }
 function draw(view) {
+  // The list of waiting messages is polled: it must not say "empty" under a count that is not 0, or the reverse.
+  if (last && !last.queue.recipients !== !view.queue.recipients) loadWaiting();
   last = view;
   setText($("me"), view.node_id);
   setText($("version"), `smtpraft ${view.version}`);
