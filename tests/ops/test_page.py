@@ -151,6 +151,16 @@ def test_a_search_says_when_it_is_wrong_and_when_there_is_nothing_or_more(page: 
     assert page.count("#result-rows tr") == 21
 
 
+def test_a_search_is_limited_to_the_chosen_time(page: Page, watched: Watched) -> None:
+    name = deferred(watched)
+    page.run("document.querySelector('#search [name=since]').value = '3600'")
+    open_story(page, name)
+    page.click("#message-close")
+    page.wait("!document.getElementById('message').open")
+    page.run("last.time += 7200; startSearch()")  # the page counts back from the node's clock
+    page.wait_text("#search-status", "Nothing found")
+
+
 def test_retry_delivers_a_deferred_message(page: Page, watched: Watched, pictures: Path) -> None:
     name = deferred(watched)
     open_story(page, name)
@@ -306,6 +316,10 @@ def test_single_messages_show_in_the_charts_and_outlive_restarts(page: Page, wat
         wanted = [str(total) for total in totals(third, period.lower())]
         until_blocking(lambda wanted=wanted: page.text("#chart-mail b").split() == wanted, period)
         assert all(page.count(f"[data-series={name}] rect") for name in series)
+    page.click("#periods label", "5 min")
+    page.wait_text("#chart-note", "3 seconds")
+    watched.send(second, "bert@example.org")
+    until_blocking(lambda: page.count("[data-series=accepted] rect"), "a bar in the last five minutes")
 
 
 def test_one_outlier_does_not_flatten_the_latency_chart(page: Page, pictures: Path) -> None:
@@ -333,6 +347,8 @@ def test_domains_show_their_records_and_certificates(page: Page, watched: Watche
     asked = len(watched.zone.asked)
     assert not watched.ask(watched.nodes[0], "/v1/domains?check=1")["checking"]
     assert len(watched.zone.asked) == asked
+    page.click("#dns-check")
+    page.wait("performance.getEntriesByName(`${location.origin}/v1/domains?check=1`).length === 2")
     page.click("#raft summary")
     in_three_looks(page, pictures / "domains")
 
@@ -361,7 +377,7 @@ def test_a_dead_mail_store_turns_the_headline(
     page.wait_text("#verdict.bad", "The mail store is down: 1 message waits")
     page.wait_text("#troubles", reason)
     assert "smtpraft queue flush" in page.text("#troubles .remedy code")
-    page.wait_text("#destination-rows", "next try")
+    page.wait_text("#destination-rows", "…; next try")
     assert not re.search(r"\d\s[AP]M", page.text("body"))
     assert watched.ask(watched.nodes[2], "/v1/troubles")["headline"] == page.text("#verdict")
     token = ["--token-file", str(watched.cluster.directory / "read")]
@@ -397,7 +413,9 @@ def test_a_dead_relay_turns_the_headline(page: Page, watched: Watched) -> None:
     wait_step(watched, name, "delivered")
 
 
-def test_a_queue_that_ages_turns_the_headline_but_one_dead_domain_does_not(page: Page, watched: Watched) -> None:
+def test_a_queue_that_ages_turns_the_headline_but_one_dead_domain_does_not(
+    page: Page, watched: Watched, pictures: Path
+) -> None:
     first, second, _ = watched.nodes
     for _ in range(6):
         watched.send(second, "emil@dead.example")
@@ -410,27 +428,30 @@ def test_a_queue_that_ages_turns_the_headline_but_one_dead_domain_does_not(page:
         watched.send(second, "bert@example.org")
     page.wait_text("#verdict.warn", "The queue ages: 5 messages")
     page.wait_text("#troubles", "the mailbox is locked")
+    in_three_looks(page, pictures / "ageing")
 
 
-def test_a_poison_message_turns_the_headline(page: Page, watched: Watched) -> None:
+def test_a_poison_message_turns_the_headline(page: Page, watched: Watched, pictures: Path) -> None:
     watched.send(watched.nodes[1], "dora@example.net", rest=POISON)
     page.wait_text("#verdict.warn", "1 message is held as poison")
     page.wait_text("#message-rows .pill", "poison")
+    in_three_looks(page, pictures / "poison", whole=False)
 
 
-def test_nodes_that_differ_turn_the_headline(page: Page, watched: Watched) -> None:
+def test_nodes_that_differ_turn_the_headline(page: Page, watched: Watched, pictures: Path) -> None:
     node = watched.nodes[2]
     try:
         watched.write_settings(node, "max_message_bytes = 1000000")
         watched.ask(node, "/v1/reload", {})
         page.wait_text("#verdict.warn", "The nodes have different settings")
         assert "smtp.max_message_bytes" in page.text("#troubles")
+        in_three_looks(page, pictures / "differing", whole=False)
     finally:
         watched.write_settings(node)
         watched.ask(node, "/v1/reload", {})
 
 
-def test_a_failing_filter_turns_the_headline(page: Page, watched: Watched) -> None:
+def test_a_failing_filter_turns_the_headline(page: Page, watched: Watched, pictures: Path) -> None:
     node, milter = watched.nodes[2], f"inet:127.0.0.1:{watched.closed_port}"
     try:
         watched.write_settings(node, f'milters = [{{ use = "{milter}" }}]')
@@ -439,18 +460,20 @@ def test_a_failing_filter_turns_the_headline(page: Page, watched: Watched) -> No
             watched.send(node, "dora@example.net")
         page.wait_text("#verdict.bad", "A filter fails: mail is refused for now")
         assert f"{milter} failed 1 time on node-3" in page.text("#troubles")
+        in_three_looks(page, pictures / "filter", whole=False)
     finally:
         watched.write_settings(node)
         watched.ask(node, "/v1/reload", {})
 
 
-def test_a_certificate_that_ends_turns_the_headline(page: Page, watched: Watched) -> None:
+def test_a_certificate_that_ends_turns_the_headline(page: Page, watched: Watched, pictures: Path) -> None:
     node = watched.nodes[1]
     try:
         watched.write_certificate(node, hours_left=20)
         watched.ask(node, "/v1/reload", {})
         page.wait_text("#verdict.bad", "A certificate expires within a day")
         assert "node-2.example.org for 20 more hours; renew it" in page.text("#troubles")
+        in_three_looks(page, pictures / "certificate", whole=False)
     finally:
         watched.write_certificate(node)
         watched.ask(node, "/v1/reload", {})

@@ -100,7 +100,45 @@ def _operate(tmp_path: Path, address: str) -> None:
         assert not [text for text in page.complaints if "400" not in text]
 
 
-async def test_who_may_only_look_sees_nobody_until_an_operator_logs_in(tmp_path: Path) -> None:
+async def test_an_operator_finds_a_user_and_changes_passwords_and_aliases(tmp_path: Path) -> None:
+    async with daemon(tmp_path / "node") as (node, _):
+        users, aliases = node.accounts.logins.users, node.accounts.book.aliases
+        for name in ("ann@example.org", "bert@example.org"):
+            await users.add(name, "")
+        for label in ("phone", "laptop"):
+            await users.add_app_password("bert@example.org", label)
+        await aliases.put("sales@example.org", ["ann@example.org"])
+        host, port = node.admin.address
+        await asyncio.to_thread(_find_and_change, tmp_path, f"http://{host}:{port}/")
+        ann, bert = users.list()
+        assert (ann.has_password, bert.has_password) == (False, True)
+        assert [app.label for app in bert.app_passwords] == ["laptop"]
+        assert [(alias.name, alias.targets) for alias in aliases.list()] == [("info@example.org", ["bert@example.org"])]
+
+
+def _find_and_change(tmp_path: Path, address: str) -> None:
+    with browser(tmp_path) as page:
+        page.open(address)
+        page.wait("document.getElementById('live').classList.contains('on')")
+        _open_by_keyboard(page)
+        _click(page, "Add an alias")
+        _fill(page, name="info@example.org", targets="bert@example.org")
+        _confirm(page)
+        _click(page, "Delete: sales@example.org")
+        _confirm(page)
+
+        page.click("#find")
+        page.call("Input.insertText", text="bert")
+        page.wait("!document.getElementById('user-rows').textContent.includes('ann@example.org')")
+        _click(page, "Change password: bert@example.org")
+        _fill(page, password="correct horse", again="correct horse")
+        _confirm(page)
+        _click(page, "Delete: phone of bert@example.org")
+        _confirm(page)
+        assert page.complaints == []
+
+
+async def test_a_reader_sees_no_users_until_an_operator_logs_in(tmp_path: Path) -> None:
     (tmp_path / "read").write_text("read-token-of-this-test")
     async with daemon(tmp_path / "node", b"operator-token-of-this-test", str(tmp_path / "read")) as (node, _):
         await node.accounts.logins.users.add("ann@example.org", "")
