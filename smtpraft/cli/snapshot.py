@@ -74,6 +74,13 @@ def status(arguments: argparse.Namespace) -> int:
 
 def restore(arguments: argparse.Namespace) -> int:
     """Initialise this node of a new cluster from a snapshot file."""
+    options = options_of(arguments.config)
+    if options.join and not options.peers:
+        raise CommandError(
+            Exit.CONFIG,
+            "the configuration has cluster.join and no cluster.peers, so this node would become a cluster by itself",
+            "replace `join` with `peers` that names all other nodes; for a single node, delete `join`",
+        )
     restored = restore_into(arguments.file, arguments.config)
     _print(restored, arguments.write_out)
     return Exit.OK

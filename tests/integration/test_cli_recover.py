@@ -38,6 +38,22 @@ async def test_a_restore_that_fails_leaves_nothing_and_is_typed_again(
     assert (facts["restored_as"], facts["messages"]) == ("node-9", "1")
 
 
+async def test_a_node_that_joined_is_not_restored_as_a_cluster_by_itself(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    saved, home, config = tmp_path / "saved", tmp_path / "new", tmp_path / "new.toml"
+    async with daemon(tmp_path / "old") as (node, _):
+        assert (await typed(capsys, "snapshot", "save", str(saved), "--endpoints", endpoint(node)))[0] == 0
+    settings = f'[node]\nid = "node-9"\ndata_dir = "{home}"\n[cluster]\nname = "other"\n'
+    command = ("snapshot", "restore", str(saved), "--config", str(config))
+    config.write_text(settings + 'join = ["127.0.0.1:5002"]\n')
+    status, _, complaint = await typed(capsys, *command)
+    assert (status, "replace `join` with `peers`" in complaint, home.exists()) == (Exit.CONFIG, True, False), complaint
+    config.write_text(settings + 'peers = ["node-8=127.0.0.1:5002"]\n')
+    status, _, complaint = await typed(capsys, *command)
+    assert status == 0, complaint
+
+
 async def test_a_restore_keeps_the_certificate_and_refuses_an_old_history(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

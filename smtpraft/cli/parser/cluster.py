@@ -118,8 +118,9 @@ def snapshot(commands: Commands) -> None:
         "cli.snapshot:restore",
         "create the data directory of a node of a new cluster",
         output,
-        details="The new cluster needs another cluster.name, and the old one must stay off. Mail that was delivered "
-        "since the backup is delivered again. For one lost node, use `smtpraft member replace` instead.",
+        details="Run it for every node, with the same backup. The new cluster needs another cluster.name, and the old "
+        "one must stay off. Mail that was delivered since the backup is delivered again. "
+        "For one lost node, use `smtpraft member replace` instead.",
         examples=["smtpraft snapshot restore /backup/mail.snap --config /etc/smtpraft/mx1.toml"],
     )
     restore.add_argument("file", metavar="FILE", help="the backup")
