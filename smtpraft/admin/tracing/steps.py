@@ -24,7 +24,7 @@ STEP_RECIPIENTS_MAX: Final = 10  # named in one step
 _OPERATOR_TEXTS: Final = {
     "held": "held by an operator",
     "released": "released by an operator",
-    "flushed": "an operator has made it due",
+    "flushed": "retried early, after a flush or a change of its route",
     "deleted": "deleted by an operator",
     "done": "left the queue",
 }
@@ -139,7 +139,7 @@ def _queued_steps(story: Story, info: MessageInfo) -> list[TraceStepView]:
     steps = [_attempt_step(recipient, info.owner) for recipient in sorted(missing, key=lambda r: r.last_attempt_ms)]
     due: dict[tuple[int, int], list[str]] = {}
     for recipient in info.open_recipients:
-        if recipient.next_attempt_ms:
+        if recipient.next_attempt_ms and not info.held:
             due.setdefault((recipient.next_attempt_ms, recipient.attempts + 1), []).append(recipient.address)
     for (at_ms, attempt), addresses in sorted(due.items()):
         more = f" and {len(addresses) - STEP_RECIPIENTS_MAX} more" if len(addresses) > STEP_RECIPIENTS_MAX else ""

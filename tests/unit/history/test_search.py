@@ -138,6 +138,16 @@ async def test_waiting_mail_is_found_without_any_history(cluster: Cluster) -> No
     assert (len(page.results), set(page.problems)) == (1, {A, B})
 
 
+async def test_a_held_message_has_no_next_attempt(cluster: Cluster) -> None:
+    message = cluster.accept("bob@example.net")
+    cluster.report(message, "deferred")
+    for op, last in ((commands.HOLD, "held"), (commands.RELEASE, "next"), (commands.FLUSH, "flushed")):
+        cluster.do(commands.encode_operator(op, [number_of(message)]))
+        what, text = (await steps_of(cluster.a, message))[-1]
+        assert what == last
+    assert "operator" not in text, "a reload that changes the route flushes too"
+
+
 async def test_a_held_message_is_found_after_its_history_has_expired(cluster: Cluster) -> None:
     old, gone = cluster.accept("bob@example.net", held="a virus"), cluster.accept("bob@example.net")
     cluster.report(gone, "delivered")
