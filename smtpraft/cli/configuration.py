@@ -61,6 +61,8 @@ def _check_one(path: str | None) -> tuple[str, list[str], list[str]]:
     found = review(path)
     problems = [*found.mistakes, *found.problems]
     warnings = [*found.warnings, *found.certificate_doubts, *found.unit_doubts]
+    if not found.loaded.path and set(found.loaded.sources.values()) == {"default"}:
+        warnings.append(f"no file was checked: none is in {local_node.ETC}; name one: smtpraft config check FILE")
     if configured_filters(found.loaded.config.smtp):
         from smtpraft.filters.probe import probe_filters
 

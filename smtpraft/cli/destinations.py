@@ -4,10 +4,15 @@ from __future__ import annotations
 
 import time
 from argparse import Namespace
+from typing import Final
 
 from smtpraft.client.api import ApiClient
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.output import print_json, print_rows, printable
+
+_ONE_DOMAIN: Final = (
+    "a relay or mail store is suspended as a whole; to hold the queued mail of one domain: smtpraft queue hold DOMAIN"
+)
 
 
 def list_destinations(client: ApiClient, arguments: Namespace) -> int:
@@ -42,7 +47,8 @@ def suspend(client: ApiClient, arguments: Namespace) -> int:
         body["why"] = arguments.why
     answer = client.request("POST", f"/v1/destinations/{arguments.action}", dict(body))
     if answer.status == 404:
-        raise CommandError(Exit.NO_SUCH, answer.error())
+        hints = [_ONE_DOMAIN] if arguments.action == "suspend" else []
+        raise CommandError(Exit.NO_SUCH, answer.error(), *hints)
     if answer.status != 200:
         raise CommandError(Exit.UNAVAILABLE, f"{answer.endpoint}: {answer.error()}")
     facts = answer.json()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import curses
+import ipaddress
 import os
 import re
 import sys
@@ -89,11 +90,23 @@ def trace(client: ApiClient, arguments: Namespace) -> int:
             _print_steps(result["steps"], arguments.write_out)
     notes = list(map(printable, _shortcomings(found)))
     if not found["results"]:
+        if arguments.id is not None and _is_ip_address(arguments.id):
+            notes.append(
+                "trace does not search by a client's IP address; try: smtpraft trace --state refused --since 1h"
+            )
         begins = f", whose history begins at {_time(found['since'])}" if found["since"] else ""
         raise CommandError(Exit.NO_SUCH, f"no such message in the cluster{begins}", *notes)
     for note in notes:
         print(f"smtpraft: {note}", file=sys.stderr)
     return Exit.OK
+
+
+def _is_ip_address(text: str) -> bool:
+    try:
+        ipaddress.ip_address(text.strip())
+    except ValueError:
+        return False
+    return True
 
 
 def _trace_one(found: dict[str, Any], style: str) -> int:

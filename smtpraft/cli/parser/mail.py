@@ -84,7 +84,7 @@ def _add_changes(actions: Commands) -> None:
         (
             "release",
             "release held messages, like postsuper -H",
-            "",
+            "A deferred message then waits for its next retry; `smtpraft queue flush` tries it now.",
             [f"smtpraft queue release {_ID}", "smtpraft queue release ALL"],
         ),
         (
@@ -130,7 +130,9 @@ def _add_destinations(actions: Commands) -> None:
         action="resume",
     )
     for parser in (suspend, resume):
-        parser.add_argument("destination", metavar="DESTINATION", help="a domain, or a name from `queue destinations`")
+        parser.add_argument(
+            "destination", metavar="DESTINATION", help="a name from `queue destinations`, or a domain routed by mx:"
+        )
 
 
 def _add_filters(parser: Parser, states: tuple[str, ...], domain_help: str = _DOMAIN) -> None:

@@ -124,6 +124,16 @@ def test_a_token_that_is_not_for_this_user_is_told_only_where_one_is_needed(mach
     assert "nowhere: No such file" in answer.note
 
 
+def test_a_check_says_that_it_found_no_file(
+    machine: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert main(["config", "check"]) == 0
+    assert "no file was checked" in capsys.readouterr().err
+    monkeypatch.setenv("SMTPRAFT_SMTP__HOSTNAME", "mx1.example.org")  # a container needs no file
+    assert main(["config", "check"]) == 0
+    assert "no file was checked" not in capsys.readouterr().err
+
+
 def test_a_file_of_the_unit_is_checked_with_what_the_unit_sets(
     machine: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
