@@ -63,7 +63,7 @@ def _watch(directory: Path, node: DemoNode, leader: DemoNode) -> None:
         leader.kill()
         time.sleep(AFTER_S)
         page.wait_text("#verdict", "is missing")
-        page.run("loadCharts().then(() => drawTiles(last))")
+        page.run("loadCharts()")
         bottom = page.run("document.getElementById('nodes').getBoundingClientRect().bottom + scrollY")
         page.look(1100, round(bottom) + 14)
         page.run("scrollTo(0, 0)")

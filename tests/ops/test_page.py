@@ -316,6 +316,9 @@ def test_single_messages_show_in_the_charts_and_outlive_restarts(page: Page, wat
         wanted = [str(total) for total in totals(third, period.lower())]
         until_blocking(lambda wanted=wanted: page.text("#chart-mail b").split() == wanted, period)
         assert all(page.count(f"[data-series={name}] rect") for name in series)
+    counts = "[...document.querySelectorAll('.tile strong, #chart-mail b')].map(one => one.textContent)"
+    shown = page.run(f"(charts.hour = null, drawTiles(last), loadCharts()).then(() => {counts})")
+    assert shown[:2] == shown[4:6], "the tiles change with the chart"
     page.click("#periods label", "5 min")
     page.wait_text("#chart-note", "3 seconds")
     watched.send(second, "bert@example.org")
@@ -501,7 +504,7 @@ def test_lost_nodes_turn_the_headline(page: Page, watched: Watched, pictures: Pa
         page.enter("#search-text", "example.org")
         page.wait_text("#search-notes", "No answer from node-3")
         first.kill()
-        page.wait_text("#verdict.bad", "Not known: node-1 does not answer")
+        page.wait_text("#verdict.bad", "Not known: node-1 has not answered since")
         page.photograph(pictures / "own-node-lost.png", whole=False)
         page.click("#leads a", "node-2")
         page.wait(f"location.href === {json.dumps(url_of(second))} && document.getElementById('login')?.open")

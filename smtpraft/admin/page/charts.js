@@ -13,6 +13,7 @@ async function loadCharts() {
     const answer = await talk(`/v1/charts?period=${period}`);
     if (answer.ok) charts[period] = { ...answer, names: ["accepted", "delivered", "deferred", "returned", "refused"] };
   }));
+  if (last) drawTiles(last);
   drawCharts();
 }
 function takeLiveChart(history) {

@@ -18,7 +18,7 @@ function drawHeadline(tone, text) {
 function drawHealth({ health, cluster, nodes, time }) {
   drawHeadline(TONES[health.level], health.headline);
   const answering = nodes.length === 1 ? "One node, alone" : cluster.up === nodes.length ? `All ${nodes.length} nodes answer` : `${cluster.up} of ${nodes.length} nodes answer`;
-  const leader = cluster.leader_id ? [el("b", {}, cluster.leader_id), cluster.leader_since ? ` has led for ${span(time - cluster.leader_since)}` : " leads"] : ["there is no leader"];
+  const leader = cluster.leader_id ? [el("b", {}, cluster.leader_id), cluster.leader_since ? ` has led for ${span(time - cluster.leader_since).replaceAll(" ", "\u00a0")}` : " leads"] : ["there is no leader"];
   redraw("leads", [el("span", {}, answering, "; ", ...leader, ".")]);
   redraw("troubles", health.troubles.map((trouble, place) => el("li", { class: TONES[trouble.level], "data-kind": trouble.kind },
     place ? el("h2", {}, trouble.title) : null,  // the first title is the headline
@@ -42,7 +42,7 @@ function live(on, text) {
   document.querySelector("main").classList.toggle("old", !on);
   if (on) return;
   // The displayed data is stale, so none of it may look healthy.
-  drawHeadline("bad", last && text === NO_ANSWER ? `Not known: ${last.node_id} does not answer since ${clock(last.time)}` : `Not known: ${text}`);
+  drawHeadline("bad", last && text === NO_ANSWER ? `Not known: ${last.node_id} has not answered since ${clock(last.time)}` : `Not known: ${text}`);
   const links = (last ? last.nodes : []).map(nodeLink).filter(Boolean);
   redraw("leads", links.length ? [el("span", {}, "Ask another node:", ...links.flatMap((link) => [" ", link]))] : []);
   redraw("troubles", []);
