@@ -6,7 +6,9 @@ been made.
 
 from __future__ import annotations
 
+import contextlib
 import logging
+from collections.abc import Iterator
 from typing import Annotated, Final, Protocol
 
 import msgspec
@@ -17,6 +19,7 @@ from smtpraft.admin.requests import IGNORE_INVALID, FieldRule, ReadQuery
 from smtpraft.admin.routes import ALL_NODES_S, AccessRole, Handlers, get, post
 from smtpraft.admin.views import doc
 from smtpraft.cluster.base.status import NodeStatus
+from smtpraft.errors import OutcomeUnknown
 from smtpraft.types import NodeId
 
 log = logging.getLogger(__name__)
@@ -41,6 +44,15 @@ class MemberNode(Protocol):
 
 def _not_a_voter(name: object) -> ApiError:
     return ApiError(400, f"{name!r} is no voter of this cluster")
+
+
+@contextlib.contextmanager
+def _explaining_unknown_outcome() -> Iterator[None]:
+    """Respond with the node's own explanation: the general one blames the majority, and invites a repeat."""
+    try:
+        yield
+    except OutcomeUnknown as error:
+        raise ApiError(503, str(error), "outcome-unknown") from None
 
 
 def _node_name(name: object) -> str | None:
@@ -183,7 +195,8 @@ class MemberHandlers(Handlers):
 
     async def _change(self, operation: str, body: Struct) -> MembersChangedView:
         arguments = msgspec.to_builtins(body)
-        done = await self._node.change_members(operation, **arguments)
+        with _explaining_unknown_outcome():
+            done = await self._node.change_members(operation, **arguments)
         log.info("member %s arguments=%s", operation, arguments)
         return MembersChangedView(operation, done, msgspec.convert(self._node.members(), list[MemberView]))
 
@@ -193,7 +206,8 @@ class MemberHandlers(Handlers):
         before = self._node.status()
         if body.to is not None and body.to not in before.voters:
             raise _not_a_voter(body.to)
-        chosen = await self._node.change_members("transfer", to=body.to)
+        with _explaining_unknown_outcome():
+            chosen = await self._node.change_members("transfer", to=body.to)
         if not chosen:
             raise ApiError(503, "nobody took leadership over")
         if chosen != before.leader_id:
@@ -204,7 +218,8 @@ class MemberHandlers(Handlers):
     async def step_down(self, body: StepDownRequest) -> StepDownView:
         """Make this node give up leadership and not stand for election for a while."""
         node = self._node.status().node_id
-        to = await self._node.step_down(float(body.seconds))
+        with _explaining_unknown_outcome():
+            to = await self._node.step_down(float(body.seconds))
         log.info("stepped down to=%s for_s=%g", to, body.seconds)
         return StepDownView(from_=node, to=to, seconds=body.seconds)
 

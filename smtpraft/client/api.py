@@ -238,8 +238,8 @@ class ApiClient:
     ) -> HttpResponse:
         """Try the endpoints in order; return the first response whose status is not in `next_on`.
 
-        An endpoint that gives no response may still have executed the request. The next endpoint is then tried only if
-        the request is `idempotent`.
+        An endpoint that gives no response, or reports an unknown outcome, may still have executed the request. The next
+        endpoint is then tried only if the request is `idempotent`.
 
         Raises:
             CommandError: every endpoint failed. The status is TEMPFAIL if one answered with a status in `next_on`
@@ -258,6 +258,8 @@ class ApiClient:
             if answer.status in next_on:
                 failures.append(f"{endpoint}: {answer.error()}")
                 status = Exit.TEMPFAIL
+                if not idempotent and answer.code() == "outcome-unknown":
+                    break
                 continue
             return self._allowed(answer)
         raise CommandError(status, *failures)

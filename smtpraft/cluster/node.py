@@ -32,7 +32,7 @@ from smtpraft.cluster.network.member_facts import MemberFacts
 from smtpraft.cluster.network.rpc import Arguments
 from smtpraft.cluster.operations.changes import MembershipChanges, role_of
 from smtpraft.cluster.operations.discovery import with_cluster
-from smtpraft.cluster.operations.handover import hand_over
+from smtpraft.cluster.operations.handover import hand_over, hand_over_on_request
 from smtpraft.cluster.operations.identify import describe, encode_answer
 from smtpraft.cluster.replication.driver import Driver
 from smtpraft.cluster.snapshot import snapshots
@@ -414,12 +414,13 @@ class Node:
         """Transfer leadership to the best peer, and do not campaign for `seconds`. Return that peer.
 
         Raises:
-            SmtpRaftError: this node is not the leader, or no peer took over.
+            OutcomeUnknown: the peer has not taken over yet, and still can.
+            SmtpRaftError: this node is not the leader, or reaches no other voter.
         """
         self._check_running()
         self._driver.leadership.stand_aside_until = self._driver.now() + seconds
         try:
-            to = await self.transfer_leadership()
+            to = await hand_over_on_request(self._driver, None)
             if to is None:
                 raise NotReplicated("nobody took leadership over; this node leads on")
         except SmtpRaftError:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import AsyncIterator
 from math import inf
 from pathlib import Path
@@ -11,7 +12,9 @@ import pytest
 from smtpraft.cluster import Node
 from smtpraft.cluster.base import envelope
 from smtpraft.cluster.network.rpc import Declined
-from smtpraft.consensus import ChangeSingle, ChangeType, ConfChangeV2
+from smtpraft.cluster.operations import changes, handover
+from smtpraft.consensus import ChangeSingle, ChangeType, ConfChangeV2, ProposalDropped
+from smtpraft.errors import OutcomeUnknown
 from tests.waiting import until
 
 from .cluster import DISK_TIMEOUT_S, Cluster, SteadyCluster
@@ -67,6 +70,77 @@ async def test_a_leader_that_the_others_need_for_an_election_is_not_removed(tmp_
         await leader.change_members("remove", node=leader.id, force=True)
     await other.replicate(b"colour=blue")
     await cluster.close()
+
+
+async def with_a_wiped_follower(cluster: Cluster) -> tuple[Node, Node, Node]:
+    """Return the leader, a follower, and the other follower, which was restarted with an empty data directory."""
+    leader = await cluster.leader()
+    follower, lost = (node for node in cluster.nodes.values() if node is not leader)
+    await cluster.stop(lost.id)
+    shutil.rmtree(cluster.folder / lost.id)
+    (cluster.folder / f"{lost.id}.db").unlink()
+    return leader, follower, await cluster.start(lost.id)
+
+
+@pytest.mark.nodes
+async def test_a_member_is_replaced_within_the_request_whatever_the_election_timeout(cluster: Cluster) -> None:
+    """The timeout is 30 s here, and the old member never responds."""
+    _, follower, wiped = await with_a_wiped_follower(cluster)
+    assert await follower.change_members("replace", node=wiped.id) == wiped.id
+    await until(wiped.has_quorum)
+
+
+@pytest.mark.nodes
+async def test_a_replacement_that_stops_after_the_removal_says_how_to_complete_it(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def drop_additions(added: list[object]) -> bytes:
+        if added:
+            raise ProposalDropped("leadership is moving")
+        return encode_context(added)
+
+    encode_context = changes.encode_context
+    _, follower, wiped = await with_a_wiped_follower(cluster)
+    with monkeypatch.context() as patch:
+        patch.setattr(changes, "CONTACTS_S_MAX", 0.0)
+        patch.setattr(changes, "encode_context", drop_additions)
+        with pytest.raises(OutcomeUnknown, match=f"{wiped.id} was removed, and not added again .* use member add"):
+            await follower.change_members("replace", node=wiped.id)
+    await follower.change_members("add", members=[f"{wiped.id}=127.0.0.1:{wiped.options.listen[1]}"])
+    await until(wiped.has_quorum)
+
+
+@pytest.mark.nodes
+async def test_a_change_is_not_proposed_once_its_time_is_up(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    leader = await cluster.leader()
+    follower, other = (node for node in cluster.nodes.values() if node is not leader)
+    monkeypatch.setattr(changes, "CARRY_OUT_S", 0.0)
+    with pytest.raises(Declined, match="nothing was changed"):
+        await follower.change_members("remove", node=other.id, force=True)
+    await leader.replicate(b"colour=blue")
+    assert len(leader.members()) == 3
+
+
+@pytest.mark.nodes
+@pytest.mark.parametrize("operation", ["remove", "transfer", "step down"])
+async def test_a_change_that_is_only_late_is_not_reported_as_refused(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, operation: str
+) -> None:
+    """The leader's waits end at once. A follower gets that as text, like a refusal."""
+    leader = await cluster.leader()
+    follower, other = (node for node in cluster.nodes.values() if node is not leader)
+    for module, name in ((changes, "CARRY_OUT_S"), (handover, "REQUESTED_S_MAX")):
+        monkeypatch.setattr(module, name, 0.0)
+    monkeypatch.setattr(changes, "COMMIT_S_MIN", -inf)
+    monkeypatch.setattr(changes, "LEADER_S", 0.0)
+    requests = {
+        "remove": lambda: follower.change_members("remove", node=other.id, force=True),
+        "transfer": lambda: follower.change_members("transfer", to=other.id),
+        "step down": lambda: leader.step_down(10.0),
+    }
+    with pytest.raises(OutcomeUnknown, match=r"it may still .* check with member list"):
+        await requests[operation]()
+    await until(lambda: len(leader.members()) == 2 if operation == "remove" else not leader.is_leader)
 
 
 async def test_a_leader_whose_disk_hangs_hands_over_to_a_voter(cluster: Cluster) -> None:

@@ -1,7 +1,10 @@
 """Membership changes that operators request: the leader's checks, and how it carries the changes out.
 
-Every change is one or two log entries (thesis §4). If the leader dies between two, the membership still works, and
-repeating the command completes the change.
+Every change is one or two log entries (thesis §4). If the leader dies between two, the membership still works; an
+interrupted `replace` is completed with `add`.
+
+Invariant: after `Declined` or `NotReplicated` the change never happens. The leader's waits share one deadline, whatever
+the election timeout is, so it proposes nothing after the operator has stopped waiting.
 
 The leader declines a change that would leave the cluster unable to survive one more failure, if it can now. It also
 declines a node that does not respond, has another id, has taken part before, or lags. `force` overrides the checks for
@@ -21,7 +24,7 @@ from smtpraft.cluster.membership import priority
 from smtpraft.cluster.membership.leader_duties import LAG_ENTRIES_MAX
 from smtpraft.cluster.network.handshake import NodeIdentity
 from smtpraft.cluster.network.rpc import Arguments, Declined
-from smtpraft.cluster.operations.handover import hand_over
+from smtpraft.cluster.operations.handover import MAY_STILL, hand_over, hand_over_on_request
 from smtpraft.cluster.operations.identify import NoAnswer, NodeAnswer, ask
 from smtpraft.cluster.state.members import Member, encode_context
 from smtpraft.cluster.upkeep.disk_health import DiskState
@@ -38,6 +41,9 @@ log = logging.getLogger("smtpraft.cluster.changes")
 CHANGE_S: Final = 10.0
 LEADER_S: Final = 3.0
 ASK_S: Final = 3.0
+CARRY_OUT_S: Final = CHANGE_S - 1.0  # the leader responds before the node that has asked it gives up
+COMMIT_S_MIN: Final = 1.0  # a change is not proposed with less time left
+CONTACTS_S_MAX: Final = 2.0  # a voter that is down costs all of this
 
 Ask = Callable[[NodeIdentity, str, int, float], Awaitable[NodeAnswer]]
 
@@ -56,7 +62,7 @@ class MembershipChanges:
         Raises:
             Declined: the leader refused; the message gives the reason.
             NotReplicated: there is no leader, or it dropped the proposal.
-            OutcomeUnknown: the leader did not respond in time. List the members before retrying.
+            OutcomeUnknown: the change was not confirmed in time, and can still happen. List the members.
             TypeError: `operation` is not a string. The leader would close the connection on such a request.
         """
         if not isinstance(operation, str):
@@ -68,7 +74,12 @@ class MembershipChanges:
                 with contextlib.suppress(Declined, OutcomeUnknown):
                     return await self._request(operation, arguments, driver.options.contact_window_s)
                 await asyncio.sleep(driver.options.heartbeat_interval_ms / 1000)
-        return await self._request(operation, arguments, timeout_s)
+        try:
+            return await self._request(operation, arguments, timeout_s)
+        except OutcomeUnknown as error:
+            if operation != "replace":
+                raise
+            raise OutcomeUnknown(f"{error}; if {arguments.get('node')} is missing there, use member add") from None
 
     async def _request(self, operation: str, arguments: Arguments, timeout_s: float) -> object:
         core, connected = self._driver.core, self._driver.transport.connected
@@ -78,7 +89,7 @@ class MembershipChanges:
         if core.role is Role.LEADER:
             return await self.carry_out(operation, arguments)
         try:
-            return await self._driver.membership.requests.ask(core.leader_id, operation, arguments, timeout_s)
+            return await self._ask_leader(operation, arguments, timeout_s)
         except OutcomeUnknown:
             # The leader may have removed itself, and so could not respond.
             node = arguments.get("node")
@@ -88,15 +99,27 @@ class MembershipChanges:
                 return node
             raise
 
+    async def _ask_leader(self, operation: str, arguments: Arguments, timeout_s: float) -> object:
+        leader = self._driver.core.leader_id
+        try:
+            return await self._driver.membership.requests.ask(leader, operation, arguments, timeout_s)
+        except OutcomeUnknown:
+            raise _unconfirmed(f"the leader {leader} did not answer") from None
+        except Declined as error:
+            if MAY_STILL in str(error):
+                raise OutcomeUnknown(str(error)) from None
+            raise
+
     async def carry_out(self, operation: str, arguments: Arguments) -> object:
         """Carry out `operation` as the leader.
 
         Raises:
-            Declined, NotReplicated: as for `request`.
+            Declined, NotReplicated, OutcomeUnknown: as for `request`.
         """
         if self._driver.core.role is not Role.LEADER:
             raise Declined(f"{self._driver.id} does not lead any more; try again")
         force = arguments.get("force") is True
+        deadline = self._driver.now() + CARRY_OUT_S
         match operation:
             case "list":
                 return self._list()
@@ -104,19 +127,20 @@ class MembershipChanges:
                 to = arguments.get("to")
                 if to == self._driver.id:  # already done, so the request may be repeated
                     return to
-                return await hand_over(self._driver, NodeId(to) if isinstance(to, str) and to else None)
+                return await hand_over_on_request(self._driver, NodeId(to) if isinstance(to, str) and to else None)
             case priority.OPERATION:
                 return await self._prefer(arguments)
             case "add":
-                return await self._changing(lambda: self._add(_texts(arguments), arguments.get("learner") is not True))
+                promote = arguments.get("learner") is not True
+                return await self._changing(lambda: self._add(_texts(arguments), promote, deadline))
             case "promote":
-                return await self._changing(lambda: self._promote(self._node(arguments), force))
+                return await self._changing(lambda: self._promote(self._node(arguments), force, deadline))
             case "remove":
-                return await self._remove_member(self._node(arguments), force)
+                return await self._remove_member(self._node(arguments), force, deadline)
             case "replace":
                 node, address = self._node(arguments), arguments.get("address")
                 address = address if isinstance(address, str) else ""
-                return await self._changing(lambda: self._replace(node, address, force))
+                return await self._changing(lambda: self._replace(node, address, force, deadline))
         raise Declined(f"{operation!r} is not an operation of this release")
 
     async def seek(self) -> None:
@@ -172,7 +196,7 @@ class MembershipChanges:
         log.info("handing over to a preferred node to=%s priority=%s own=%d", node, arguments.get("priority"), own)
         return await hand_over(driver, chosen)
 
-    async def _add(self, wanted: Sequence[str], promote: bool) -> list[str]:
+    async def _add(self, wanted: Sequence[str], promote: bool, deadline: float) -> list[str]:
         members = [await self._check_candidate(text, promote) for text in wanted]
         if len({member.id for member in members}) < len(members):
             raise Declined("the same node twice")
@@ -184,10 +208,11 @@ class MembershipChanges:
             changes,
             members,
             lambda: all(self._driver.membership.roster.members.get(member.id) == member for member in members),
+            deadline,
         )
         return [member.id for member in members]
 
-    async def _promote(self, node: NodeId, force: bool) -> str:
+    async def _promote(self, node: NodeId, force: bool, deadline: float) -> str:
         state = self._driver.core.conf_state
         if node in state.voters:
             raise Declined(f"{node} is a voter already")
@@ -197,11 +222,11 @@ class MembershipChanges:
                 f"{node} has not caught up: {reason}; it is promoted by itself once it has (`force` insists)"
             )
         await self._change(
-            [ChangeSingle(ChangeType.ADD_NODE, node)], [], lambda: node in self._driver.core.conf_state.voters
+            [ChangeSingle(ChangeType.ADD_NODE, node)], [], lambda: node in self._driver.core.conf_state.voters, deadline
         )
         return node
 
-    async def _remove_member(self, node: NodeId, force: bool) -> object:
+    async def _remove_member(self, node: NodeId, force: bool, deadline: float) -> object:
         """Remove `node`. A leader that removes itself transfers leadership first, to avoid an election."""
         driver = self._driver
         if node == driver.id:
@@ -212,9 +237,7 @@ class MembershipChanges:
             ):
                 log.info("leadership handed over before removal to=%s", driver.core.leader_id)
                 try:
-                    return await driver.membership.requests.ask(
-                        driver.core.leader_id, "remove", {"node": node, "force": force}, CHANGE_S
-                    )
+                    return await self._ask_leader("remove", {"node": node, "force": force}, CHANGE_S)
                 except OutcomeUnknown:
                     if await self._was_removed():
                         return node  # the new leader no longer responds to a removed node
@@ -224,7 +247,7 @@ class MembershipChanges:
             voters = driver.core.conf_state.voters
             if sum(map(self._is_reachable, voters)) - 1 <= len(voters) // 2:
                 raise Declined("nobody took leadership over, and the others are too few to elect a leader; try again")
-        return await self._changing(lambda: self._remove(node, force))
+        return await self._changing(lambda: self._remove(node, force, deadline))
 
     async def _was_removed(self) -> bool:
         with contextlib.suppress(TimeoutError):
@@ -232,17 +255,20 @@ class MembershipChanges:
                 return isinstance(await asyncio.shield(self._driver.failed), Removed)
         return False
 
-    async def _remove(self, node: NodeId, force: bool) -> str:
+    async def _remove(self, node: NodeId, force: bool, deadline: float) -> str:
         state = self._driver.core.conf_state
         if node in state.voters:
             await self._contacts_known()
             self._check_spare(set(state.voters) - {node}, force)
         await self._change(
-            [ChangeSingle(ChangeType.REMOVE_NODE, node)], [], lambda: node not in self._driver.membership.roster.members
+            [ChangeSingle(ChangeType.REMOVE_NODE, node)],
+            [],
+            lambda: node not in self._driver.membership.roster.members,
+            deadline,
         )
         return node
 
-    async def _replace(self, node: NodeId, address: str, force: bool) -> str:
+    async def _replace(self, node: NodeId, address: str, force: bool, deadline: float) -> str:
         """Remove the member `node`, whose data directory is lost, and add its new directory as a learner."""
         if node == self._driver.id:
             raise Declined(f"{node} leads, with the data directory that the cluster knows: nothing to replace")
@@ -252,12 +278,18 @@ class MembershipChanges:
             raise Declined(f"{node} at {new.address} has the data directory that the cluster knows: nothing to replace")
         if self._is_reachable(node) and not force:
             raise Declined(f"{node} is there with the data directory that the cluster knows (`force` insists)")
-        await self._remove(node, force)
-        await self._change(
-            [ChangeSingle(ChangeType.ADD_LEARNER, node)],
-            [new],
-            lambda: self._driver.membership.roster.members.get(node) == new,
-        )
+        await self._remove(node, force, deadline)
+        try:
+            await self._change(
+                [ChangeSingle(ChangeType.ADD_LEARNER, node)],
+                [new],
+                lambda: self._driver.membership.roster.members.get(node) == new,
+                max(deadline, self._driver.now() + LEADER_S),  # it is never too late to complete what was begun
+            )
+        except (Declined, NotReplicated) as error:  # these would mean that nothing has changed
+            raise OutcomeUnknown(
+                f"{node} was removed, and not added again ({error}){MAY_STILL}be missing: check with member list"
+            ) from None
         return node
 
     # ---- checks -----------------------------------------------------------------------------------------------------
@@ -357,9 +389,8 @@ class MembershipChanges:
     async def _contacts_known(self) -> None:
         """Wait briefly for responses from all voters, which a newly elected leader may not have had yet."""
         voters = self._driver.core.conf_state.voters
-        await self._driver.wait_until(
-            lambda: all(map(self._is_reachable, voters)), 2 * self._driver.options.contact_window_s
-        )
+        wait_s = min(2 * self._driver.options.contact_window_s, CONTACTS_S_MAX)
+        await self._driver.wait_until(lambda: all(map(self._is_reachable, voters)), wait_s)
 
     # ---- proposing --------------------------------------------------------------------------------------------------
 
@@ -367,22 +398,26 @@ class MembershipChanges:
         async with self._one_at_a_time:
             return await change()
 
-    async def _change(self, changes: Sequence[ChangeSingle], added: Sequence[Member], done: Callable[[], bool]) -> None:
+    async def _change(
+        self, changes: Sequence[ChangeSingle], added: Sequence[Member], done: Callable[[], bool], deadline: float
+    ) -> None:
         """Propose a change, and wait until it is applied here and any joint membership has ended."""
         driver = self._driver
         core = driver.core
         if not driver.membership.roster.founded:
             raise Declined("the first members are not in the log yet; that takes all of them, on this release")
-        if not await self._driver.wait_until(lambda: not core.conf_change_pending, LEADER_S):
+        if not await driver.wait_until(lambda: not core.conf_change_pending, min(LEADER_S, deadline - driver.now())):
             raise Declined("another change of the members is under way; try again")
+        if deadline - driver.now() < COMMIT_S_MIN:
+            raise Declined("the checks, or an earlier change, took too long; nothing was changed, try again")
         try:
             core.propose_conf_change(ConfChangeV2(tuple(changes), context=encode_context(added)))
         except ProposalDropped as error:
             raise NotReplicated(str(error)) from None
         finally:
             driver.want_turn()
-        if not await self._driver.wait_until(lambda: done() and not core.conf_state.voters_outgoing, CHANGE_S):
-            raise OutcomeUnknown("no majority took the change in time; it may still happen: check with member list")
+        if not await driver.wait_until(lambda: done() and not core.conf_state.voters_outgoing, deadline - driver.now()):
+            raise _unconfirmed("no majority took the change in time")
 
 
 def role_of(node: NodeId, voters: Iterable[NodeId], outgoing: Iterable[NodeId], learners: Iterable[NodeId]) -> str:
@@ -390,6 +425,10 @@ def role_of(node: NodeId, voters: Iterable[NodeId], outgoing: Iterable[NodeId], 
     if node in voters:
         return "voter"
     return "learner" if node in learners else "leaving" if node in outgoing else "none"
+
+
+def _unconfirmed(reason: str) -> OutcomeUnknown:
+    return OutcomeUnknown(f"{reason}{MAY_STILL}happen: check with member list")
 
 
 def _texts(arguments: Arguments) -> list[str]:

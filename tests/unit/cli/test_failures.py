@@ -21,6 +21,7 @@ class Server:
     """A local HTTP server that records request paths. If `reply` returns None, it hangs up without a response."""
 
     port: int = 0
+    status: int = 200
     paths: list[str] = field(default_factory=list)
     reply: Callable[[], bytes | None] = lambda: None
 
@@ -38,7 +39,7 @@ def server() -> Iterator[Server]:
             self.rfile.read(int(self.headers.get("Content-Length", 0)))
             state.paths.append(self.path)
             if (body := state.reply()) is not None:
-                self.wfile.write(b"HTTP/1.0 200 OK\r\n\r\n" + body)
+                self.wfile.write(b"HTTP/1.0 %d -\r\n\r\n" % state.status + body)
 
         def do_POST(self) -> None:
             self.do_GET()
@@ -91,6 +92,13 @@ def test_a_leader_change_without_a_response_is_repeated_only_if_that_is_harmless
     action: list[str], requests: int, server: Server
 ) -> None:
     assert main(["leader", *action, "--endpoints", f"{server.endpoint},{server.endpoint}"]) == 69
+    assert len(server.paths) == requests
+
+
+@pytest.mark.parametrize(("code", "requests"), [(b"outcome-unknown", 1), (b"not-replicated", 2)])
+def test_a_transfer_that_may_still_happen_is_not_repeated(code: bytes, requests: int, server: Server) -> None:
+    server.status, server.reply = 503, lambda: b'{"error": "late", "code": "%s"}' % code
+    assert main(["leader", "transfer", "--endpoints", f"{server.endpoint},{server.endpoint}"]) == 75
     assert len(server.paths) == requests
 
 
