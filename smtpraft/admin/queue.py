@@ -236,7 +236,11 @@ class QueueHandlers(Handlers):
 
     @post("/v1/queue/delete", errors=(409,), timeout_s=None)
     async def delete_messages(self, body: _Selection) -> QueueChangeView:
-        """Delete messages permanently, without a bounce."""
+        """Delete messages permanently, without a bounce.
+
+        The filter's `domain` deletes only mail to that domain. If mail from it matches too, or the filter also has
+        `sender` or `recipient`, nothing is deleted: the response is 400 with the code `ambiguous-domain`.
+        """
         return await self._change("delete", commands.DELETE, body)
 
     @post("/v1/queue/flush", errors=(409,), timeout_s=None)
@@ -283,6 +287,8 @@ class QueueHandlers(Handlers):
         end = asyncio.get_running_loop().time() + PIECE_S
         async with asyncio.timeout(ANSWER_S):
             before = min(await self._client.catch_up(), number_of(through) + 1 if through else NUMBER_END)
+        if op == commands.DELETE and wanted.domain:
+            wanted = await self._only_to_domain(wanted, before, is_continued=after is not None)
         view = QueueChangeView(action, 0, unknown=[])
         matched, following = 0, None
         async for numbers, following in self._select(wanted, number_of(after) if after else 0, before):  # noqa: B007
@@ -300,6 +306,23 @@ class QueueHandlers(Handlers):
         if body.piece:
             view.next, view.through = following, id_of_number(before - 1)
         return view
+
+    async def _only_to_domain(self, wanted: MailQuery, before: int, *, is_continued: bool) -> MailQuery:
+        """Return the filter of a deletion with `recipient` in place of `domain`: it must not match by the sender alone.
+
+        Raises:
+            ApiError: 400, the operator might mean the mail from that domain. Only the first piece searches for that.
+        """
+        domain, others = wanted.domain, replace(wanted, domain="")
+        is_ambiguous = bool(others.sender or others.recipient)
+        if not (is_ambiguous or is_continued):
+            async for numbers, _ in self._select(replace(others, sender=domain), 0, before):
+                if is_ambiguous := bool(numbers):
+                    break
+        if is_ambiguous:
+            text = "nothing was deleted: domain can mean mail from a domain as well as mail to it"
+            raise ApiError(400, f"{text}; say which: sender {domain} or recipient {domain}", "ambiguous-domain")
+        return replace(others, recipient=domain)
 
     async def _split_known(self, ids: list[str]) -> tuple[list[MessageId], list[str]]:
         """Return the `ids` that are in the queue, without duplicates, and those that are not."""

@@ -224,9 +224,7 @@ def change(client: ApiClient, arguments: Namespace) -> int:
             return Exit.OK
     if "ALL" in ids and len(ids) > 1:
         raise CommandError(Exit.USAGE, "ALL cannot be combined with queue ids")
-    if "domain" in filters and action == "delete":
-        filters = _only_to_domain(client, filters)
-    elif "domain" in filters:
+    if "domain" in filters and action != "delete":
         domain = printable(filters["domain"])
         print(f"smtpraft: --domain selects mail from {domain} as well as mail to it", file=sys.stderr)
     by_id = ids not in ([], ["ALL"])
@@ -241,23 +239,6 @@ def change(client: ApiClient, arguments: Namespace) -> int:
     return _report_unknown(_list(facts, "unknown"))
 
 
-def _only_to_domain(client: ApiClient, filters: dict[str, str]) -> dict[str, str]:
-    """Return `filters` with `domain` replaced by `recipient`, so that a deletion never matches by the sender alone.
-
-    Raises:
-        CommandError: the operator might mean the mail from that domain.
-    """
-    others = dict(filters)
-    domain = "@" + others.pop("domain").removeprefix("@")
-    if "sender" in others or "recipient" in others or any(client.queue(1, others | {"sender": domain})):
-        raise CommandError(
-            Exit.USAGE,
-            "nothing was deleted: --domain can mean mail from a domain as well as mail to it",
-            f"say which: --sender {printable(domain)} or --recipient {printable(domain)}",
-        )
-    return others | {"recipient": domain}
-
-
 def _report_unknown(unknown: Sequence[JsonValue]) -> int:
     for text in unknown:
         print(f"smtpraft: {printable(str(text))}: no such message in the queue", file=sys.stderr)
@@ -265,7 +246,10 @@ def _report_unknown(unknown: Sequence[JsonValue]) -> int:
 
 
 def _dry_run(client: ApiClient, arguments: Namespace, filters: dict[str, str], ids: Sequence[str] | None) -> int:
-    """List the messages that a change would select. It only reads: an older node would ignore `dry_run`."""
+    """List the messages that a change would select. It reads the queue: an older node would ignore `dry_run`."""
+    if arguments.action == "delete" and "domain" in filters:
+        # The node may refuse this filter. Sending it is safe: a node that ignores `dry_run` refuses every `filter`.
+        _request_change(client, "delete", {"filter": _conditions(filters), "piece": True, "dry_run": True}, 0)
     unknown: list[JsonValue] = []
 
     def with_ids(checked: Iterable[str]) -> Iterator[Json]:
@@ -299,8 +283,7 @@ def _change_these(client: ApiClient, action: str, ids: Sequence[str]) -> Json:
 def _change_all(client: ApiClient, action: str, filters: dict[str, str]) -> Json:
     """Apply `action` to all messages that match, one batch per request. Progress is printed if stderr is a terminal."""
     changed = 0
-    conditions: Json = {name: float(text) if name in _TIME_FILTERS else text for name, text in filters.items()}
-    asked: Json = {"filter": conditions, "piece": True} if filters else {"all": True, "piece": True}
+    asked: Json = {"filter": _conditions(filters), "piece": True} if filters else {"all": True, "piece": True}
     while True:
         facts = _request_change(client, action, asked, changed)
         changed += _count(facts)
@@ -311,6 +294,10 @@ def _change_all(client: ApiClient, action: str, filters: dict[str, str]) -> Json
             print(f"{_DONE[action]} so far: {changed}", file=sys.stderr)
 
 
+def _conditions(filters: dict[str, str]) -> Json:
+    return {name: float(text) if name in _TIME_FILTERS else text for name, text in filters.items()}
+
+
 def _request_change(client: ApiClient, action: str, body: Json, before: int) -> Json:
     try:
         answer = client.request("POST", f"/v1/queue/{action}", body)
@@ -318,7 +305,14 @@ def _request_change(client: ApiClient, action: str, body: Json, before: int) -> 
         if not before:
             raise
         raise CommandError(error.status, *error.lines, f"{before} messages were changed before that") from None
-    if answer.status == 400 and "filter" in body:
+    if answer.status == 400 and isinstance(conditions := body.get("filter"), dict):
+        if answer.code() == "ambiguous-domain":
+            domain = "@" + printable(str(conditions["domain"]).removeprefix("@"))
+            raise CommandError(
+                Exit.USAGE,
+                "nothing was deleted: --domain can mean mail from a domain as well as mail to it",
+                f"say which: --sender {domain} or --recipient {domain}",
+            )
         if answer.error().startswith('send {"ids"'):
             raise CommandError(Exit.UNAVAILABLE, f"{answer.endpoint} cannot filter the queue: upgrade that node")
         raise CommandError(Exit.USAGE, f"{answer.endpoint}: {answer.error()}")

@@ -16,6 +16,7 @@ from smtpraft.client.api import ApiClient
 from smtpraft.client.exits import Exit
 from smtpraft.cluster.base.level import LEVEL
 from smtpraft.demo.nodes import DemoNode
+from smtpraft.spool.types import id_of_number, number_of
 from tests.waiting import until
 
 from .cluster import PATIENT, Stage, log_of
@@ -198,6 +199,13 @@ async def test_queue_commands_act_on_a_filter(directory: Path) -> None:
         for arguments in (("example.org",), ("example.org", "--dry-run"), ("example.net", "--sender", "<>")):
             status, _, error = await run(node, "queue", "delete", "--domain", *arguments)
             assert (status, f"--sender @{arguments[0]} or --recipient @{arguments[0]}" in error) == (Exit.USAGE, True)
+        for wrong in ({"domain": "example.org"}, {"domain": "example.net", "sender": "<>"}):
+            for more in ({}, {"dry_run": True}, {"piece": True}):
+                status, answer = await post("delete", {"filter": wrong} | more)
+                assert (status, answer["code"]) == (400, "ambiguous-domain"), (wrong, more)
+        continued = {"filter": {"domain": "example.org"}, "piece": True, "after": id_of_number(number_of(ann) - 1)}
+        assert (await post("delete", continued))[1]["matched"] == 0, "a later piece does not match by the sender"
+        assert (await post("hold", {"filter": {"domain": "example.org"}, "dry_run": True}))[1]["matched"] == 1
         status, out, _ = await run(node, "queue", "delete", "--domain", "example.net", "--dry-run")
         assert (status, out.splitlines()[-1]) == (0, "Dry run: delete would apply to 2 messages")
         _, out, error = await run(node, "queue", "hold", "--domain", "example.org", "--dry-run")
