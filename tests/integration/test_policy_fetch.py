@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import gzip
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
 
@@ -13,6 +13,7 @@ from aiohttp import web
 
 from smtpraft.delivery.internet.policy import BadPolicy, Mode
 from smtpraft.delivery.internet.policy_fetch import SIZE_BYTES_MAX, PolicyFetcher
+from smtpraft.delivery.smtp import source
 from smtpraft.dns.message import Tlsa
 from smtpraft.dns.resolver import Exchanger, Found, Kind
 from tests.integration.certificates import Authority, context
@@ -47,13 +48,18 @@ def authority(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Authority:
 
 @asynccontextmanager
 async def publishing(
-    answer: web.Response, authority: Authority, *names: str, leaf: trustme.LeafCert | None = None
+    answer: web.Response,
+    authority: Authority,
+    *names: str,
+    leaf: trustme.LeafCert | None = None,
+    sources: Sequence[str] = (),
 ) -> AsyncIterator[PolicyFetcher]:
     """Serve `answer`, and yield who asks for it."""
     asked: list[str] = []
 
     async def answered(request: web.Request) -> web.Response:
         asked.append(request.path)
+        answer.headers["X-Client"] = str(request.remote)
         return answer
 
     app = web.Application()
@@ -63,7 +69,9 @@ async def publishing(
     site = web.TCPSite(runner, "127.0.0.1", 0, ssl_context=context(leaf or authority.issue(*(names or (NAME,)))))
     await site.start()
     try:
-        yield PolicyFetcher(Loopback(), private_destinations=True, port=runner.addresses[0][1])
+        yield PolicyFetcher(
+            Loopback(), private_destinations=True, source=source.SourceAddresses(sources), port=runner.addresses[0][1]
+        )
         assert asked in ([], ["/.well-known/mta-sts.txt"])
     finally:
         await runner.cleanup()
@@ -73,6 +81,18 @@ async def test_a_policy_is_a_page_of_plain_text(authority: Authority) -> None:
     async with publishing(web.Response(text=TEXT), authority) as fetcher:
         policy = await fetcher.fetch("example.com")
         assert (policy.mode, policy.patterns) == (Mode.ENFORCE, ("mail.example.com",))
+
+
+@pytest.mark.parametrize(("is_present", "client"), [(True, "127.0.0.2"), (False, "127.0.0.1")])
+async def test_the_request_leaves_from_the_source_address_if_the_machine_has_it(
+    authority: Authority, monkeypatch: pytest.MonkeyPatch, is_present: bool, client: str
+) -> None:
+    if not is_present:
+        monkeypatch.setattr(source, "is_local", lambda address: False)
+    answer = web.Response(text=TEXT)
+    async with publishing(answer, authority, sources=["::1", "127.0.0.2"]) as fetcher:
+        assert (await fetcher.fetch("example.com")).mode is Mode.ENFORCE
+    assert answer.headers["X-Client"] == client
 
 
 @pytest.mark.parametrize(

@@ -7,6 +7,7 @@ mail servers, addresses in private networks are refused.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import errno
 import socket
 import ssl
@@ -15,8 +16,10 @@ from typing import Final
 import aiohttp
 from aiohttp.abc import AbstractResolver, ResolveResult
 
+from smtpraft.delivery.attempt import DestinationFailed
 from smtpraft.delivery.internet.policy import BadPolicy, Policy, parse_policy
 from smtpraft.delivery.internet.reserved import is_reserved
+from smtpraft.delivery.smtp.source import ANY_SOURCE, SourceAddresses
 from smtpraft.delivery.tls.client import trusting_context
 from smtpraft.dns.resolver import Dns
 
@@ -37,9 +40,11 @@ class PolicyFetcher:
         dns: Dns,
         *,
         private_destinations: bool = False,
+        source: SourceAddresses = ANY_SOURCE,
         port: int = HTTPS_PORT,
     ) -> None:
         self._resolver = _Resolver(dns, private_destinations=private_destinations)
+        self._source = source
         self._port = port
         self._context: ssl.SSLContext | None = None
         self._context_until = 0.0
@@ -52,7 +57,9 @@ class PolicyFetcher:
         """
         place = "" if self._port == HTTPS_PORT else f":{self._port}"
         url = f"https://mta-sts.{domain}{place}/.well-known/mta-sts.txt"
-        connector = aiohttp.TCPConnector(resolver=self._resolver, ssl=await self._trust(), force_close=True)
+        connector = aiohttp.TCPConnector(
+            resolver=self._resolver, ssl=await self._trust(), force_close=True, socket_factory=self._new_socket
+        )
         try:
             async with (
                 aiohttp.ClientSession(
@@ -83,6 +90,20 @@ class PolicyFetcher:
                 raise
             raise BadPolicy(f"{url}: {error}") from None
         return parse_policy(content.decode("utf-8", "replace"))
+
+    def _new_socket(self, server: aiohttp.AddrInfoType) -> socket.socket:
+        """Return a socket for `server`, bound to `delivery.source_address` if the machine has that address.
+
+        Otherwise the kernel chooses: after a failed request, mail could leave without the domain's policy.
+        """
+        family, kind, protocol, _, address = server
+        with contextlib.ExitStack() as undo:
+            made = undo.enter_context(socket.socket(family, kind, protocol))
+            with contextlib.suppress(DestinationFailed):
+                if (local := self._source.local_address(str(address[0]))) is not None:
+                    made.bind(local)
+            undo.pop_all()
+        return made
 
     async def _trust(self) -> ssl.SSLContext:
         loop = asyncio.get_running_loop()

@@ -96,7 +96,8 @@ def internet_of(
     """Build an `Internet` from the `[delivery]` settings. `now_ms` and `records` are the cluster's time and records."""
     query = None if network is None else network.query
     resolver = Resolver(settings.nameservers, dnssec=settings.dnssec, for_dane=True, query=query)
-    fetcher = PolicyFetcher(resolver, private_destinations=settings.private_destinations)
+    source = SourceAddresses(settings.source_address)
+    fetcher = PolicyFetcher(resolver, private_destinations=settings.private_destinations, source=source)
     policies = Policies(resolver, fetcher.fetch if network is None else network.fetch_policy, now_ms, records)
     return Internet(
         resolver,
@@ -107,7 +108,7 @@ def internet_of(
         families=FAMILIES[settings.inet],
         sites=sites,
         close=policies.close,
-        source=SourceAddresses(settings.source_address),
+        source=source,
         open_session=SmtpConnection.open if network is None else network.open_session,
     )
 

@@ -4,6 +4,7 @@
     `mx:`, `smtp://`, `smtps://`             the configured one of the server's family; without one, the kernel's choice
     the same, to a loopback address          the kernel's choice: a local filter expects its clients on loopback
     LMTP                                     the kernel's choice
+    HTTPS for an MTA-STS policy              as for `mx:`; the kernel's choice while the machine lacks the address
 
 Mail waits while the machine lacks a configured address, as with Postfix's `smtp_bind_address_enforce`: from another
 address it would fail SPF, and bounce.

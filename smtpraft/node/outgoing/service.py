@@ -245,7 +245,7 @@ class OutgoingService(WorkerLink):
 
         settings = self._setup.settings
         resolver = Resolver(settings.nameservers, dnssec=settings.dnssec)
-        return PolicyFetcher(resolver, private_destinations=settings.private_destinations)
+        return PolicyFetcher(resolver, private_destinations=settings.private_destinations, source=self._source)
 
 
 def _printable(text: str) -> str:
