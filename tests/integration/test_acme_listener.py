@@ -11,6 +11,7 @@ from typing import Final
 import pytest
 
 from smtpraft.acme.listener import CONNECTION_S, CONNECTIONS_MAX, HEAD_BYTES_MAX, ChallengeListener
+from tests.waiting import until
 
 pytestmark = pytest.mark.virtual_time
 
@@ -88,8 +89,7 @@ async def test_idle_connections_of_one_client_displace_only_its_own(port: int) -
         await asyncio.open_connection("127.0.0.1", port, local_addr=("127.0.0.2", 0))
         for _ in range(CONNECTIONS_MAX + 10)
     ]
-    await asyncio.sleep(0.1)
-    assert sum(not each.at_eof() for each, _ in idle) < CONNECTIONS_MAX
+    await until(lambda: sum(not each.at_eof() for each, _ in idle) < CONNECTIONS_MAX, "the oldest idle ones are closed")
     assert await exchange(port, REQUEST) == FOUND
     writer.write(REQUEST)
     assert await reader.read() == FOUND
