@@ -47,6 +47,8 @@ log = logging.getLogger(__name__)
 
 BEGIN_S: Final = 30.0
 END_S: Final = GOODBYE_S + 2.0
+WATCH_S: Final = 1.0
+SPIN_S: Final = 40.0  # above `pool.SILENT_S`, after which a running node kills the worker and logs why
 
 
 def command() -> tuple[list[str], dict[str, str]]:
@@ -163,10 +165,16 @@ class _LogContext:
 
 
 def _end_with_node(fd: int) -> None:
-    """Exit `END_S` after the node has closed its end of the link, even if the event loop is stuck."""
+    """Exit `END_S` after the node has closed its end of the link, even if the event loop is stuck.
+
+    A loop in C that holds the interpreter's lock stops this thread too. Then the kernel ends the process, after
+    `SPIN_S` of processor time. Otherwise it would keep the listeners of a node that was killed.
+    """
     watch = select.poll()
     watch.register(fd, 0)  # poll always reports a hang-up
-    watch.poll()
+    signal.setitimer(signal.ITIMER_PROF, SPIN_S)
+    while not watch.poll(WATCH_S * 1000):
+        signal.setitimer(signal.ITIMER_PROF, SPIN_S)
     time.sleep(END_S)
     os._exit(Exit.SOFTWARE)
 

@@ -54,9 +54,10 @@ def figures(pytestconfig: pytest.Config) -> Figures:
 
 
 @pytest.fixture(params=[0, pytest.param(1, marks=pytest.mark.slow)], ids="workers={}".format)
-def workers(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Run the test without `smtp.workers`, and among the slow tests also with one worker for each node."""
+def workers(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> int:
+    """Run the test without `smtp.workers`, and among the slow tests also with one worker a node. Return the count."""
     monkeypatch.setattr(Cluster, "common_settings", {"SMTP__WORKERS": str(request.param)})
+    return int(request.param)
 
 
 @pytest.fixture(scope="module")

@@ -1,7 +1,8 @@
 """Run a node with a planted bug: `poisoned.py exits|spins FUNCTION SWITCH CPU_S python -m smtpraft serve …`.
 
 While the file SWITCH exists, FUNCTION (`module:name`) ends the process, or never returns, on a message with `MARK`.
-CPU_S is the processor time that a step gets in the sandbox.
+CPU_S is the processor time that a step gets in the sandbox; a worker may spin for eight times as long.
+The node's workers and their sandboxes have the bug too.
 """
 
 from __future__ import annotations
@@ -9,6 +10,10 @@ from __future__ import annotations
 import importlib
 import os
 import sys
+
+from smtpraft.cli.entry import main
+from smtpraft.node import worker
+from smtpraft.sandbox import child
 
 MARK = b"X-Poison: yes\r\n"
 
@@ -30,10 +35,29 @@ def plant(effect: str, function: str, switch: str) -> None:
             setattr(loaded, attribute, with_bug)
 
 
-if __name__ == "__main__":
-    from smtpraft.cli.entry import main
-    from smtpraft.sandbox import child
+def pass_on(launcher: list[str]) -> None:
+    """Put `launcher` before the commands with which the product starts an interpreter."""
+    worker_command, spawn = worker.command, os.posix_spawn
 
+    def command() -> tuple[list[str], dict[str, str]]:
+        line, environ = worker_command()
+        return [*launcher, *line], environ
+
+    worker.command = command
+    os.posix_spawn = lambda path, line, *rest, **options: spawn(path, [*launcher, *line], *rest, **options)
+
+
+if __name__ == "__main__":
     plant(*sys.argv[1:4])
     child.CPU_S = float(sys.argv[4])
-    sys.exit(main(sys.argv[8:]))
+    worker.SPIN_S = 8 * child.CPU_S
+    pass_on([sys.executable, "-P", __file__, *sys.argv[1:5]])
+    match sys.argv[6:]:
+        case ["-m", "smtpraft", *arguments]:
+            sys.exit(main(arguments))
+        case ["-P", "-m", worker.__name__, *arguments]:
+            sys.exit(worker.main(arguments))
+        case ["-P", "-c", _, version]:
+            child.main(version)
+        case unknown:
+            sys.exit(f"poisoned.py cannot run {unknown}")

@@ -1,4 +1,7 @@
-"""The key-value map is linearizable on real nodes, whatever happens to their leaders (promise 6)."""
+"""The key-value map is linearizable on real nodes, whatever happens to their leaders (promise 6).
+
+There is no variant with `smtp.workers`: only the admin API and the log take part, and neither runs in a worker.
+"""
 
 from __future__ import annotations
 

@@ -1,8 +1,13 @@
-"""A bug that one message triggers, on three real nodes with mail flowing: it stops one node at most."""
+"""A bug that one message triggers, on three real nodes with mail flowing: it stops one node at most.
+
+With `smtp.workers` it stops one worker, and no node.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import os
+import signal
 import subprocess
 import sys
 import time
@@ -10,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+from smtpraft.bench.processes import cpu_seconds
 from smtpraft.demo.nodes import DemoNode
 from smtpraft.sandbox.child import CPU_S
 from tests.waiting import until
@@ -19,6 +25,8 @@ from .cluster import Stage, log_of
 from .figures import Figures
 from .journal import Fault
 from .talk import Talk
+from .test_cluster_workers import pids as worker_pids
+from .test_cluster_workers import runs
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(180)]
 
@@ -32,6 +40,7 @@ async def command(node: DemoNode, *words: str) -> subprocess.CompletedProcess[st
     return await asyncio.to_thread(subprocess.run, line, capture_output=True, text=True, check=False)
 
 
+@pytest.mark.usefixtures("workers")
 @pytest.mark.parametrize(
     ("effect", "function", "cpu_s"),
     [
@@ -42,11 +51,12 @@ async def command(node: DemoNode, *words: str) -> subprocess.CompletedProcess[st
     ],
 )
 async def test_poison_is_held_and_a_majority_takes_mail_throughout(
-    directory: Path, figures: Figures, effect: str, function: str, cpu_s: float
+    directory: Path, figures: Figures, effect: str, function: str, cpu_s: float, workers: int
 ) -> None:
     switch = directory / "bug"
     switch.touch()
-    async with Stage(directory, expected=["poison message, held"], start=False) as stage:
+    expected = ["poison message, held", "worker=0 ended status=", "worker=0 is silent"]
+    async with Stage(directory, expected=expected, start=False) as stage:
         cluster = stage.cluster
         for node in cluster.nodes:
             node.launcher = [sys.executable, "-P", poisoned.__file__, effect, function, str(switch), str(cpu_s)]
@@ -65,17 +75,19 @@ async def test_poison_is_held_and_a_majority_takes_mail_throughout(
             began = time.monotonic()
             async with Talk(victim, stage.journal) as talk:
                 if function == READS_ALL_MAIL:  # the outage begins with the poison, not with the later kill
-                    outage = stage.journal.outage(victim.id, Fault.ENDS)
+                    outage = stage.journal.outage(victim.id, Fault.RUNS_ON if workers else Fault.ENDS)
                 assert (await talk.send(POISON)).startswith("250")
-            if (effect, function) == ("exits", READS_ALL_MAIL):
+            if (effect, function) == ("exits", READS_ALL_MAIL) and not workers:
                 await until(lambda: not victim.running, "the bug ends the node")
                 victim.kill()
                 await stage.restart(outage)
             await until(is_held, "the message is held", limit_s=90)
             figures.add(
-                f"poison that {effect} in {function.partition(':')[2]}: held after", [time.monotonic() - began], "s"
+                f"poison that {effect} in {function.partition(':')[2]}, workers={workers}: held after",
+                [time.monotonic() - began],
+                "s",
             )
-            if effect == "spins":
+            if effect == "spins" and not workers:
                 victim.kill()  # the watchdog, as late as it could be
                 await stage.restart(outage)
             await load.wait_acknowledged(20)
@@ -93,8 +105,32 @@ async def test_poison_is_held_and_a_majority_takes_mail_throughout(
         await until(lambda: stage.journal.copies[talk.attempt], "the released message arrives")
         assert all(node.running for node in cluster.nodes)
         restarted = [node for node in cluster.nodes if node.process.pid != pids[node.id]]
-        assert restarted == ([victim] if function == READS_ALL_MAIL else [])
+        assert restarted == ([victim] if function == READS_ALL_MAIL and not workers else [])
+        restarts = {node.id: sum(row["restarts"] for row in node.status()["smtp_workers"]) for node in cluster.nodes}
+        assert restarts == dict.fromkeys(pids, 0) | {victim.id: workers if function == READS_ALL_MAIL else 0}
         assert not [trouble for trouble in stage.journal.troubles if trouble.node in {node.id for node in others}]
         await cluster.wait_logged(cluster.nodes)
         assert any(f"poison message, held id={held['id']}" in log_of(node) for node in cluster.nodes)
         stage.journal.check_repeats()
+
+
+@pytest.mark.slow
+async def test_a_worker_that_spins_in_c_does_not_outlive_its_node_for_ever(directory: Path) -> None:
+    """It would keep the node's listeners, and take a share of the connections after a restart."""
+    switch = directory / "bug"
+    switch.touch()
+    async with Stage(directory, count=1, settings={"SMTP__WORKERS": "1"}, start=False) as stage:
+        [node] = stage.cluster.nodes
+        node.launcher = [sys.executable, "-P", poisoned.__file__, "spins", READS_ALL_MAIL, str(switch), "0.5"]
+        await stage.cluster.start()
+        [worker] = worker_pids(node)
+        try:
+            idle_s = cpu_seconds(worker)
+            async with Talk(node, stage.journal) as talk:
+                await talk.send(POISON)
+            await until(lambda: cpu_seconds(worker) > idle_s + 1, "the worker spins")
+            stage.kill(node)
+            await until(lambda: not runs(worker), "the worker ends")
+        finally:
+            if runs(worker):
+                os.kill(worker, signal.SIGKILL)

@@ -81,7 +81,7 @@ async def listening(witness: Witness) -> AsyncIterator[str]:
 
 
 async def test_a_node_defers_the_domain_that_it_lacks_and_everyone_is_told(
-    directory: Path, workers: None, capsys: pytest.CaptureFixture[str]
+    directory: Path, workers: int, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async with Stage(directory, settings=PATIENT, start=False, expected=["not reloaded"]) as stage:
         cluster, everything = stage.cluster, {"*": "discard:"}
@@ -139,7 +139,7 @@ async def test_a_node_defers_the_domain_that_it_lacks_and_everyone_is_told(
         assert comparison["differences"] == []
 
 
-async def test_mail_of_a_dead_node_waits_for_its_route(directory: Path, workers: None) -> None:
+async def test_mail_of_a_dead_node_waits_for_its_route(directory: Path, workers: int) -> None:
     arrived: dict[str, list[str]] = {"store": [], "relay": []}
     async with Stage(directory, start=False, expected=["no route for domain"]) as stage:
         cluster = stage.cluster
@@ -189,7 +189,7 @@ async def _is_taken_over(cluster: Cluster, node: DemoNode, dead: DemoNode) -> bo
     return owners.total() == 2 and dead.id not in owners
 
 
-async def test_reloads_under_load_lose_and_repeat_nothing(directory: Path, workers: None) -> None:
+async def test_reloads_under_load_lose_and_repeat_nothing(directory: Path, workers: int) -> None:
     async with Stage(directory, settings=PATIENT, start=False, expected=["no route for domain"]) as stage:
         cluster = stage.cluster
         other = Witness(cluster.spare_ports[0], stage.journal.arrived_from, stage.pid_of)
