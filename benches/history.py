@@ -178,7 +178,7 @@ def relay(directory: Path, rounds: int) -> None:
     program.chmod(0o755)
     print("`before` is this build with the history turned off", flush=True)
     options = ["--only", "real.relay", "--rounds", str(rounds), "--against", str(program)]
-    subprocess.run([sys.executable, "-m", "benches.system", *options], check=True)
+    sys.exit(subprocess.run([sys.executable, "-m", "benches.system", *options], check=False).returncode)
 
 
 def main() -> None:

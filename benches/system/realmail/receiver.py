@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import multiprocessing
+import os
 import re
 import ssl
 import time
@@ -186,4 +187,5 @@ async def _serve(pipe: Connection, certificate: Path) -> None:
         tls = context if domain in network.TLS_DOMAINS else None
         await loop.create_server(partial(Exchanger, arrivals, tls), host, network.SMTP_PORT, backlog=BACKLOG)
     loop.add_reader(pipe.fileno(), answer)
+    os.set_blocking(pipe.fileno(), True)  # uvloop has turned this off, and a long answer would be cut short
     await loop.create_future()
