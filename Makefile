@@ -59,7 +59,7 @@ test-faults: .venv/.test
 	@command -v strace mkfs.ext4 fsfreeze >/dev/null && test "$$(command -v strace mkfs.ext4 fsfreeze | wc -l)" = 3 \
 		|| { apt-get update -qq && apt-get install -qq -y strace e2fsprogs util-linux >/dev/null; }
 	@$(BIN)/python -m pytest -m "fault and (privileged or not slow)" tests/fault/test_disk_room.py \
-		tests/fault/test_cluster_disks.py $(ARGS)
+		tests/fault/test_cluster_disks.py tests/fault/test_journal_abort.py $(ARGS)
 
 # Beside real nodes: Prometheus, Chromium, HAProxy, the releases before, checkers of others. As root on Debian it installs
 # what is missing; elsewhere a test whose program is missing is left out, and says so. Screenshots: .screenshots

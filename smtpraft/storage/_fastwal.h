@@ -14,6 +14,7 @@
 #define SMTPRAFT_FASTWAL_H
 
 #include <errno.h>
+#include <fcntl.h>
 #include <pthread.h>
 #include <stdint.h>
 #include <stdlib.h>
@@ -77,7 +78,7 @@ typedef struct {
     int fd; /* -1: the pump may not write */
     int receipt_fd; /* the `promises` file, or -1 */
     uint64_t salt, segment_bytes, end_offset, number, durable, floor, first_index, last_index, last_term, term, commit;
-    uint64_t reserve_bytes;
+    uint64_t reserve_bytes, written_bytes;
     uint32_t crc;
     int vote_length, error;
     char vote[WAL_VOTE];
@@ -228,6 +229,16 @@ static int wal_write_all(int fd, struct iovec *spans, int count, uint64_t positi
     return 0;
 }
 
+/* Like `Segment.sync`: returns 0, or an errno. `unwritten.py` explains the second call. */
+static int wal_sync(const wal_pump *pump) {
+    int error;
+    if (fdatasync(pump->fd)) return errno;
+    if (pump->end_offset <= pump->written_bytes) return 0;
+    do error = posix_fallocate(pump->fd, 0, 1);
+    while (error == EINTR);
+    return error == EROFS || error == EIO ? error : 0;
+}
+
 /* True if the pump can write the batch: it continues the log in the same segment, term and vote. Needs `state`. */
 static int wal_is_plain(const wal_pump *pump, const wal_batch *batch, uint64_t size_bytes) {
     uint64_t end = batch->last ? batch->last : pump->last_index;
@@ -281,8 +292,8 @@ static int wal_write_batch(wal_pump *pump, wal_batch *batch) {
         }
         if (batch->sync) {
             double from = wal_now();
-            if (fdatasync(pump->fd)) {
-                pump->error = errno;
+            pump->error = wal_sync(pump);
+            if (pump->error) {
                 result = RUN_SYNC_FAILED;
             } else {
                 pump->durable = pump->number;

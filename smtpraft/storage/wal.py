@@ -79,6 +79,8 @@ class Tail(NamedTuple):
     """The descriptor of the `promises` file, which gets a receipt after each sync, or -1 if there is no such file."""
     salt: int
     segment_bytes: int
+    written_bytes: int
+    """A sync of batches that end beyond this offset needs `check_journal`."""
     end_offset: int
     number: int
     """The number of the last batch."""
@@ -350,7 +352,7 @@ class Wal:
         segment = self._segments[-1]
         began = perf_counter()
         try:
-            segment.file.sync()
+            segment.sync()
         except OSError as error:
             raise self._fail("sync", segment.file.path, error) from error
         self.stats.synced(perf_counter() - began)
@@ -434,6 +436,7 @@ class Wal:
             receipt_fd=receipt_fd,
             salt=segment.header.salt,
             segment_bytes=segment.header.size_bytes,
+            written_bytes=segment.written_bytes,
             end_offset=segment.end_offset,
             number=self._number,
             durable=self._durable,
@@ -658,6 +661,7 @@ class Wal:
         copy = ""
         if state.torn_bytes:
             copy = cut_tail(self._disk, self._directory, self._segments[-1], state.torn_bytes)
+        self._segments[-1].check_journal()  # for the sync with which the replay began
         if state.obsolete:
             self._spares.recycle(state.obsolete)
         return copy

@@ -25,12 +25,13 @@ from __future__ import annotations
 
 import re
 import struct
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 from smtpraft.fastlog import crc32c
+from smtpraft.storage import unwritten
 from smtpraft.storage.batch import HardState
-from smtpraft.storage.disk import Disk, File
+from smtpraft.storage.disk import Disk, File, RealFile
 from smtpraft.versions import SEGMENT
 
 SEGMENT_MAGIC: Final = b"SMTPRWAL"
@@ -76,6 +77,28 @@ class Segment:
     """The lowest entry index written to this segment, or 0 if it has no entries."""
     readers: int = 0
     """The number of reads in progress. The file is not closed or recycled until they finish."""
+    written_bytes: int = field(init=False)
+    """The offset of the first block that had never been written when the file was opened."""
+
+    def __post_init__(self) -> None:
+        self.written_bytes = self.header.size_bytes
+        if isinstance(self.file, RealFile):
+            self.written_bytes = unwritten.written_bytes(self.file.fileno())
+
+    def sync(self) -> None:
+        """Make the batches up to `end_offset` durable.
+
+        Raises:
+            OSError: the disk failed; the state on disk is unknown.
+        """
+        self.file.sync()
+        if self.end_offset > self.written_bytes:
+            self.check_journal()
+
+    def check_journal(self) -> None:
+        """Raise OSError if an earlier sync may have been lost with the file system's journal; see `unwritten`."""
+        if isinstance(self.file, RealFile):
+            unwritten.check_journal(self.file.fileno())
 
     def holds_from(self, first_index: int) -> None:
         """Note that a batch with entries from `first_index` on was written here."""

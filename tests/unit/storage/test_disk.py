@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 import threading
@@ -10,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from smtpraft.fastlog import ENTRY_NORMAL, Log
-from smtpraft.storage import Disk, HardState, RealDisk, Wal
+from smtpraft.storage import Disk, HardState, RealDisk, Wal, WalFailed, unwritten
 from smtpraft.storage.disk import RealFile
 from smtpraft.storage.segments.spares import SparePool
 from smtpraft.storage.simdisk import DiskOperation, PowerLoss, SimulatedDisk
@@ -323,3 +324,43 @@ def test_the_cache_is_dropped_in_whole_pieces_and_only_where_it_is_asked_for(tmp
         file.drop_cache(*part)
     file.close()
     assert advised == [(0, 0), (0, 2 << 20), (2 << 20, 4 << 20)]
+
+
+# --------------------------------------------------------------------------------------------- blocks never written
+
+
+def test_the_written_part_of_a_file_ends_at_its_first_block_that_is_only_allocated(tmp_path: Path) -> None:
+    disk, size_bytes = RealDisk(), 1024 * 1024
+    allocated, filled = disk.create(f"{tmp_path}/allocated"), disk.create(f"{tmp_path}/filled")
+    disk.reserve(allocated, size_bytes)
+    disk.allocate_zeroed(filled, size_bytes)
+    try:
+        assert unwritten.written_bytes(filled.fileno()) == size_bytes
+        if unwritten.written_bytes(allocated.fileno()) == size_bytes:
+            pytest.skip("this file system does not say which blocks are written")
+        assert unwritten.written_bytes(allocated.fileno()) == 0
+        allocated.pwritev([b"x" * 65536], 0)
+        allocated.pwritev([b"x" * 65536], size_bytes - 65536)
+        allocated.sync()
+        assert unwritten.written_bytes(allocated.fileno()) == 65536
+        unwritten.check_journal(allocated.fileno())
+        assert allocated.pread(2, 0) == b"xx"
+    finally:
+        allocated.close()
+        filled.close()
+
+
+@pytest.mark.parametrize(("error", "fails"), [(errno.EROFS, True), (errno.EIO, True), (errno.ENOSPC, False)])
+def test_a_sync_into_new_blocks_fails_if_the_journal_cannot_be_used_afterwards(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error: int, fails: bool
+) -> None:
+    def refuse(*_: int) -> None:
+        raise OSError(error, os.strerror(error))
+
+    monkeypatch.setattr(unwritten, "written_bytes", lambda _: 4096)
+    options = {"cluster_id": bytes(16), "node_id": "node-1", "segment_bytes": 65536, "background": False}
+    wal, _ = Wal.open(RealDisk(), str(tmp_path), log=Log(), **options)
+    monkeypatch.setattr(os, "posix_fallocate", refuse)
+    with pytest.raises(WalFailed) if fails else contextlib.nullcontext():
+        wal.write((), 0, 0, HardState(1, "", 0))
+    wal.close()
