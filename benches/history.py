@@ -11,10 +11,10 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import operator
 import random
 import shlex
 import statistics
-import subprocess
 import sys
 import tempfile
 import time
@@ -25,8 +25,11 @@ from urllib.parse import urlencode
 
 import uvloop
 
+from benches.system.realmail import suite
 from smtpraft import fastlog
 from smtpraft.bench.cluster import BenchCluster
+from smtpraft.bench.figures import Figures
+from smtpraft.bench.suite import BenchPlan
 from smtpraft.client.api import ApiClient
 from smtpraft.cluster.base import envelope
 from smtpraft.cluster.state.applier import Applier, Batch
@@ -42,6 +45,7 @@ BATCH_MESSAGES: Final = 750  # what a node applies at once at 1,500 messages a s
 REPORT_MESSAGES: Final = 25
 CLIENTS: Final = 60
 SEARCHES: Final = 30
+RELAY_ROUNDS: Final = 4  # of each pass
 LEVEL_S: Final = 3.0  # until the nodes put Message-IDs into the log
 
 
@@ -171,22 +175,30 @@ def search(directory: Path, count: int) -> None:
         cluster.kill()
 
 
-def relay(directory: Path, rounds: int) -> None:
-    program = directory / "smtpraft"
-    own = shlex.quote(str(Path(sys.executable).with_name("smtpraft")))
-    program.write_text(f'#!/bin/sh\nSMTPRAFT_HISTORY__KEEP_S=0 exec {own} "$@"\n')
-    program.chmod(0o755)
-    print("`before` is this build with the history turned off", flush=True)
-    options = ["--only", "real.relay", "--rounds", str(rounds), "--against", str(program)]
-    sys.exit(subprocess.run([sys.executable, "-m", "benches.system", *options], check=False).returncode)
+def relay(directory: Path, passes: int) -> None:
+    """Two clusters of one build differ by up to a tenth, so each pass has new ones, and they swap places."""
+    on, off = Path(sys.executable).with_name("smtpraft"), directory / "smtpraft"
+    off.write_text(f'#!/bin/sh\nSMTPRAFT_HISTORY__KEEP_S=0 exec {shlex.quote(str(on))} "$@"\n')
+    off.chmod(0o755)
+    plan = BenchPlan(Figures(), directory, RELAY_ROUNDS, False, print)
+    ratios: dict[str, list[float]] = {"rate": [], "cpu_us": []}
+    for number in range(passes):
+        programs, names = ((off, on), ("before", "smtpraft")) if number % 2 else ((on, off), ("smtpraft", "before"))
+        print(f"pass {number + 1} of {passes}: `{names[0]}` keeps a history, `{names[1]}` does not", flush=True)
+        values = suite.compare(plan, ["relay"], *programs).values
+        for quantity, found in ratios.items():
+            found += map(operator.truediv, *(values[f"{name}.real.relay.{quantity}"] for name in names))
+    for quantity, found in ratios.items():
+        low, middle, high = statistics.quantiles(found)
+        print(f"{quantity}, with the history ÷ without: median {middle:.3f}, quartiles {low:.2f} and {high:.2f}")
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("what", choices=("cost", "search", "relay"))
-    parser.add_argument("--count", type=int, help="messages, a multiple of 3000 for cost; for relay, rounds")
+    parser.add_argument("--count", type=int, help="messages, a multiple of 3000 for cost; for relay, passes")
     arguments = parser.parse_args()
-    run, count = {"cost": (cost, 150_000), "search": (search, 1_000_000), "relay": (relay, 15)}[arguments.what]
+    run, count = {"cost": (cost, 150_000), "search": (search, 1_000_000), "relay": (relay, 10)}[arguments.what]
     with tempfile.TemporaryDirectory(prefix="smtpraft-history-") as directory:
         run(Path(directory), arguments.count or count)
 

@@ -171,7 +171,7 @@ class Rounds:
         return self._numbers
 
 
-def measure(plan: BenchPlan, rows: Sequence[str], programs: dict[str, Path]) -> None:
+def measure(plan: BenchPlan, rows: Sequence[str], programs: dict[str, Path], *, with_postfix: bool) -> None:
     """Measure `rows` with a cluster for each of `programs`, and with Postfix. Only this build runs the filter rows."""
     keys = network.set_up(plan.directory)
     receiver = Receiver(keys.certificate)
@@ -187,7 +187,8 @@ def measure(plan: BenchPlan, rows: Sequence[str], programs: dict[str, Path]) -> 
                 )
                 for number, (name, program) in enumerate(builds.items())
             ]
-            peers = [] if set(chosen) <= {"idle", "workers"} else [PostfixWithHelpers(place / "postfix", keys, filters)]
+            has_peer = with_postfix and not set(chosen) <= {"idle", "workers"}
+            peers = [PostfixWithHelpers(place / "postfix", keys, filters)] if has_peer else []
             systems: list[MailSystem] = [*clusters, *peers]
             for system in systems:
                 system.begin()
@@ -210,16 +211,18 @@ def main() -> int:
     parser.add_argument("rows", nargs="+", choices=ROWS)
     parser.add_argument("--rounds", type=int, required=True)
     parser.add_argument("--quick", action="store_true")
+    parser.add_argument("--program", type=Path, default=Path(sys.executable).with_name("smtpraft"))
     parser.add_argument("--against", type=Path)
+    parser.add_argument("--without-postfix", action="store_true")
     arguments = parser.parse_args()
-    programs = {"smtpraft": Path(sys.executable).with_name("smtpraft")}
+    programs = {"smtpraft": arguments.program}
     if arguments.against:
         programs["before"] = arguments.against
     os.chdir(arguments.directory)  # no program may import smtpraft from the working directory
     progress = partial(print, file=sys.stderr, flush=True)
     plan = BenchPlan(Figures(), arguments.directory, arguments.rounds, arguments.quick, progress)
     try:
-        measure(plan, arguments.rows, programs)
+        measure(plan, arguments.rows, programs, with_postfix=not arguments.without_postfix)
     except (BenchFailed, NodeFailed) as error:
         progress(str(error))
         return 1

@@ -51,12 +51,27 @@ def measure(plan: BenchPlan, rows: Sequence[str] = rounds.ROWS, against: Path | 
     if reason := why_not():
         plan.figures.reasons["smtpraft.real."] = reason
         return
-    with plan.temp_dir("real") as place:
-        command = [*_UNSHARE, sys.executable, "-m", rounds.__name__, str(place), *rows, "--rounds", str(plan.rounds)]
-        command += ["--quick"] * plan.quick + [f"--against={against}"] * bool(against)
-        if subprocess.run(command, stdin=subprocess.DEVNULL, cwd=_ROOT, check=False).returncode:
-            raise BenchFailed("the run is invalid, for the reason above")
-        found = kept.read(place / "figures.json")
+    found = _run(plan, rows, [f"--against={against}"] * bool(against))
     plan.figures.values |= found.values
     plan.figures.warnings += dict.fromkeys(found.warnings)
     plan.figures.facts["Postfix"] = postfix.version()
+
+
+def compare(plan: BenchPlan, rows: Sequence[str], first: Path, second: Path) -> kept.Figures:
+    """Measure two `smtpraft` executables without Postfix; their figures are called `smtpraft.*` and `before.*`.
+
+    Raises:
+        BenchFailed: as `measure`, or real mail cannot be measured here.
+    """
+    if reason := why_not():
+        raise BenchFailed(reason)
+    return _run(plan, rows, [f"--program={first}", f"--against={second}", "--without-postfix"])
+
+
+def _run(plan: BenchPlan, rows: Sequence[str], options: Sequence[str]) -> kept.Figures:
+    with plan.temp_dir("real") as place:
+        command = [*_UNSHARE, sys.executable, "-m", rounds.__name__, str(place), *rows, "--rounds", str(plan.rounds)]
+        command += [*["--quick"] * plan.quick, *options]
+        if subprocess.run(command, stdin=subprocess.DEVNULL, cwd=_ROOT, check=False).returncode:
+            raise BenchFailed("the run is invalid, for the reason above")
+        return kept.read(place / "figures.json")
