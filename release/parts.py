@@ -52,6 +52,9 @@ PLAIN: Final = {
     "smtpraft.consensus": (
         *("follower", "leader", "messages", "progress", "raft", "raftlog", "rawnode", "step", "tracker"),
     ),
+    "smtpraft.storage": ("fastwriter", "stats"),
+    "smtpraft.storage.segments": ("catalog", "index"),
+    "smtpraft.cluster.upkeep": ("compaction", "disk_health", "housekeeping", "retention"),
     "smtpraft.cluster.base": ("clock",),
     "smtpraft.cluster.state": ("applier",),
     "smtpraft.cluster.replication": ("appends", "driver", "leadership", "quorum_contact", "reads", "ticker"),

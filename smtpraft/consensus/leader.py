@@ -243,7 +243,7 @@ def _tell_synced(raft: Raft, index: int) -> None:
     because a follower may not have applied the newest membership. `docs/design.md` has the safety argument.
     """
     membership = raft.tracker.membership
-    if membership.is_joint or raft.pending_conf_index > raft.raftlog.applied_index:
+    if membership.outgoing or raft.pending_conf_index > raft.raftlog.applied_index:
         return
     voters = membership.incoming
     if len(voters) > 3 or raft.id not in voters:

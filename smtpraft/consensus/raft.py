@@ -40,7 +40,7 @@ class Election(Protocol):
     """An election rule. Replication, commit and membership work the same under every rule."""
 
     def tick(self, raft: Raft) -> None:
-        """Called on each tick of a node that is not the leader, before its election timeout is checked."""
+        """Called on each tick of a node that does not lead, before its timeout is checked. Not for `ELECTION_RAFT`."""
 
     def campaign(self, raft: Raft, *, transfer: bool) -> None:
         """Start an election, after an election timeout or (with `transfer`) for a leadership transfer."""

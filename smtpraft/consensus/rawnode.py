@@ -185,7 +185,7 @@ class RawNode:
     def conf_change_pending(self) -> bool:
         """True if this leader cannot take a membership change now."""
         raft = self.raft
-        return raft.pending_conf_index > raft.raftlog.applied_index or raft.tracker.membership.is_joint
+        return raft.pending_conf_index > raft.raftlog.applied_index or bool(raft.tracker.membership.outgoing)
 
     @property
     def term(self) -> int:

@@ -30,7 +30,8 @@ def tick(raft: Raft) -> None:
     if raft.role is Role.LEADER:
         leader.tick(raft)
         return
-    raft.election.tick(raft)
+    if raft.config.election != ELECTION_RAFT:
+        raft.election.tick(raft)
     if raft.election_elapsed >= raft.timeout_ticks and raft.promotable and (raft.config.priority or raft.needed):
         raft.election_elapsed = 0
         raft.campaign()

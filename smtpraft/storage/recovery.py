@@ -286,7 +286,6 @@ def _accept(state: Replayed, segment: Segment, header: BatchHeader, found: Surve
         position = segment.end_offset + BATCH_HEADER_BYTES
         state.index.append(Extent(found.first_index, found.last_index, segment, position, found.ends))
         state.last_term = found.last_term
-        segment.holds_from(found.first_index)
     segment.end_offset += header.size_bytes
     state.hard_state = header.hard_state
     state.floor = max(state.floor, header.floor)

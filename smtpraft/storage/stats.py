@@ -1,9 +1,10 @@
-"""Counters of the write-ahead log, for metrics. One thread writes them; any may read, but not as a consistent set."""
+"""Counters and times of the write-ahead log. One thread writes them; any may read, but not as a consistent set."""
 
 from __future__ import annotations
 
 from bisect import bisect_left
-from dataclasses import dataclass, field
+from collections.abc import Callable
+from time import monotonic
 from typing import Final
 
 SYNC_BUCKETS_S: Final = tuple(0.0001 * 2**power for power in range(16))
@@ -12,24 +13,24 @@ BATCH_BUCKETS: Final = tuple(2**power for power in range(11))
 """Upper bounds of the histogram of entries in a batch: 1, doubled up to 1,024."""
 
 
-@dataclass(slots=True)
 class WalStats:
     """Counters of a log's activity since it was opened."""
 
-    batches: int = 0
-    entries: int = 0
-    batch_counts: list[int] = field(default_factory=lambda: [0] * (len(BATCH_BUCKETS) + 1))
-    """Histogram of the entries per batch, for batches with entries. Not cumulative."""
-    bytes_written: int = 0
-    """Bytes of batches, headers included."""
-    syncs: int = 0
-    sync_seconds: float = 0.0
-    sync_seconds_max: float = 0.0
-    sync_counts: list[int] = field(default_factory=lambda: [0] * (len(SYNC_BUCKETS_S) + 1))
-    """Histogram of sync times. Not cumulative."""
-    rolls: int = 0
-    rolls_without_spare: int = 0
-    """Rolls to a new segment that found no spare, and had to create the file during the write."""
+    def __init__(self) -> None:
+        self.batches = 0
+        self.entries = 0
+        self.batch_counts = [0] * (len(BATCH_BUCKETS) + 1)
+        """Histogram of the entries per batch, for batches with entries. Not cumulative."""
+        self.bytes_written = 0
+        """Bytes of batches, headers included."""
+        self.syncs = 0
+        self.sync_seconds = 0.0
+        self.sync_seconds_max = 0.0
+        self.sync_counts = [0] * (len(SYNC_BUCKETS_S) + 1)
+        """Histogram of sync times. Not cumulative."""
+        self.rolls = 0
+        self.rolls_without_spare = 0
+        """Rolls to a new segment that found no spare, and had to create the file during the write."""
 
     def wrote(self, entries: int) -> None:
         """Count the entries of one batch."""
@@ -42,3 +43,38 @@ class WalStats:
         self.sync_seconds += seconds
         self.sync_seconds_max = max(self.sync_seconds_max, seconds)
         self.sync_counts[bisect_left(SYNC_BUCKETS_S, seconds)] += 1
+
+
+class WriteTimes:
+    """The durations of the last eight writes. One thread updates them, and others may read them."""
+
+    def __init__(self, clock: Callable[[], float] = monotonic) -> None:
+        self._clock = clock
+        self._seconds = (0.0,) * 8
+        self._at = 0.0
+
+    def took(self, seconds: float) -> None:
+        """Record the duration of a write that has just finished."""
+        self._seconds = (*self._seconds[1:], seconds)
+        self._at = self._clock()
+
+    def worst_s(self, within_s: float) -> float:
+        """Return the longest duration, or 0 if no write has finished within the last `within_s`."""
+        return max(self._seconds) if self._clock() - self._at <= within_s else 0.0
+
+    def least_s(self, count: int) -> float:
+        """Return the shortest duration of the last `count` writes."""
+        return min(self._seconds[-count:])
+
+    @property
+    def median_s(self) -> float:
+        """The median duration of the last three writes."""
+        return sorted(self._seconds[-3:])[1]
+
+    def last_at_least(self, count: int, seconds: float) -> bool:
+        """True if each of the last `count` writes took at least `seconds`."""
+        return min(self._seconds[-count:]) >= seconds
+
+    def last_below(self, count: int, seconds: float) -> bool:
+        """True if each of the last `count` writes took less than `seconds`."""
+        return max(self._seconds[-count:]) < seconds

@@ -21,13 +21,13 @@ from __future__ import annotations
 
 import errno
 import logging
-from array import array
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from threading import Lock
 from time import perf_counter
 from types import TracebackType
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from smtpraft.errors import Stopped
 from smtpraft.fastlog import Log
@@ -56,9 +56,6 @@ from smtpraft.storage.segments.segment import (
     begin_segment,
 )
 from smtpraft.storage.stats import WalStats
-
-if TYPE_CHECKING:
-    from smtpraft.storage._fastwal import Batch
 
 log = logging.getLogger(__name__)
 
@@ -125,6 +122,8 @@ class Wal:
         self.index_lock = self._catalog.lock
         """Guards the positions of the entries; see `record_batches`. Never held during I/O."""
         self.stats = WalStats()
+        self.record_batches = partial(self._catalog.record_batches, self.stats)
+        """Indexes and counts the batches that the borrower of the tail has written. Hold `index_lock`."""
 
     @classmethod
     def open(
@@ -318,7 +317,6 @@ class Wal:
         self._hard_state = hard_state
         if found is not None:
             self._last_term = found.last_term
-            segment.holds_from(first_index)
             extent = Extent(first_index, last_index, segment, position + BATCH_HEADER_BYTES, found.ends)
             self._catalog.append(extent)
             self.stats.wrote(len(found.ends))
@@ -452,25 +450,6 @@ class Wal:
         """Continue from the borrower's `tail`. Call this under the write lock, after `record_batches`."""
         self._number, self._durable, self._crc = tail.number, tail.durable, tail.crc
         self._last_term, self._hard_state = tail.last_term, tail.hard_state
-
-    def record_batches(self, batches: list[Batch]) -> None:
-        """Index and count the batches that the borrower has written, in order and each once. Hold `index_lock`."""
-        catalog, stats = self._catalog, self.stats
-        segment = catalog.segments[-1]  # A new segment is started only after all batches have been recorded.
-        for batch in batches:
-            if batch.recorded or not batch.written:
-                continue
-            batch.recorded = True
-            segment.end_offset = batch.end_offset
-            stats.batches += 1
-            stats.bytes_written += batch.size_bytes
-            if batch.sync:
-                stats.synced(batch.synced_s)
-            if batch.count:
-                segment.holds_from(batch.first_index)
-                ends = array("I", batch.ends)
-                catalog.index.append(Extent(batch.first_index, batch.last_index, segment, batch.position, ends))
-                stats.wrote(batch.count)
 
     def tail_failed(self, action: str, error: OSError) -> WalFailed | WalFull:
         """Record that the borrower's "write" or "sync" failed; return the error that `write` would have raised."""

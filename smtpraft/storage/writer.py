@@ -25,7 +25,7 @@ from smtpraft.storage.batch import HardState
 from smtpraft.storage.disk import Buffer
 from smtpraft.storage.errors import WalFull, WalReadOnly
 from smtpraft.storage.group import Done, WriteRequest, gather, write_group
-from smtpraft.storage.stats import WalStats
+from smtpraft.storage.stats import WalStats, WriteTimes
 from smtpraft.storage.wal import Wal
 
 log = logging.getLogger(__name__)
@@ -33,41 +33,6 @@ log = logging.getLogger(__name__)
 BATCH_BYTES_MAX: Final = 4 * 1024 * 1024  # At 1 GB/s, a batch of this size already takes 4 ms to sync.
 FULL_RETRY_S: Final = 0.25
 VOUCH_AFTER_S: Final = 0.5  # After this much idle time, write a mark that records the last batch as synced.
-
-
-class WriteTimes:
-    """The durations of the last eight writes. One thread updates them, and others may read them."""
-
-    def __init__(self, clock: Callable[[], float] = monotonic) -> None:
-        self._clock = clock
-        self._seconds = (0.0,) * 8
-        self._at = 0.0
-
-    def took(self, seconds: float) -> None:
-        """Record the duration of a write that has just finished."""
-        self._seconds = (*self._seconds[1:], seconds)
-        self._at = self._clock()
-
-    def worst_s(self, within_s: float) -> float:
-        """Return the longest duration, or 0 if no write has finished within the last `within_s`."""
-        return max(self._seconds) if self._clock() - self._at <= within_s else 0.0
-
-    def least_s(self, count: int) -> float:
-        """Return the shortest duration of the last `count` writes."""
-        return min(self._seconds[-count:])
-
-    @property
-    def median_s(self) -> float:
-        """The median duration of the last three writes."""
-        return sorted(self._seconds[-3:])[1]
-
-    def last_at_least(self, count: int, seconds: float) -> bool:
-        """True if each of the last `count` writes took at least `seconds`."""
-        return min(self._seconds[-count:]) >= seconds
-
-    def last_below(self, count: int, seconds: float) -> bool:
-        """True if each of the last `count` writes took less than `seconds`."""
-        return max(self._seconds[-count:]) < seconds
 
 
 class WalWriter:

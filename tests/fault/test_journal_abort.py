@@ -26,7 +26,7 @@ def open_log(directory: Path, entries: Log) -> Wal:
 
 
 async def synced_until_abort(mounts: Mounts, place: Path, *, compiled: bool, after_s: float) -> int:
-    """Write one entry after the other while the file system fails; return the last index that was reported as synced."""
+    """Write entry after entry while the file system fails; return the last index that was reported as synced."""
     loop, entries, failures, synced = asyncio.get_running_loop(), Log(), [], [0]
     wal = open_log(place / "wal", entries)
     if compiled:

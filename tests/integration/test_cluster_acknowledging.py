@@ -8,6 +8,7 @@ import os
 import threading
 from collections import Counter
 from collections.abc import AsyncIterator
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -45,16 +46,17 @@ async def wait_connected(node: Node, leader: Node) -> None:
 
 
 @pytest.fixture
-def acknowledged(monkeypatch: pytest.MonkeyPatch) -> Counter[object]:
+def acknowledged(cluster: Cluster) -> Counter[object]:
     """The last index that each log's writer thread has acknowledged itself. Writes without entries may follow it."""
     indexes: Counter[object] = Counter()
-    record = Wal.record_batches
 
-    def watched(wal, batches) -> None:
+    def watched(wal: Wal, record, batches) -> None:
         indexes[wal] = max([indexes[wal], *(batch.last_index for batch in batches if batch.acknowledged)])
-        record(wal, batches)
+        record(batches)
 
-    monkeypatch.setattr(Wal, "record_batches", watched)
+    for node in cluster.nodes.values():
+        wal = node._driver.wal
+        wal.record_batches = partial(watched, wal, wal.record_batches)
     return indexes
 
 

@@ -81,8 +81,10 @@ class Compaction:
         to_index = self._target(retain_index)
         if to_index <= self._log.prev_index and self._disk.nearly_full:
             to_index = self._target_without_room(retain_index, now)
-        if to_index <= self._log.prev_index:
-            return
+        if to_index > self._log.prev_index:
+            self._begin_step(to_index, on_failure)
+
+    def _begin_step(self, to_index: int, on_failure: Callable[[BaseException], None]) -> None:
         self._running = True
         done = self._applier.run(lambda: self._prepare(to_index))
         loop = asyncio.get_running_loop()

@@ -17,7 +17,8 @@ from smtpraft.cluster.upkeep.compaction import Compaction
 from smtpraft.cluster.upkeep.disk_health import DiskHealth
 from smtpraft.cluster.upkeep.free_space import SpaceReclaimer
 from smtpraft.cluster.upkeep.scrubbing import Scrubbing
-from smtpraft.consensus import RawNode, Role
+from smtpraft.consensus.messages import Role
+from smtpraft.consensus.rawnode import RawNode
 from smtpraft.storage import Wal
 
 

@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+from array import array
 from collections.abc import Sequence
 from threading import Condition, RLock
+from typing import TYPE_CHECKING
 
 from smtpraft.errors import Stopped
 from smtpraft.fastlog import Compacted, Log, Unavailable
 from smtpraft.storage.segments.index import EntryIndex, Extent, compactable, drop_cache, read_extent
 from smtpraft.storage.segments.segment import Segment
+from smtpraft.storage.stats import WalStats
+
+if TYPE_CHECKING:
+    from smtpraft.storage._fastwal import Batch
 
 
 class Catalog:
@@ -46,6 +52,23 @@ class Catalog:
         """Add the entries of a batch to the index."""
         with self.changed:
             self.index.append(extent)
+
+    def record_batches(self, stats: WalStats, batches: list[Batch]) -> None:
+        """Index and count the batches that the compiled writer has written, in order and each once. Hold `lock`."""
+        segment = self.segments[-1]  # A new segment is started only after all batches have been recorded.
+        for batch in batches:
+            if batch.recorded or not batch.written:
+                continue
+            batch.recorded = True
+            segment.end_offset = batch.end_offset
+            stats.batches += 1
+            stats.bytes_written += batch.size_bytes
+            if batch.sync:
+                stats.synced(batch.synced_s)
+            if batch.count:
+                ends = array("I", batch.ends)
+                self.index.append(Extent(batch.first_index, batch.last_index, segment, batch.position, ends))
+                stats.wrote(batch.count)
 
     def begin(self, segment: Segment) -> None:
         """Add a new segment."""

@@ -6,7 +6,6 @@ from array import array
 from bisect import bisect_right
 from collections.abc import Sequence
 from itertools import groupby
-from typing import NamedTuple
 
 from smtpraft.fastlog import CorruptEntry, block_range
 from smtpraft.storage.disk import pread_or_zeros
@@ -14,14 +13,17 @@ from smtpraft.storage.errors import WalCorrupt
 from smtpraft.storage.segments.segment import Segment
 
 
-class Extent(NamedTuple):
+class Extent:
     """The entries `first..last` of one batch, stored from `position` on. `ends` has their relative end offsets."""
 
-    first: int
-    last: int
-    segment: Segment
-    position: int
-    ends: array[int]
+    __slots__ = ("ends", "first", "last", "position", "segment")
+
+    def __init__(self, first: int, last: int, segment: Segment, position: int, ends: array[int]) -> None:
+        self.first = first
+        self.last = last
+        self.segment = segment
+        self.position = position
+        self.ends = ends
 
     def range(self, lo: int, hi: int) -> tuple[int, int]:
         """Return (offset in the segment, length) of the entries of `lo..hi` that are in this extent."""
@@ -56,6 +58,8 @@ class EntryIndex:
             self._make_way(extent)
         self._firsts.append(extent.first)
         self._extents.append(extent)
+        segment = extent.segment
+        segment.lowest_first = min(segment.lowest_first or extent.first, extent.first)
 
     def _make_way(self, extent: Extent) -> None:
         assert self._first_index <= extent.first <= self.last_index + 1
@@ -63,7 +67,8 @@ class EntryIndex:
             self._firsts.pop()
             self._extents.pop()
         if self._extents and self._extents[-1].last >= extent.first:
-            self._extents[-1] = self._extents[-1]._replace(last=extent.first - 1)
+            old = self._extents[-1]  # a reader may hold it, so it is replaced, not changed
+            self._extents[-1] = Extent(old.first, extent.first - 1, old.segment, old.position, old.ends)
 
     def find(self, lo: int, hi: int) -> list[Extent]:
         """Return the extents that hold `lo..hi`. The whole range must be in the index."""

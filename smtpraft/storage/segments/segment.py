@@ -100,10 +100,6 @@ class Segment:
         if isinstance(self.file, RealFile):
             unwritten.check_journal(self.file.fileno())
 
-    def holds_from(self, first_index: int) -> None:
-        """Note that a batch with entries from `first_index` on was written here."""
-        self.lowest_first = min(self.lowest_first or first_index, first_index)
-
 
 def segment_name(sequence: int, first_index: int) -> str:
     """Return the file name of a segment; names sort by sequence."""

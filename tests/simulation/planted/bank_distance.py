@@ -56,14 +56,14 @@ DISTANCE: Final = (
     Bug(
         "a follower commits while the members change",
         "consensus/leader.py",
-        "    if membership.is_joint or raft.pending_conf_index > raft.raftlog.applied_index:",
-        "    if membership.is_joint:",
+        "    if membership.outgoing or raft.pending_conf_index > raft.raftlog.applied_index:",
+        "    if membership.outgoing:",
         needs="membership",
     ),
     Bug(
         "a follower commits by one half of a joint membership",
         "consensus/leader.py",
-        "    if membership.is_joint or raft.pending_conf_index",
+        "    if membership.outgoing or raft.pending_conf_index",
         "    if raft.pending_conf_index",
         needs="membership",
     ),

@@ -13,7 +13,7 @@ from smtpraft.cluster.network.heartbeats import NO_ROOM_BIT
 from smtpraft.cluster.upkeep.disk_health import QUICK_FOR_S, DiskHealth, DiskState
 from smtpraft.consensus import Role
 from smtpraft.storage.disk_space import BALLAST_BYTES, BALLAST_FILE, Ballast, Room
-from smtpraft.storage.writer import WriteTimes
+from smtpraft.storage.stats import WriteTimes
 from smtpraft.types import NodeId
 
 N2, N3 = NodeId("n2"), NodeId("n3")
