@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import os
 import shutil
+import sys
 import tempfile
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -22,6 +23,10 @@ if TYPE_CHECKING:
     from smtpraft.cluster.base.settings import NodeOptions
 
 MAKE_S: Final = 600.0  # the node copies its state before it sends the first byte
+_ALONE: Final = (
+    "the configuration has cluster.join and no cluster.peers, so this node is restored as a cluster by itself. If you "
+    "restore other nodes too, do not start it: empty {}, replace `join` with `peers`, and restore again"
+)
 
 
 def save(client: ApiClient, arguments: argparse.Namespace) -> int:
@@ -74,15 +79,11 @@ def status(arguments: argparse.Namespace) -> int:
 
 def restore(arguments: argparse.Namespace) -> int:
     """Initialise this node of a new cluster from a snapshot file."""
-    options = options_of(arguments.config)
-    if options.join and not options.peers:
-        raise CommandError(
-            Exit.CONFIG,
-            "the configuration has cluster.join and no cluster.peers, so this node would become a cluster by itself",
-            "replace `join` with `peers` that names all other nodes; for a single node, delete `join`",
-        )
     restored = restore_into(arguments.file, arguments.config)
     _print(restored, arguments.write_out)
+    options = options_of(arguments.config)
+    if options.join and not options.peers:
+        print(f"smtpraft: warning: {_ALONE.format(options.data_dir)}", file=sys.stderr)
     return Exit.OK
 
 
