@@ -136,7 +136,7 @@ def is_of_another_log(archive: Archive, batch: JournalBatch) -> bool:
 def _block(records: Sequence[JournalRecord]) -> NewBlock:
     headers = [_decode_accept(record.header) for record in records if record.op == ACCEPT]
     recipients = {address for header in headers for address in header.recipients}
-    recipients.update(*[_originals(header) for header in headers if header.dsn is not None])
+    recipients.update(*[original_recipients(header) for header in headers if header.dsn is not None])
     terms = terms_of(
         {header.sender for header in headers},
         recipients,
@@ -172,7 +172,7 @@ def _number_terms(numbers: Iterable[int]) -> list[str]:
     return [f"n{group}" for group in {number >> _GROUP_BITS for number in numbers}]
 
 
-def _originals(header: FullAcceptHeader) -> list[str]:
+def original_recipients(header: FullAcceptHeader) -> list[str]:
     """Return the addresses that the client wrote, where they differ from the recipients: those of aliases."""
     if header.dsn is None:
         return []
@@ -201,7 +201,9 @@ def find_accepted(archive: Archive, scan: Scan) -> tuple[list[Position], Positio
         if not clauses:
             return True
         header = _decode_accept(record.header)
-        return wanted.matches(header.sender, header.recipients + _originals(header), header.message_id, header.trace)
+        return wanted.matches(
+            header.sender, header.recipients + original_recipients(header), header.message_id, header.trace
+        )
 
     blocks: Iterable[StoredBlock]
     if wanted.number:

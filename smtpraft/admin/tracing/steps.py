@@ -8,7 +8,7 @@ from typing import Annotated, Final
 from msgspec import UNSET, Struct, UnsetType
 
 from smtpraft.admin.views import Time, doc
-from smtpraft.history.accepted import Acceptance, Story, StoryEvent
+from smtpraft.history.accepted import Acceptance, Story, StoryEvent, original_recipients
 from smtpraft.history.refusals import RefusedMail
 from smtpraft.history.scanning import Position
 from smtpraft.spool.types import (
@@ -87,12 +87,19 @@ def refusal_step(position: Position, refusal: RefusedMail) -> TraceStepView:
 def _accepted_steps(accepted: Acceptance) -> list[TraceStepView]:
     header = accepted.header
     text = f"from <{header.sender}> by {_client_text(header.client_host, header.helo, header.tls, header.auth)}"
+    if originals := sorted({*original_recipients(header)} - {*header.recipients}):
+        text += f", addressed to {_listed(originals)}"
     if accepted.cause:
         text += f": a notification about {id_of_number(accepted.cause)}"
     steps = [_step(accepted.at_ms, "accepted", accepted.node, text)]
     if header.reason:
         steps.append(_step(accepted.at_ms, "held", accepted.node, header.reason))
     return steps
+
+
+def _listed(addresses: Sequence[str]) -> str:
+    more = f" and {len(addresses) - STEP_RECIPIENTS_MAX} more" if len(addresses) > STEP_RECIPIENTS_MAX else ""
+    return f"<{'>, <'.join(addresses[:STEP_RECIPIENTS_MAX])}>{more}"
 
 
 def _client_text(client_host: str, helo: str, tls: str, user: str) -> str:
@@ -142,9 +149,7 @@ def _queued_steps(story: Story, info: MessageInfo) -> list[TraceStepView]:
         if recipient.next_attempt_ms and not info.held:
             due.setdefault((recipient.next_attempt_ms, recipient.attempts + 1), []).append(recipient.address)
     for (at_ms, attempt), addresses in sorted(due.items()):
-        more = f" and {len(addresses) - STEP_RECIPIENTS_MAX} more" if len(addresses) > STEP_RECIPIENTS_MAX else ""
-        text = f"<{'>, <'.join(addresses[:STEP_RECIPIENTS_MAX])}>{more}: attempt {attempt} is due"
-        steps.append(_step(at_ms, "next", info.owner, text))
+        steps.append(_step(at_ms, "next", info.owner, f"{_listed(addresses)}: attempt {attempt} is due"))
     holds = [event.what for event in story.events if event.what in ("held", "released")]
     is_quarantined = not holds and story.acceptance is not None and story.acceptance.header.reason != ""
     if info.held and holds[-1:] != ["held"] and not is_quarantined:

@@ -138,6 +138,12 @@ async def test_waiting_mail_is_found_without_any_history(cluster: Cluster) -> No
     assert (len(page.results), set(page.problems)) == (1, {A, B})
 
 
+async def test_the_story_names_the_alias_that_the_client_wrote(cluster: Cluster) -> None:
+    originals = (("", "rfc822;team@example.org"), ("", "rfc822;bob@example.org"))
+    message = cluster.accept("ann@example.org", "bob@example.org", dsn=DsnRequest("", "", originals))
+    assert (await steps_of(cluster.a, message))[0][1].endswith(", addressed to <team@example.org>")
+
+
 async def test_a_held_message_has_no_next_attempt(cluster: Cluster) -> None:
     message = cluster.accept("bob@example.net")
     cluster.report(message, "deferred")
