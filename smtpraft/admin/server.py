@@ -271,7 +271,8 @@ def _api_error(request: web.Request, error: SmtpRaftError | TimeoutError) -> Api
             text = "no majority answered in time; ?linearizable=0 is what this node knows"
             return ApiError(503, text, "not-replicated")
         case OutcomeUnknown() | TimeoutError():
-            text = "no majority answered in time; the command may still take effect, and may be repeated"
+            overload = ", or this node is overloaded" if isinstance(error, TimeoutError) else ""
+            text = f"no majority answered in time{overload}; the command may still take effect, and may be repeated"
             return ApiError(503, text, "outcome-unknown")
         case Stopped():
             return ApiError(503, "this node is stopping", "stopping")

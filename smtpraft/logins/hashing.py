@@ -1,6 +1,7 @@
 """Runs password hashing on two threads, so that it never blocks the event loop.
 
-Clients are served round-robin, so a flood of guesses from one address delays only that address.
+Clients are served round-robin, so a flood of guesses from one address delays only that address. The operator goes
+first: a flood from many addresses must not keep a password from being changed within the admin API's time limit.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from smtpraft.errors import SmtpRaftError
 
 THREADS: Final = 2
 WAITING_MAX: Final = 500  # ten seconds of work
+OPERATOR: Final = "operator"  # in place of a client's address
 
 _T = TypeVar("_T")
 
@@ -42,7 +44,7 @@ class Hashing:
         """Wait for a free thread, round-robin by `client`. Call `work` inside the block.
 
         Raises:
-            Busy: the queue is full.
+            Busy: the queue is full, and `client` is not `OPERATOR`.
         """
         if self._busy < THREADS:
             self._busy += 1
@@ -58,7 +60,7 @@ class Hashing:
         return await asyncio.get_running_loop().run_in_executor(self._threads, work)
 
     async def _wait(self, client: str) -> None:
-        if self._waiting_count >= WAITING_MAX:
+        if self._waiting_count >= WAITING_MAX and client != OPERATOR:
             raise Busy("too many password checks are queued")
         turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._waiting.setdefault(client, deque()).append(turn)
@@ -73,8 +75,8 @@ class Hashing:
     def _pass_on(self) -> None:
         """Hand the freed thread to the next waiting client."""
         while self._waiting:
-            client, turns = next(iter(self._waiting.items()))
-            del self._waiting[client]
+            client = OPERATOR if OPERATOR in self._waiting else next(iter(self._waiting))
+            turns = self._waiting.pop(client)
             turn = turns.popleft()
             self._waiting_count -= 1
             if turns:

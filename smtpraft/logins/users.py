@@ -22,7 +22,7 @@ from typing import Final
 
 import msgspec
 
-from smtpraft.logins.hashing import Hashing
+from smtpraft.logins.hashing import OPERATOR, Hashing
 from smtpraft.logins.imported import (
     IS_A_HASH,
     NoCrypt,
@@ -61,7 +61,6 @@ RETIRED_KEYS_MAX: Final = 8
 _IMPORT_NEEDS_UPGRADE: Final = "imported passwords need this release on all nodes: upgrade the older ones first"
 KEYS_LEVEL: Final = 3
 TRIES: Final = 10
-OPERATOR: Final = ""  # the operator's key in the hashing queue
 DECOY: Final = "decoy"
 """The name, in the space SECRETS, of the key from which the fake SCRAM salts of unknown users are derived."""
 

@@ -16,7 +16,7 @@ from smtpraft.logins.bans import FIRST_MS
 from smtpraft.logins.cluster import ClusterLogins
 from smtpraft.logins.conversation import LoginResult, Step
 from smtpraft.logins.failed_logins import A_DAY, A_MINUTE, FailedLogins
-from smtpraft.logins.hashing import Busy, Hashing
+from smtpraft.logins.hashing import OPERATOR, Busy, Hashing
 from smtpraft.logins.node import NodeLogins
 from smtpraft.logins.users import UserError
 
@@ -236,6 +236,23 @@ async def test_clients_take_turns_and_nobody_waits_for_ever(monkeypatch: pytest.
         assert hashing._busy == 0
     finally:
         hashing.close()
+
+
+async def test_the_operator_goes_before_a_full_queue_of_guessers(monkeypatch: pytest.MonkeyPatch) -> None:
+    guessers = [f"192.0.2.{number}" for number in range(6)]
+    monkeypatch.setattr("smtpraft.logins.hashing.WAITING_MAX", len(guessers))
+    hashing = Hashing()
+    served: list[str] = []
+
+    async def take_turn(client: str) -> None:
+        async with hashing.turn(client):
+            served.append(client)
+
+    async with hashing.turn("x"), hashing.turn("x"):
+        tasks = [asyncio.create_task(take_turn(client)) for client in (*guessers, OPERATOR)]
+        await asyncio.sleep(0)
+    await asyncio.gather(*tasks)
+    assert served == [OPERATOR, *guessers]
 
 
 async def test_the_log_says_what_a_client_is_not_told(
