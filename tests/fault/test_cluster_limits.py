@@ -112,6 +112,7 @@ async def test_the_greylist_and_a_users_limit_hold_over_all_nodes_and_a_restart(
         assert await send_until_refused(town, third, user) == 0
 
 
+@pytest.mark.usefixtures("workers")
 @pytest.mark.parametrize("tries", [3000, pytest.param(1_000_000, marks=[pytest.mark.slow, pytest.mark.timeout(1800)])])
 async def test_strangers_add_no_entry_to_the_log_and_stay_within_the_memory(
     directory: Path, figures: Figures, tries: int
