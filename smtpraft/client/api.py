@@ -253,7 +253,7 @@ class ApiClient:
             except EndpointError as error:
                 if error.sent and not idempotent:
                     raise CommandError(status, *failures, f"{error}; {_OUTCOME_UNKNOWN}") from None
-                failures.append(str(error))
+                failures.append(f"{error}; it may be done or not" if error.sent and method == "POST" else str(error))
                 continue
             if answer.status in next_on:
                 failures.append(f"{endpoint}: {answer.error()}")

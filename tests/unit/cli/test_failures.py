@@ -89,10 +89,11 @@ def test_topics_are_escaped_in_the_url(server: Server) -> None:
 
 @pytest.mark.parametrize(("action", "requests"), [(["step-down"], 1), (["transfer"], 1), (["transfer", "n2"], 2)])
 def test_a_leader_change_without_a_response_is_repeated_only_if_that_is_harmless(
-    action: list[str], requests: int, server: Server
+    action: list[str], requests: int, server: Server, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["leader", *action, "--endpoints", f"{server.endpoint},{server.endpoint}"]) == 69
     assert len(server.paths) == requests
+    assert "it may be done or not" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(("code", "requests"), [(b"outcome-unknown", 1), (b"not-replicated", 2)])
