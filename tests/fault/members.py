@@ -32,6 +32,7 @@ async def join(stage: Stage, node: DemoNode, seed: DemoNode) -> None:
     """Start a node with an empty directory that is to join the cluster of `seed`; wait until it waits."""
     launch_joining(stage.cluster, node, seed)
     await until(lambda: "waiting to be admitted" in log_of(node), f"{node.id} waits to be admitted")
+    await until(lambda: " serving " in log_of(node), f"{node.id} serves its admin API")  # only after its workers listen
 
 
 def launch_joining(cluster: Cluster, node: DemoNode, seed: DemoNode) -> None:
