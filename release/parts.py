@@ -60,7 +60,8 @@ PLAIN: Final = {
     "smtpraft.cluster.replication": ("appends", "driver", "leadership", "quorum_contact", "reads", "ticker"),
     "smtpraft.cluster.commands": ("commit_replies", "forwarding", "lane", "proposals"),
     "smtpraft.cluster.network": (
-        *("acknowledging", "connection", "heartbeats", "lease", "outbound", "sockets", "switchboard", "tls", "wire"),
+        *("acknowledging", "connection", "heartbeats", "lease", "outbound", "sockets", "switchboard", "tls"),
+        *("turns", "wire"),
     ),
     "smtpraft.smtp": ("connection", "memory", "session"),
 }

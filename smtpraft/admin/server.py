@@ -34,6 +34,7 @@ from smtpraft.admin.status import ProbeHandlers, StatusHandlers, StatusNode
 from smtpraft.admin.token import read_token as read_token_file
 from smtpraft.admin.tracing.search import SearchHandlers
 from smtpraft.admin.views import DifferenceView, JsonObject
+from smtpraft.cluster.network.metering import metered
 from smtpraft.cluster.network.turns import LoopBudget
 from smtpraft.config import AdminSettings, ConfigError, parse_address
 from smtpraft.errors import NotReplicated, OutcomeUnknown, SmtpRaftError, Stopped
@@ -232,7 +233,7 @@ class Admin:
         try:
             if self._turns.is_spent:
                 await self._turns.next_turn()
-            return await self._turns.metered(handler(request))
+            return await metered(self._turns, handler(request))
         finally:
             gate.request_answered()
 

@@ -1,3 +1,4 @@
+from smtpraft.cluster.network.turns cimport LoopBudget
 from smtpraft.smtp.memory cimport Loan, MemoryBudget
 
 
@@ -16,7 +17,7 @@ cdef class ClientConnection:
     cdef public object _statistics
     cdef public MemoryBudget _memory
     cdef public object _buffer
-    cdef public object _turns
+    cdef public LoopBudget _turns
     cdef public bytes _unread
     cdef public object _lines
     cdef public list _replies

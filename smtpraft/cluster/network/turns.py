@@ -16,15 +16,12 @@ from __future__ import annotations
 
 import asyncio
 import time
-import types
 from collections import deque
-from collections.abc import Awaitable, Callable, Generator
-from typing import Any, Final, TypeVar
+from collections.abc import Callable
+from typing import Final
 
 TURN_S: Final = 0.001
 PASS_S: Final = 0.01  # a heartbeat and its response take a few passes, and an election begins after 0.15 s
-
-_T = TypeVar("_T")
 
 
 class LoopBudget:
@@ -72,30 +69,6 @@ class LoopBudget:
         """Queue the callback `go_on` for a later turn. It is never called synchronously, nor while `is_spent`."""
         self._queues[had_turn].append(go_on)
         self._schedule()
-
-    @types.coroutine
-    def metered(self, work: Awaitable[_T]) -> Generator[Any, None, _T]:
-        """Await `work`, and count each stretch between two of its suspensions as one turn.
-
-        `work` yields with `await asyncio.sleep(0)` when its turn `is_over`. Its start and cancellation are not delayed.
-        """
-        steps = work.__await__()
-        error: BaseException | None = None
-        while True:
-            self.begin()
-            try:
-                awaited = steps.send(None) if error is None else steps.throw(error)
-            except StopIteration as stop:
-                return stop.value  # type: ignore[no-any-return]
-            finally:
-                error = None
-                self.end()
-            try:
-                yield awaited
-                if self.is_spent:
-                    yield from self.next_turn(had_turn=awaited is None)
-            except BaseException as raised:
-                error = raised
 
     def next_turn(self, *, had_turn: bool = False) -> asyncio.Future[None]:
         """Like `wait`, but return a future that completes when the turn comes."""

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from smtpraft.cluster.network.metering import metered
 from smtpraft.cluster.network.turns import PASS_S, TURN_S, LoopBudget
 from smtpraft.recipients.result import RecipientAnswer
 from smtpraft.smtp.connection import QUEUED_READ_BYTES
@@ -178,10 +179,10 @@ async def test_a_task_that_is_cancelled_in_the_queue_cleans_up_at_once() -> None
         finally:
             ended.append(number)
 
-    async def metered(number: int) -> Any:
-        return await turns.metered(work(number))
+    async def in_turns(number: int) -> Any:
+        return await metered(turns, work(number))
 
-    tasks = [asyncio.create_task(metered(number)) for number in range(50)]
+    tasks = [asyncio.create_task(in_turns(number)) for number in range(50)]
     for _ in range(3):
         await asyncio.sleep(0)
     for task in tasks:
