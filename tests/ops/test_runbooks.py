@@ -190,7 +190,9 @@ printf 'myhostname = mx.example.org\\nmydestination = example.org\\nalias_maps =
 """,
     "people.md": "mkdir -p /etc/dovecot; echo 'bob@example.org:{PLAIN}correct horse battery' > /etc/dovecot/users\n",
     "queue.md": WAITING,
-    "finding-mail.md": f"""{WAITING}smtpraft user add bob@example.org --password-file password
+    # A new cluster records Message-IDs once it has raised its level, in its first second.
+    "finding-mail.md": f"""until grep -q 'sessions level=' log; do sleep 0.2; done
+{WAITING}smtpraft user add bob@example.org --password-file password
 echo hello | smtpraft sendmail ann@example.org || test $? = 67
 id=$(smtpraft queue list | awk '/ann@example.org/ {{ print $1 }}')
 """,
