@@ -1,7 +1,7 @@
 """The pages of the manual, and their fenced blocks.
 
-Commands to type stand in a block marked `sh`, and a test types each of these. One that no test can type has a comment
-with the reason on the line above, which readers do not see:
+Commands to type stand in a block marked `sh`, and a test types each of these. One that needs a machine that tests do
+not have says so in a comment on the line above, which readers do not see:
 
     <!-- not run: needs Docker -->
 """
@@ -26,10 +26,14 @@ AT_ONE_NODE: Final = (
 """Pages that are typed beside a running node."""
 WITHOUT_THE_PACKAGE: Final = "Without the Debian package"
 """The one section of domain.md that is typed after the README, and not on booted machines."""
+CLONE: Final = "git clone URL "
+"""The start of the one block of the README that `ops/test_clone.py` types."""
 
 TYPED_BY: Final = {
     **dict.fromkeys(FROM_THE_START, "ops/test_runbooks.py::test_a_new_user_types_a_page_from_its_first_line"),
     **dict.fromkeys(AT_ONE_NODE, "ops/test_runbooks.py::test_the_commands_of_a_page_are_answered"),
+    "performance.md": "ops/test_runbooks.py::test_the_benchmarks_run",
+    "postfix.md": "ops/test_clone.py::test_the_comparison_with_postfix_runs",
     "runbooks.md": "ops/test_runbooks.py::test_a_runbook_does_what_it_says_from_its_first_line",
     "three-machines.md": "ops/test_runbooks.py::test_three_machines_are_set_up_from_the_first_line",
     "domain.md": "ops/test_domain.py::test_check_setup_finds_nothing",

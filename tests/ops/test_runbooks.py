@@ -18,7 +18,7 @@ from typing import Final
 
 import pytest
 
-from tests.manual import AT_ONE_NODE, FROM_THE_START, README, ROOT, WITHOUT_THE_PACKAGE, blocks, read, to_type
+from tests.manual import AT_ONE_NODE, CLONE, FROM_THE_START, README, ROOT, WITHOUT_THE_PACKAGE, blocks, read, to_type
 
 from .network import Network, network
 from .programs import fetching, needed
@@ -150,7 +150,8 @@ def test_a_new_user_types_a_page_from_its_first_line(tmp_path: Path, page: str) 
     """In a clone of the repository."""
     with network(tmp_path, 1) as made:
         given = packages(tmp_path / "backup/packages") + written("/root/bin/apt-get", APT_GET)
-        script = f"{given}cd {shlex.quote(str(ROOT))}\n" + "".join(to_type(page))
+        script = f"{given}cd {shlex.quote(str(ROOT))}\n"
+        script += "".join(block for block in to_type(page) if not block.startswith(CLONE))
         if page == README:  # which has built a wheel
             (install,) = to_type("domain.md", WITHOUT_THE_PACKAGE)
             script += f"deactivate; cd wheels; rm -f /usr/local/bin/smtpraft\n{install}/usr/local/bin/smtpraft version"
@@ -218,6 +219,31 @@ def test_the_commands_of_a_page_are_answered(tmp_path: Path, page: str) -> None:
         text = re.sub(pattern, replacement, text, flags=re.MULTILINE)
     with network(tmp_path, 1) as made:
         made.run(1, ONE_NODE + BEFORE.get(page, "") + text)
+
+
+WITH_SUBMISSION: Final = f"""\
+trap 'kill $(jobs -p); wait' EXIT
+cd $(mktemp -d); echo correct horse battery > ann.txt; echo 10.0.0.1 mx1 mx2 >> /etc/hosts
+{CERTIFICATE.replace("DNS:mx1.example.org", "DNS:mx1")}export SSL_CERT_FILE=$PWD/cert.pem
+cat > /etc/smtpraft/mx1.toml <<END
+node = {{ data_dir = "$PWD/smtpraft-data" }}
+tls = {{ cert_file = "$PWD/cert.pem", key_file = "$PWD/NEW.pem" }}
+smtp = {{ listen = ["10.0.0.1:25", "10.0.0.1:587"], local_domains = ["example.org"], relay_networks = ["10.0.0.1/32"] }}
+END
+smtpraft serve /etc/smtpraft/mx1.toml 2> log & until smtpraft health; do sleep 0.2; done
+smtpraft user add ann@example.org --password-file ann.txt
+"""
+
+
+@pytest.mark.nodes
+def test_the_benchmarks_run(tmp_path: Path) -> None:
+    """docs/performance.md. The long run is cut to two seconds, and its targets are set out of reach of any load."""
+    needed("openssl", "openssl")
+    trial, latency = to_type("performance.md")
+    latency = re.sub(r"(--p50|--p99) \S+", r"\1 1h", re.sub(r"--duration \S+", "--duration 2s", latency))
+    with network(tmp_path, 1) as made:
+        assert "is a trial run" in made.run(1, f"export TMPDIR=/var/lib/smtpraft\n{trial}")
+        assert "PASS" in made.run(1, f"{WITH_SUBMISSION}{latency}test -s run.json; test -s run.svg")
 
 
 @pytest.mark.nodes

@@ -34,6 +34,12 @@ def test_each_shell_block_is_typed_by_a_test_or_has_a_reason() -> None:
         assert block.startswith(("# on the store\n", "# on each node\n")), "its test types only these"
 
 
+def test_the_only_reason_not_to_type_a_block_is_a_machine_that_tests_lack() -> None:
+    for page in PAGES:
+        for block in blocks(page):
+            assert re.match(r"$|needs (Docker|Kubernetes|an idle machine)\b", block.not_run), (page, block)
+
+
 def test_no_command_stands_in_a_block_of_another_kind() -> None:
     for page in PAGES:
         for block in blocks(page):
