@@ -18,7 +18,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Final, Protocol
 
 from aiohttp import web
-from aiohttp.http_exceptions import HttpProcessingError
+from aiohttp.http_exceptions import HttpProcessingError, LineTooLong
 from prometheus_client import Metric
 
 from smtpraft.admin.access import Access, server_context
@@ -128,6 +128,7 @@ class Admin:
         self._non_http = _NonHttpFilter()
         self._runner: web.AppRunner | None = None
         self._listener: asyncio.Server | None = None
+        self._unix_listener: asyncio.Server | None = None
         self._slots = Slots()
         self._turns = LoopBudget()
         self._tls_threads = ThreadPoolExecutor(HANDSHAKE_THREADS, thread_name_prefix="admin-tls")  # started on demand
@@ -144,16 +145,7 @@ class Admin:
         # For GET, aiohttp adds HEAD.
         app.add_routes(web.route(route.endpoint.method, route.endpoint.path, route.handle) for route in self._routes)
         _HTTP_LOG.addFilter(self._non_http)
-        self._runner = web.AppRunner(
-            app,
-            access_log=None,
-            handle_signals=False,
-            shutdown_timeout=1.0,
-            max_line_size=LINE_BYTES_MAX,
-            max_field_size=LINE_BYTES_MAX,
-            max_headers=HEADERS_MAX,
-            auto_decompress=False,  # a body is read before any token is checked, and may inflate a thousandfold
-        )
+        self._runner = web.AppRunner(app, handle_signals=False, shutdown_timeout=1.0)
         await self._runner.setup()
         loop = asyncio.get_running_loop()
         self._turns.start(loop)
@@ -169,23 +161,34 @@ class Admin:
         The loop's own TLS is not used: it would sign on the loop, and a connection would take no slot until its
         handshake is done.
         """
-        assert self._runner is not None
-        assert self._runner.server is not None
-        gate = Gate(self._slots, self._turns, self._runner.server)
+        gate = Gate(self._slots, self._turns, self._http)
         if self._context is None:
             return gate
         return ServerLayer(gate, self._context, self._tls_buffer, self._tls_threads, lambda *_: None, self._turns)
 
+    def _http(self) -> asyncio.Protocol:
+        """Return the HTTP protocol for a connection to either listener."""
+        assert self._runner is not None
+        assert self._runner.server is not None
+        return _HttpConnection(
+            self._runner.server,
+            loop=asyncio.get_running_loop(),
+            access_log=None,  # type: ignore[arg-type]  # aiohttp documents None, but its annotation lacks it
+            max_line_size=LINE_BYTES_MAX,
+            max_field_size=LINE_BYTES_MAX,
+            max_headers=HEADERS_MAX,
+            auto_decompress=False,  # a body is read before any token is checked, and may inflate a thousandfold
+        )
+
     async def _listen_unix(self) -> None:
         """Listen on the Unix socket, which only this user can open."""
-        assert self._runner is not None
         path = self._socket_path
         if len(os.fsencode(path)) > SOCKET_PATH_BYTES_MAX:
             log.warning("no Unix socket: its path is too long path=%r; set admin.socket to a shorter one", path)
             return
         _remove_stale_socket(path)
         try:
-            await web.UnixSite(self._runner, path).start()
+            self._unix_listener = await asyncio.get_running_loop().create_unix_server(self._http, path)
         except OSError as error:  # the loop's error does not name the listener
             raise OSError(error.errno, f"{os.strerror(error.errno or 0)}: see admin.socket", path) from None
         os.chmod(path, 0o600)
@@ -203,8 +206,9 @@ class Admin:
 
     async def stop(self) -> None:
         """Close the listeners and the remaining connections."""
-        if self._listener is not None:
-            self._listener.close()
+        for listener in (self._listener, self._unix_listener):
+            if listener is not None:
+                listener.close()
         self._slots.close_silent()
         self._tls_threads.shutdown(wait=False, cancel_futures=True)
         if self._runner is not None:
@@ -279,6 +283,20 @@ def _api_error(request: web.Request, error: SmtpRaftError | TimeoutError) -> Api
             return ApiError(503, "this node is stopping", "stopping")
         case _:
             return ApiError(409, str(error))
+
+
+class _HttpConnection(web.RequestHandler):
+    """Refuses a request that cannot be parsed with a JSON error, like any other. No middleware sees such a request."""
+
+    def handle_error(
+        self, request: web.BaseRequest, status: int = 500, exc: BaseException | None = None, message: str | None = None
+    ) -> web.StreamResponse:
+        response = super().handle_error(request, status, exc, message)  # which logs it
+        if isinstance(exc, HttpProcessingError):
+            too_long = f"the URL or a header field is longer than {LINE_BYTES_MAX} bytes; shorten it"
+            response = ApiError(status, too_long if isinstance(exc, LineTooLong) else exc.message).response()
+            response.force_close()
+        return response
 
 
 class _NonHttpFilter(logging.Filter):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import gzip
+import json
 import ssl
 import threading
 from collections.abc import AsyncIterator
@@ -128,6 +129,20 @@ async def test_requests_have_limits_and_are_answered_below_them(port: Port) -> N
         assert await port.status(put(gzip.compress(value), b"Content-Encoding: gzip\r\n")) == 400
         pipelined = await port.send((GET + b"\r\n") * 400 + GET + b"Connection: close\r\n\r\n")
         assert (await pipelined.read()).count(b"HTTP/1.1 200 ") == 401
+
+
+@pytest.mark.parametrize("port", ["plain"], indirect=True)
+async def test_a_url_that_is_too_long_gets_a_json_error_from_both_listeners(port: Port, tmp_path: Path) -> None:
+    request = b"GET /v1/search?q=%b HTTP/1.1\r\nHost: x\r\n\r\n" % (b"x" * server.LINE_BYTES_MAX)
+    async with asyncio.timeout(LIMIT_S):
+        local, writer = await asyncio.open_unix_connection(tmp_path / "data" / "admin.sock")
+        port.writers.append(writer)
+        writer.write(request)
+        for reader in (local, await port.send(request)):
+            head = await reader.readuntil(b"\r\n\r\n")
+            assert b" 400 " in head
+            assert b"Content-Type: application/json" in head
+            assert "longer than 8190 bytes" in json.loads(await reader.readuntil(b"}"))["error"]
 
 
 @pytest.mark.parametrize("port", ["tls"], indirect=True)
