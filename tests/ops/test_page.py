@@ -42,6 +42,7 @@ def watched(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Watched]:
 def tab(watched: Watched, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Page]:
     with browser(tmp_path_factory.mktemp("browser")) as tab:
         tab.open(url_of(watched.nodes[0]))
+        tab.wait("document.getElementById('login').open")  # a 401 that came later would delete the token of `load`
         yield tab
 
 
