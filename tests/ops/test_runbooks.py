@@ -191,11 +191,11 @@ printf 'myhostname = mx.example.org\\nmydestination = example.org\\nalias_maps =
 """,
     "people.md": "mkdir -p /etc/dovecot; echo 'bob@example.org:{PLAIN}correct horse battery' > /etc/dovecot/users\n",
     "queue.md": WAITING,
-    # A new cluster records Message-IDs once it has raised its level, in its first second.
-    "finding-mail.md": f"""until grep -q 'sessions level=' log; do sleep 0.2; done
-{WAITING}smtpraft user add bob@example.org --password-file password
+    # A new cluster records no Message-IDs in its first seconds, until it has raised its level.
+    "finding-mail.md": f"""until smtpraft trace '<order-4711@example.com>'; do {WAITING}done
+smtpraft user add bob@example.org --password-file password
 echo hello | smtpraft sendmail ann@example.org || test $? = 67
-id=$(smtpraft queue list | awk '/ann@example.org/ {{ print $1 }}')
+id=$(smtpraft queue list | awk '/ann@example.org/ {{ id = $1 }} END {{ print id }}')
 """,
     "tasks.md": f"{WAITING}smtpraft user add ann@example.org --password-file password\n",
 }
