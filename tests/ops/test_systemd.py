@@ -174,7 +174,7 @@ def test_programs_send_through_the_node_or_their_mail_waits_for_it(booted: Machi
     before = booted.journal(NODE).count("Reception")
     assert before
     assert booted.run(*as_user, given=message).stderr == ""
-    assert booted.journal(NODE).count("Reception") == before + 1
+    until_blocking(lambda: booted.journal(NODE).count("Reception") == before + 1, "the line in the journal")
     assert booted.run("mailq").stdout == "Mail queue is empty\n"
     assert booted.run("newaliases").stdout == ""
     booted.run("systemctl", "stop", NODE)
