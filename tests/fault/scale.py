@@ -15,6 +15,7 @@ from smtpraft.bench.processes import cpu_seconds
 from .cluster import Cluster
 from .far_side import ID_FIELD, FarSide, resolving
 from .ports import PortBlock
+from .test_cluster_workers import pids
 
 SESSIONS_PER_NODE: Final = 10
 BODY: Final = (b"x" * 70 + b"\r\n") * 14
@@ -95,7 +96,7 @@ class Served:
     seconds: float
     """From the first message's beginning to the last one's arrival."""
     cpu_s: float
-    """Processor time of the nodes until then."""
+    """Processor time of the nodes and their workers until then."""
     elections: int
     twice: int
     """Messages that arrived more than once."""
@@ -112,7 +113,9 @@ async def serve(directory: Path, kinds: Sequence[str], messages: int) -> Served:
         while len(far.arrived) < live:
             assert time.monotonic() - max(far.last_arrival, began) < 120, f"{len(far.arrived)} of {live} arrived"
             await asyncio.sleep(0.1)
-        cpu_s = sum(cpu_seconds(node.process.pid) for node in cluster.nodes if node.process is not None)
+        cpu_s = sum(
+            cpu_seconds(pid) for node in cluster.nodes if node.process for pid in (node.process.pid, *pids(node))
+        )
         await asyncio.sleep(5)  # for what comes twice
         twice = sum(count > 1 for count in far.arrived.values())
         return Served(far.last_arrival - began, cpu_s, await term(cluster) - before, twice, longest_s)

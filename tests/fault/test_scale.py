@@ -26,7 +26,14 @@ SCALE: Final = float(os.environ.get("SMTPRAFT_SCALE", "1"))
 HALF_DEAD: Final = ["live", "refuses", "live", "silent", "live", "nameless", "live", "unresolved"]
 WATCHED_S: Final = 600 * SCALE
 
-pytestmark = [pytest.mark.slow, pytest.mark.fault, pytest.mark.privileged, pytest.mark.timeout(3600)]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.fault,
+    pytest.mark.privileged,
+    pytest.mark.timeout(3600),
+    pytest.mark.usefixtures("workers"),
+    pytest.mark.parametrize("workers", [0, 1], indirect=True, ids="workers={}".format),
+]
 
 
 @pytest.fixture
@@ -36,7 +43,7 @@ def event_loop_policy() -> asyncio.AbstractEventLoopPolicy:
 
 
 async def test_mail_for_thousands_of_destinations_is_served_like_mail_for_twenty(
-    directory: Path, figures: Figures
+    directory: Path, figures: Figures, workers: int
 ) -> None:
     count = round(75_000 * SCALE)
     for name in ("few", "many", "tenth"):
@@ -45,8 +52,8 @@ async def test_mail_for_thousands_of_destinations_is_served_like_mail_for_twenty
     many = await serve(directory / "many", HALF_DEAD * round(7500 * SCALE / len(HALF_DEAD)), count)
     tenth = await serve(directory / "tenth", HALF_DEAD * round(750 * SCALE / len(HALF_DEAD)), count // 10)
     for name, found in (("twenty", few), ("thousands", many), ("a tenth of it", tenth)):
-        figures.add(f"destinations: {name}, until all has arrived", [found.seconds], "s")
-        figures.add(f"destinations: {name}, longest wait for a 250", [found.longest_reply_s], "s")
+        figures.add(f"destinations: {name}, workers={workers}, until all has arrived", [found.seconds], "s")
+        figures.add(f"destinations: {name}, workers={workers}, longest wait for a 250", [found.longest_reply_s], "s")
     assert (many.elections, many.twice) == (0, 0)
     assert many.seconds < 1.5 * few.seconds
     assert many.cpu_s < 15 * tenth.cpu_s
