@@ -128,7 +128,8 @@ async def test_every_command_that_asks_a_node_heeds_the_options_that_all_share(
     changes = ["kv put K V", "kv get K", "kv cas K 0 V", "kv list", "kv delete K", "log level", "log level info"]
     changes += [f"queue {action} ALL" for action in ("hold", "release", "flush", "delete")]
     looks = ["status", "health", "member list", "queue list", "events --recent --count 1", "top"]
-    looks += ["check quorum", "check disk", "check queue", "snapshot save s", "report r"]
+    looks += ["check quorum", "check queue", "snapshot save s", "report r"]
+    looks += ["check disk --warning-free 1 --critical-free 1"]  # the defaults would judge the disk of this machine
     async with daemon(tmp_path / "data") as (node, _):
         for command in changes + looks:
             words = command.split()
