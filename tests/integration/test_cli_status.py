@@ -191,6 +191,7 @@ async def test_status_says_how_much_of_the_mail_took_the_lane(
     async with daemon(tmp_path) as (node, _):
         at = ("--endpoints", endpoint(node))
         assert "LANE" not in (await typed(capsys, "status", *at, "-w", "table"))[1], "there was no mail yet"
+        await until(node.node.lease_valid, "the node has a session, without which the lane declines")
         await asyncio.to_thread(send, node.smtp.addresses[0][1])
         status, output, errors = await typed(capsys, "status", *at, "-w", "json")
         assert status == 0, errors
