@@ -234,7 +234,7 @@ async def test_an_emptied_directory_does_not_cost_what_the_others_have(directory
         shutil.rmtree(second.directory / "data")
         cluster.launch(second)
         cluster.launch(third)
-        waits = re.compile(rf"waiting for .*run smtpraft member replace {second.id} on it")
+        waits = re.compile(rf"waiting for .*run smtpraft member replace {second.id} on a member")
         await until(lambda: waits.search(log_of(second)) is not None, "it says that it waits")
         with pytest.raises(TimeoutError):  # none may lead until the first is back
             async with asyncio.timeout(5):

@@ -143,7 +143,7 @@ class Admission:
         return (
             f"waiting for {missing}: this data directory is new, and a new cluster begins when all of its nodes are "
             "there; if the cluster lives, and this node has lost its disk, run "
-            f"smtpraft member replace {self._options.node_id} on it"
+            f"smtpraft member replace {self._options.node_id} on a member"
         )
 
     def _reason(self, node: NodeId) -> str:
