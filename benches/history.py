@@ -176,7 +176,7 @@ def search(directory: Path, count: int) -> None:
 
 
 def relay(directory: Path, passes: int) -> None:
-    """Two clusters of one build differ by up to a tenth, so each pass has new ones, and they swap places."""
+    """Each pass has two new clusters, which swap places, so that neither a cluster nor its place decides."""
     on, off = Path(sys.executable).with_name("smtpraft"), directory / "smtpraft"
     off.write_text(f'#!/bin/sh\nSMTPRAFT_HISTORY__KEEP_S=0 exec {shlex.quote(str(on))} "$@"\n')
     off.chmod(0o755)
