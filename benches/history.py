@@ -2,7 +2,8 @@
 
     cost     processor time per message of applying ordinary mail on one node, with and without the history
     search   sends a million messages through three nodes, then times searches and counts the elections
-    relay    the real-mail row `relay`, with the history on and off in turn; needs what `make bench-peers` needs
+    relay    the real-mail row `relay`, with the history on and off in turn: half an hour; needs what
+             `make bench-peers` needs
 
 In `cost` and `search`, every message has its own Message-ID, sender and recipient, which is the worst for the index.
 """
@@ -11,6 +12,8 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import itertools
+import math
 import operator
 import random
 import shlex
@@ -176,7 +179,10 @@ def search(directory: Path, count: int) -> None:
 
 
 def relay(directory: Path, passes: int) -> None:
-    """Each pass has two new clusters, which swap places, so that neither a cluster nor its place decides."""
+    """Each pass has two new clusters, which swap places, so that neither a cluster nor its place decides.
+
+    The rounds of a pass share their clusters, so each pass counts as one sample.
+    """
     on, off = Path(sys.executable).with_name("smtpraft"), directory / "smtpraft"
     off.write_text(f'#!/bin/sh\nSMTPRAFT_HISTORY__KEEP_S=0 exec {shlex.quote(str(on))} "$@"\n')
     off.chmod(0o755)
@@ -187,10 +193,20 @@ def relay(directory: Path, passes: int) -> None:
         print(f"pass {number + 1} of {passes}: `{names[0]}` keeps a history, `{names[1]}` does not", flush=True)
         values = suite.compare(plan, ["relay"], *programs).values
         for quantity, found in ratios.items():
-            found += map(operator.truediv, *(values[f"{name}.real.relay.{quantity}"] for name in names))
+            pairs = map(operator.truediv, *(values[f"{name}.real.relay.{quantity}"] for name in names))
+            found.append(statistics.geometric_mean(pairs))
     for quantity, found in ratios.items():
-        low, middle, high = statistics.quantiles(found)
-        print(f"{quantity}, with the history ÷ without: median {middle:.3f}, quartiles {low:.2f} and {high:.2f}")
+        print(f"{quantity}, with the history ÷ without: {_median_with_interval(found)}")
+
+
+def _median_with_interval(samples: Sequence[float]) -> str:
+    """Describe the median, and its 95 % confidence interval by the sign test, which assumes no distribution."""
+    ordered, count = sorted(samples), len(samples)
+    median = f"median {statistics.median(ordered):.3f}"
+    tails = itertools.accumulate(math.comb(count, below) / 2**count for below in range(count))
+    if not (rank := sum(tail <= 0.025 for tail in tails)):
+        return f"{median}; too few passes for a confidence interval"
+    return f"{median}, 95 % confidence interval {ordered[rank - 1]:.3f} to {ordered[-rank]:.3f}"
 
 
 def main() -> None:
@@ -198,7 +214,7 @@ def main() -> None:
     parser.add_argument("what", choices=("cost", "search", "relay"))
     parser.add_argument("--count", type=int, help="messages, a multiple of 3000 for cost; for relay, passes")
     arguments = parser.parse_args()
-    run, count = {"cost": (cost, 150_000), "search": (search, 1_000_000), "relay": (relay, 10)}[arguments.what]
+    run, count = {"cost": (cost, 150_000), "search": (search, 1_000_000), "relay": (relay, 40)}[arguments.what]
     with tempfile.TemporaryDirectory(prefix="smtpraft-history-") as directory:
         run(Path(directory), arguments.count or count)
 
