@@ -18,6 +18,8 @@ import trustme
 from smtpraft.cluster.network.ports import free_ports
 from tests.waiting import until_blocking
 
+_LISTEN = "0A"  # a socket's state in /proc/net/tcp
+
 
 class Pebble:
     """`with Pebble(…) as pebble:` runs it. It rejects 5 % of nonces on purpose, and has a new root at each start."""
@@ -42,7 +44,7 @@ class Pebble:
         if program is None:
             (pytest.fail if os.environ.get("SMTPRAFT_REQUIRE_PROGRAMS") else pytest.skip)("apt-get install pebble")
         folder.mkdir(parents=True, exist_ok=True)
-        port, management_port = free_ports(2)
+        self._ports = port, management_port = free_ports(2)
         self.directory = f"https://{host}:{port}/dir"
         self.ca_file = folder / "https-root.pem"
         """Verifies pebble's own HTTPS server: the value of `acme.ca_file`."""
@@ -67,11 +69,17 @@ class Pebble:
         with self.log.open("wb") as log:
             self._process = subprocess.Popen(self._command, stdout=log, stderr=log, env=self._environ)
         try:
-            until_blocking(lambda: "ACME directory available" in self.log.read_text(), self.log.read_text)
+            until_blocking(self._listens, self.log.read_text)
         except BaseException:
             self.__exit__()
             raise
         return self
+
+    def _listens(self) -> bool:
+        """True if both ports are open in its network, which may not be ours. Its log announces them too early."""
+        tables = [Path(f"/proc/{self._process.pid}/net/{name}") for name in ("tcp", "tcp6")]
+        rows = [line.split() for table in tables if table.exists() for line in table.read_text().splitlines()[1:]]
+        return {int(row[1].rpartition(":")[2], 16) for row in rows if row[3] == _LISTEN} >= set(self._ports)
 
     def __exit__(self, *_: object) -> None:
         self._process.kill()
