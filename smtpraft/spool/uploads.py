@@ -60,6 +60,12 @@ class Uploads:
         `deadline_s` applies to each chunk, from the commit of the previous one. Over a slow link a large message takes
         long, and refusing it would only make the client send it again.
         """
+        answer = await self._upload(envelope, content, deadline_s)
+        if answer is Refusal.UPLOAD_INCOMPLETE:  # this node was declared down meanwhile, which dropped its chunks
+            answer = await self._upload(envelope, content, deadline_s)
+        return answer
+
+    async def _upload(self, envelope: Envelope, content: Sequence[bytes], deadline_s: float) -> object:
         upload = self._random_bits(62) | 1
         size, now = ChunkSize(), asyncio.get_running_loop().time
         chunks = _chunks(content, size)

@@ -176,6 +176,30 @@ async def test_a_lost_part_means_no_message_and_no_leftovers(client: SpoolClient
     assert bench.machine._store.uploaded(A, 0) == []
 
 
+@pytest.mark.usefixtures("full_chunks")
+@pytest.mark.parametrize("losses", [1, 2])
+async def test_a_long_message_is_sent_once_more_if_its_node_was_declared_down(
+    client: SpoolClient, node: Single, bench: Bench, losses: int
+) -> None:
+    replicate, left, content = node.replicate, [losses], b"abc" * CHUNK_BYTES
+
+    async def down_first(command: bytes, *, deadline_s: float) -> object:
+        if command[0] == commands.ACCEPT and left[0]:
+            left[0] -= 1
+            bench.down(A, B)
+            bench.up(A)
+        return await replicate(command, deadline_s=deadline_s)
+
+    node.replicate = down_first  # type: ignore[assignment, method-assign]
+    if losses == 1:
+        message = await client.accept(ENVELOPE, [content], deadline_s=5)
+        assert b"".join(await client.body(message)) == content
+    else:
+        with pytest.raises(NotReplicated, match="UPLOAD_INCOMPLETE"):
+            await client.accept(ENVELOPE, [content], deadline_s=5)
+    assert len(bench.queue()) == 2 - losses
+
+
 async def test_a_cancelled_acceptance_leaves_no_parts(client: SpoolClient, node: Single, bench: Bench) -> None:
     replicate = node.replicate
     hanging = asyncio.Event()
