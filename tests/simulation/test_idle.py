@@ -60,3 +60,19 @@ def test_a_follower_that_slept_campaigns_at_the_tick_of_its_timeout(calm, seed):
         run(world, MS // 2)
     silence_ms = (first.now() - first.heartbeats.heard_as_leader_at[leader.id]) * 1000
     assert timeout_ms - 10 <= silence_ms <= timeout_ms + 1
+
+
+@pytest.mark.parametrize("turn_ms", [30, 70, 100])
+def test_a_leader_with_long_turns_keeps_sending_heartbeats(calm, monkeypatch, turn_ms):
+    """Each turn of its loop counts as one tick. A heartbeat in every fifth would be too rare to grant a lease."""
+    world, leader, followers = calm()
+    process, term = leader.process, leader.process.core.term
+    monkeypatch.setattr(process.core, "idle_ticks", lambda: 0)  # a busy leader never sleeps
+    run(world, 1 * S)
+    sessions, beats = dict(process.heartbeats.sessions), process.heartbeats.round_trips[followers[0].id]
+    beats_before = sum(beats.counts)
+    for _ in range(60):
+        leader.paused_until = world.timeline.now + turn_ms * MS
+        run(world, (turn_ms + 1) * MS)
+    assert (process.core.role, process.core.term, process.heartbeats.sessions) == (Role.LEADER, term, sessions)
+    assert sum(beats.counts) - beats_before >= 59

@@ -358,13 +358,14 @@ class Proposals:
                 proposal.sent_at = 0.0
                 self._outbox.append(proposal)
 
-    def propose_down(self, session: int, payload: bytes, leading_term: int = 0) -> None:
-        """Propose the end of `session` repeatedly, until it has ended.
+    def propose_down(self, session: int, payload: bytes, leading_term: int = 0) -> bool:
+        """Propose the end of `session` repeatedly, until it has ended. Return False if that is under way already.
 
         Only the leader may end another node's session, and only while it still leads in `leading_term`.
         """
         assert leading_term or session == self.session, f"session {session} is not this node's to end"
-        self._down.setdefault(session, _Down(payload, leading_term))
+        down = _Down(payload, leading_term)
+        return self._down.setdefault(session, down) is down
 
     def forget_downs(self) -> None:
         """Drop the pending DOWN entries, because this node is no longer the leader."""

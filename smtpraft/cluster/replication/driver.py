@@ -609,6 +609,9 @@ class Driver:
             self._tick_core(count - 1)
             if self.appends.in_flight:
                 self.writer.catch_up()
+            # Missed ticks are not made up, so a busy leader's heartbeats would become too rare to renew the leases.
+            if self.ticker.lag_s * 1000 >= self.options.tick_ms:
+                self.core.beat()
             admission = self.membership.admission
             self._run_guarded(self.core.tick if admission.taking_part else admission.tick)
             self._upkeep(self.now())

@@ -131,5 +131,5 @@ class Contact:
             return
         for node, session in beats.granter.expired(beats.sessions, self._core.id, now):
             live = beats.granter.live(beats.sessions, self._core.id, now)
-            self._proposals.propose_down(session, envelope.encode_down(session, live), self._core.term)
-            log.debug("lease expired node=%s session=%d", node, session)
+            if self._proposals.propose_down(session, envelope.encode_down(session, live), self._core.term):
+                log.info("lease expired node=%s session=%d: the other nodes take over its work", node, session)
