@@ -35,6 +35,7 @@ FILES: Final = 16  # a file has this part of the bytes, and of the time, that th
 NUMBER_MAX: Final = (1 << 63) - 1
 _PAGE_BYTES: Final = 4096
 _WAL_PAGES_MAX: Final = 1000
+_CACHE_PAGES: Final = 64  # of each open file; a block is written once and rarely read, so more would only take memory
 _BLOCKS_PER_QUERY: Final = 16
 _NAME: Final = re.compile(r"[0-9]{10}\.db")
 _DAMAGE: Final = (apsw.CorruptError, apsw.NotADBError, apsw.SQLError, apsw.ConstraintError, UnicodeDecodeError)
@@ -352,6 +353,7 @@ def joined(spans: Sequence[Span]) -> list[Span]:
 def _connect(path: Path, flags: int) -> apsw.Connection:
     connection = apsw.Connection(str(path), flags=flags)
     connection.execute("PRAGMA locking_mode = EXCLUSIVE; PRAGMA trusted_schema = OFF").fetchall()
+    connection.pragma("cache_size", _CACHE_PAGES)
     return connection
 
 
