@@ -329,6 +329,19 @@ def test_a_barred_node_votes_but_does_not_campaign() -> None:
     assert solo.role() is Role.PRE_CANDIDATE
 
 
+def test_a_node_with_the_name_of_a_lost_voter_does_not_campaign() -> None:
+    """While it catches up, its log lists that name as a voter; but the lost directory may have voted in any term."""
+    solo = Solo()
+    solo.core.stranger = True
+    for _ in range(100):
+        solo.core.tick()
+    solo.receive(MessageType.TIMEOUT_NOW, N2, term=1)
+    assert solo.role() is Role.FOLLOWER
+    solo.core.stranger = False
+    solo.core.campaign()
+    assert solo.role() is Role.PRE_CANDIDATE
+
+
 def test_answers_to_candidates_tell_what_is_committed() -> None:
     """The candidate may have the entry of a membership change, and not know that it is committed."""
     voter = Solo(terms=[1, 1, 2], hard_state=HardState(2, commit=3))
