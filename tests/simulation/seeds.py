@@ -117,5 +117,9 @@ PINNED: Final[tuple[tuple[RunSpec, str], ...]] = (
     ),
     (RunSpec(348), "a retry that was ready lay there for ever after the queue's time had stepped back"),
     (RunSpec(1791), "a bug of the simulator: it did not expect four survivors to split the vote"),
+    (
+        RunSpec(773338476, seconds=20),
+        "a bug of the simulator: it missed the commit of a leader that told one follower, and crashed in that turn",
+    ),
 )
 """Pairs of a run's parameters and the bug that it exposed."""

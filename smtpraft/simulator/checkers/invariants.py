@@ -294,6 +294,9 @@ class Invariants:
         mirror = process.host.mirror
         if process.host.write_failed:
             raise Violation("D4", f"{process.id} sends {kind.name} after a write or sync of its log failed")
+        core = process.core
+        if message.commit > process.seen_commit and core.role is Role.LEADER and process.led_term == core.term:
+            self._commit_moved(process, core.commit_index, leading=True)  # it may crash before its turn ends
         if kind in PROMISES and message.term > mirror.hard_state.term:
             raise Violation(
                 "R7", f"{process.id} sends {kind.name} of term {message.term}, durable is {mirror.hard_state.term}"
