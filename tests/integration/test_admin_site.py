@@ -12,6 +12,7 @@ from typing import Any
 import aiohttp
 
 from smtpraft.admin.events import feed as feeds
+from smtpraft.admin.events.watch import Watch
 from smtpraft.admin.openapi import all_handlers, describe
 from smtpraft.config import (
     AdminSettings,
@@ -26,7 +27,7 @@ from smtpraft.config import (
 from smtpraft.node.daemon import Daemon
 from smtpraft.node.systemd import ServiceManager
 from smtpraft.spool.types import Envelope
-from tests.waiting import LIMIT_S
+from tests.waiting import LIMIT_S, until
 
 from .logging_kept import logging_as_it_was
 
@@ -126,6 +127,25 @@ async def test_events_report_queue_changes_and_end_with_the_node(tmp_path: Path)
         for query in ("topics=nonsense", "after=x"):
             async with session.get(f"/v1/events?{query}") as answer:
                 assert answer.status == 400
+
+
+async def test_events_say_who_leads_also_if_the_election_was_over_before_they_began(tmp_path: Path) -> None:
+    """A node takes part in its cluster before its other parts have started, and those can take longer than an election."""
+    async with daemon(tmp_path) as (node, _):
+        await until(lambda: node.node.lease_valid() and node.node.status().nodes_up, "nothing is left to change")
+        feed = feeds.Feed()
+        watch = Watch(feed, node.node.status, node.node.wait_changed)
+        watching = asyncio.create_task(watch.run())
+        await asyncio.sleep(0)
+        watching.cancel()
+        assert [event.text for event in feed.kept] == [
+            "node-1 leads in term 1",
+            "node-1 is leader in term 1",
+            "node-1 can commit",
+            "node-1 takes part in delivery",
+            "node-1 holds its lease",
+        ]
+        assert watch.leader_since is not None
 
 
 async def test_a_reader_that_is_too_slow_is_told_so_and_let_go(tmp_path: Path) -> None:

@@ -9,11 +9,13 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from typing import Final
 
 from smtpraft.admin.events.feed import Feed
 from smtpraft.cluster.base.status import NodeStatus
 from smtpraft.cluster.replication.driver import SWEEP_S
+from smtpraft.consensus.messages import Role
 from smtpraft.spool.types import Changes, MessageInfo
 
 BATCH_EVENTS_MAX: Final = 200  # per applied batch, weighted by `_weight`; the rest is only counted
@@ -63,14 +65,13 @@ class Watch:
         """Set at each cluster event. The waiter must clear it."""
 
     async def run(self) -> None:
-        """Publish the changes of the node's status until cancelled."""
-        before = self._status()
-        self.leader_since = Moment() if before.leader_id else None
+        """Publish what the node has reached since it started, then the changes of its status until cancelled."""
+        now = self._status()
+        before = _at_start(now)
         while True:
-            await self._wait_changed(before)
-            now = self._status()
             self._compare(before, now)
-            before = now
+            await self._wait_changed(now)
+            before, now = now, self._status()
 
     def _publish(self, kind: str, text: str, **facts: object) -> None:
         self._feed.publish("cluster", kind, text, **facts)
@@ -83,7 +84,7 @@ class Watch:
         if now.role != before.role:
             self._publish("role", f"{me} is {now.role} in term {now.term}", node=me, role=now.role, term=now.term)
         if now.has_quorum != before.has_quorum:
-            text = f"{me} can commit again" if now.has_quorum else f"{me} cannot commit: no majority in contact"
+            text = f"{me} can commit" if now.has_quorum else f"{me} cannot commit: no majority in contact"
             self._publish("quorum", text, node=me, quorum=now.has_quorum)
         reached = {peer.id: peer.reachable for peer in before.peers}
         for peer in now.peers:
@@ -192,6 +193,20 @@ class Watch:
                 self._feed.publish("queue", kind, f"{message} {kind}", message=message)
         if more:
             self._feed.publish("queue", "more", f"{more} more changes at once", count=more)
+
+
+def _at_start(now: NodeStatus) -> NodeStatus:
+    """Return the status of the same node before it has heard of a leader or a peer."""
+    return replace(
+        now,
+        role=Role.FOLLOWER.value,
+        leader_id=None,
+        leader_changes=now.leader_changes - 1,
+        has_quorum=False,
+        lease_held=False,
+        nodes_up=(),
+        peers=tuple(replace(peer, reachable=False) for peer in now.peers),
+    )
 
 
 def _weight(info: MessageInfo) -> int:
