@@ -130,7 +130,7 @@ async def test_events_report_queue_changes_and_end_with_the_node(tmp_path: Path)
 
 
 async def test_events_say_who_leads_also_if_the_election_was_over_before_they_began(tmp_path: Path) -> None:
-    """A node takes part in its cluster before its other parts have started, and those can take longer than an election."""
+    """A node joins its cluster before its other parts have started, and those can take longer than an election."""
     async with daemon(tmp_path) as (node, _):
         await until(lambda: node.node.lease_valid() and node.node.status().nodes_up, "nothing is left to change")
         feed = feeds.Feed()
