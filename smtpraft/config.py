@@ -208,8 +208,9 @@ class SmtpSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     recipients: Annotated[str, one_of("auto", "known", "any"), RELOADABLE, SHARED] = "auto"
     """Whether unknown addresses in `local_domains` are refused with 550 ([Recipients](#recipients))."""
     postmaster: Annotated[str, RELOADABLE, SHARED] = ""
-    """Address that gets mail for `postmaster` without a domain, and for `postmaster` and `abuse` of a domain that has
-    none. Empty: `postmaster@` and `hostname`; if that has no route, the first of `local_domains` that has one."""
+    """Address that gets mail for `postmaster` without a domain or at the node's IP address, and for `postmaster` and
+    `abuse` of a domain that has none. Empty: `postmaster@` and `hostname`; if that has no route, the first of
+    `local_domains` that has one."""
     foreign_from: Annotated[str, one_of("unsigned", "refuse"), RELOADABLE, SHARED] = "unsigned"
     """What happens to mail of a user who [may not send as](people.md#who-may-send-as-whom) its `From:`: it leaves
     without a DKIM signature, or is refused with `550`, even if the domain has no key. Does not concern

@@ -17,7 +17,7 @@ from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
 from smtpraft.mail.mailbox import ATOM, LABEL_CHARACTER, QUOTED_STRING, complete, or_beyond_ascii, repaired
-from smtpraft.smtp.policy import STRANGER, Rights
+from smtpraft.smtp.policy import STRANGER, Rights, client_address
 from smtpraft.smtp.scan import plain_path
 
 COMMAND_BYTES_MAX: Final = 510  # RFC 5321 §4.5.3.1.4: 512 octets with the CRLF
@@ -138,6 +138,14 @@ def parse_rcpt(
         raise CommandRefused("501 5.1.3 Error: the null address receives no mail")
     _check_utf8(path, smtputf8, "553")
     return path, _dsn_of(options, takes_dsn) if options else NO_DSN
+
+
+def without_own_literal(path: Path, local: object) -> Path:
+    """Return a bare `postmaster` for the postmaster at the IP address of the socket `local` (RFC 1123 §5.2.17)."""
+    if path.local_part.lower() != "postmaster" or not isinstance(local, tuple):
+        return path
+    literal = path.domain[1:-1].lower().removeprefix("ipv6:")
+    return Path("postmaster", "") if client_address(literal) == client_address(local[0]) else path
 
 
 def original_recipient(address: str) -> str:

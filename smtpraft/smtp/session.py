@@ -36,6 +36,7 @@ from smtpraft.smtp.command import (
     parse_mail,
     parse_rcpt,
     shortened_dsn,
+    without_own_literal,
 )
 from smtpraft.smtp.connection import ClientConnection
 from smtpraft.smtp.filters import (
@@ -411,6 +412,8 @@ class SmtpSession(ClientConnection):
         except CommandRefused as refused:
             self._record_invalid("rcpt", refused.reply, "syntax", argument)
             raise
+        if path.domain.startswith("[") and self.transport is not None:
+            path = without_own_literal(path, self.transport.get_extra_info("sockname"))
         address = path.address
         key = (path.local_part, canonical_domain(path.domain))
         if key in envelope.recipients_seen:

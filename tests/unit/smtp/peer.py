@@ -23,7 +23,7 @@ class FakeTransport(asyncio.Transport):
     """Remembers what was written and asked; delivers nothing."""
 
     def __init__(self, peer: tuple[str, int]) -> None:
-        super().__init__({"peername": peer})
+        super().__init__({"peername": peer, "sockname": ("192.0.2.25", 25)})
         self.writes: list[bytes] = []
         self._reading = True
         self.half_closed = False

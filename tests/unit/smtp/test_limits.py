@@ -88,6 +88,19 @@ async def test_a_stranger_may_only_send_here() -> None:
     await peer.finish()
 
 
+async def test_the_postmaster_is_reached_at_the_address_that_the_client_connected_to() -> None:
+    """RFC 1123 §5.2.17: the way to tell a site that its names are broken."""
+    peer = Peer(host="192.0.2.9")
+    output = await peer.say(
+        b"EHLO c\r\n" + MAIL + b"RCPT TO:<postmaster@[192.0.2.26]>\r\nRCPT TO:<ann@[192.0.2.25]>\r\n"
+        b"RCPT TO:<PostMaster@[192.0.2.25]>\r\nRCPT TO:<postmaster@[ipv6:::ffff:c000:219]>\r\nDATA\r\n"
+    )
+    assert codes(output) == [250, 250, 550, 550, 250, 250, 354]
+    assert codes(await peer.say(b"\r\n.\r\n")) == [250]
+    assert peer.accepted[0][0].recipients == ("postmaster@mx.test",)
+    await peer.finish()
+
+
 def others_hold(peer: Peer, size_bytes: int) -> Loan:
     """Memory that other sessions have."""
     loan = Loan()
