@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from release.parts import EXTENSIONS
 from smtpraft import compiled, fastlog
 from smtpraft.node import compiled_parts
 
@@ -17,10 +16,11 @@ def fast_path(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_every_extension_of_a_node_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+    parts = pytest.importorskip("release.parts", reason="not in a tree of the source")
     asked: set[str] = set()
     monkeypatch.setattr(compiled, "load", lambda name, **_: asked.add(name))
     compiled_parts.parts()
-    assert asked == {extension.name for extension in EXTENSIONS} - {"smtpraft.bench._fastload"}
+    assert asked == {extension.name for extension in parts.EXTENSIONS} - {"smtpraft.bench._fastload"}
 
 
 def test_a_node_with_the_fast_path_disabled_counts_as_compiled(monkeypatch: pytest.MonkeyPatch) -> None:
