@@ -214,12 +214,12 @@ async def test_a_client_that_leaves_is_waited_for_by_nobody(logins: ClusterLogin
 async def test_clients_take_turns_and_nobody_waits_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("smtpraft.logins.hashing.WAITING_MAX", 6)
     hashing = Hashing()
-    done: list[str] = []
+    served: list[str] = []
 
     async def work(who: str) -> None:
         async with hashing.turn(who):
+            served.append(who)  # not after the work: two threads do it, and either may end first
             await hashing.work(lambda: None)
-            done.append(who)
 
     try:
         async with hashing.turn("x"), hashing.turn("x"):
@@ -230,8 +230,7 @@ async def test_clients_take_turns_and_nobody_waits_for_ever(monkeypatch: pytest.
             tasks[1].cancel()
             await asyncio.sleep(0)
         await asyncio.gather(*tasks, return_exceptions=True)
-        assert sorted(done[:3]) == ["a", "b", "c"]
-        assert done[3:] == ["a", "a"]
+        assert served == ["a", "b", "c", "a", "a"]
         await work("d")
         assert hashing._busy == 0
     finally:
