@@ -56,6 +56,8 @@ MINIMUMS_TESTS: Final = (
     "tests/integration/test_policy_fetch.py",
 )
 """Run with the oldest dependencies, in addition to a round trip through a node."""
+SOURCE_TESTS: Final = ("tests/unit/test_formats.py", "tests/unit/test_log_areas.py", "tests/unit/test_map.py")
+"""They read the source tree, which an installation does not have."""
 TOOLS: Final = Path(sysconfig.get_path("scripts"))
 
 
@@ -338,8 +340,8 @@ def try_wheel(work: Path, wheel: Path, python: Python, *, quick: bool) -> tuple[
         round_trip(binaries, here)
         tested = "not run"
         if not quick:
-            # test_map.py checks the source tree, not an installation.
-            tested = run_tests(binaries, here, "--ignore=tests/unit/test_map.py", "tests/unit", "tests/fuzz")
+            ignored = (f"--ignore={name}" for name in SOURCE_TESTS)
+            tested = run_tests(binaries, here, *ignored, "tests/unit", "tests/fuzz")
         return said, min(took) * 1000, tested
 
 
