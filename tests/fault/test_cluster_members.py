@@ -77,6 +77,28 @@ async def test_a_cluster_grows_loses_its_leader_and_has_a_lost_disk_replaced(dir
         figures.add("members change: longest wait for a 250", [waits[-1]], "ms")
 
 
+async def test_a_wiped_node_with_its_old_settings_takes_mail_after_a_snapshot(directory: Path) -> None:
+    """As the runbook says: its file still names `peers`, and it is not restarted after `member replace`."""
+    async with Stage(directory, settings=SHORT_LOG) as stage:
+        *stays, lost = stage.cluster.nodes
+        async with stage.load(stays) as load:
+            await until(lambda: have_cut_their_logs(stage, stays), "the logs are compacted")
+            stage.kill(lost)
+            wipe(lost)
+            stage.cluster.launch(lost)
+            await until(lambda: f"member replace {lost.id}" in log_of(lost), "it waits")
+            await succeed(stays[0], "member", "replace", lost.id)
+            await stage.cluster.wait_ready(lost)
+            await load.finish()
+        async with stage.load([lost]) as load:
+            await load.wait_acknowledged(20)
+            await load.finish()
+        await stage.settle()
+        assert "installed a snapshot" in log_of(lost)
+        stage.check_mail()
+        stage.journal.check_sessions()
+
+
 async def have_cut_their_logs(stage: Stage, nodes: list[DemoNode]) -> bool:
     return all(status is not None and status["first_index"] > 1 for _, status in await stage.cluster.statuses(nodes))
 

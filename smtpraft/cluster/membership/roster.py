@@ -45,6 +45,8 @@ class Roster:
         self._transport = transport
         self.members: Mapping[NodeId, Member] = {}
         self.founded = founded
+        # Not read from the core later: it has a snapshot's voters before the snapshot's members arrive here.
+        self._knows_voters = bool(core.conf_state.voters)
         self._set(members, removed)
 
     @property
@@ -56,11 +58,12 @@ class Roster:
     def is_member(self) -> bool:
         """True if this node, with this data directory, is a member as far as it has applied the log."""
         own = self.members.get(self._me)
-        return own is not None and own.incarnation in (0, self._incarnation) and bool(self._core.conf_state.voters)
+        return own is not None and own.incarnation in (0, self._incarnation) and self._knows_voters
 
     def begin(self, voters: ConfState) -> None:
         """Start to take part. `voters` are the founding voters, or empty if the log will supply them."""
         self._core.found(voters)
+        self._knows_voters = bool(self._core.conf_state.voters)
         self._heartbeats.set_voters(self._core.conf_state)
         if self.is_member:
             self._on_joined()
@@ -80,6 +83,7 @@ class Roster:
         else:
             state = self._core.apply_conf_change(changed.change)
             assert state == changed.conf_state, f"index {changed.index}: {state}, {changed.conf_state}"
+        self._knows_voters = bool(self._core.conf_state.voters)
         self._heartbeats.set_voters(self._core.conf_state)
         self._set(changed.members, changed.removed)
         state = changed.conf_state
