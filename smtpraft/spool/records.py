@@ -7,9 +7,10 @@
     BANS        address or network -> expiry time    clients banned for failed logins
     SECRETS     name -> key                          signing and encryption keys that all nodes share
     GRANTS      user -> addresses and @domains       further sender addresses of a user; deleted with the user
+    DISABLED    login -> a byte, or nothing          a byte: its mail is accepted as held; nothing: enabled again
 
-When full, USERS, ALIASES, SECRETS and GRANTS refuse new records; the other spaces evict their oldest record. Remote
-domains choose the size of their policies, so POLICIES is also limited in bytes.
+When full, SUSPENDED, POLICIES and BANS evict their oldest record; the other spaces refuse new records. Remote domains
+choose the size of their policies, so POLICIES is also limited in bytes.
 
 The table is created with the first record. Older releases ignore it, and `LEVEL` ensures that they have left the
 cluster before it has a row.
@@ -33,6 +34,7 @@ from smtpraft.spool.types import Record
 
 LEVEL: Final = 2
 GRANTS_LEVEL: Final = 3
+DISABLED_LEVEL: Final = 4
 POLICIES_BOUND_LEVEL: Final = 3
 POLICIES_BYTES_MAX: Final = 8 * 1024 * 1024  # 10,000 real policies take 2 MB
 RECORDS_MAX: Final = 10_000
@@ -58,9 +60,10 @@ class Space(enum.IntEnum):
     BANS = 5
     SECRETS = 6
     GRANTS = 7
+    DISABLED = 8
 
 
-_KEPT: Final = frozenset({Space.USERS, Space.ALIASES, Space.SECRETS, Space.GRANTS})
+_KEPT: Final = frozenset({Space.USERS, Space.ALIASES, Space.SECRETS, Space.GRANTS, Space.DISABLED})
 
 
 class SpaceFull(SmtpRaftError):
@@ -160,13 +163,25 @@ def _count(cursor: apsw.Cursor, space: int) -> int:
     return cast(int, count)
 
 
+def disabled_logins(cursor: apsw.Cursor) -> frozenset[str]:
+    """Return the logins that are disabled now."""
+    if not _has_table(cursor):
+        return frozenset()
+    rows = cursor.execute("SELECT key FROM records WHERE space = ? AND length(value) > 0", (Space.DISABLED,))
+    return frozenset(cast(str, key) for (key,) in rows)
+
+
+def _has_table(cursor: apsw.Cursor) -> bool:
+    return bool(cursor.execute("SELECT 1 FROM sqlite_master WHERE type = 'table' AND name = 'records'").fetchall())
+
+
 def read_records(cursor: apsw.Cursor, after: int = 0, limit: int = -1) -> list[tuple[int, Record]]:
     """Return up to `limit` (rowid, record) pairs with a rowid above `after`, in rowid order.
 
     Raises:
         CorruptRow: a record fails its checksum.
     """
-    if not cursor.execute("SELECT 1 FROM sqlite_master WHERE type = 'table' AND name = 'records'").fetchall():
+    if not _has_table(cursor):
         return []
     found = []
     for row, space, key, value, revision, written in cursor.execute(
