@@ -15,7 +15,7 @@ import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
 
 from smtpraft.admin.answers import ApiError
-from smtpraft.admin.requests import IGNORE_INVALID, FieldRule, ReadQuery
+from smtpraft.admin.requests import FieldRule, ReadQuery
 from smtpraft.admin.routes import ALL_NODES_S, AccessRole, Handlers, get, post
 from smtpraft.admin.views import doc
 from smtpraft.cluster.base.status import NodeStatus
@@ -62,10 +62,11 @@ def _node_name(name: object) -> str | None:
 
 
 _Flag = Annotated[bool, FieldRule("$name must be true or false")]
+_ADDRESS: Final = FieldRule("address must be HOST:PORT; leave it out if it has not changed")
 _STEP_DOWN_RANGE: Final = Meta(ge=0, le=STEP_DOWN_S_MAX)
 
 
-class AddMembersRequest(Struct, forbid_unknown_fields=True):
+class AddMembersRequest(Struct):
     """The nodes to add."""
 
     members: Annotated[
@@ -76,7 +77,7 @@ class AddMembersRequest(Struct, forbid_unknown_fields=True):
     learner: Annotated[_Flag, doc("Do not promote them to voters when they have caught up.")] | UnsetType = UNSET
 
 
-class MemberRequest(Struct, forbid_unknown_fields=True):
+class MemberRequest(Struct):
     """The member to change."""
 
     node: Annotated[str, FieldRule('send {"node": "ID"}')]
@@ -86,7 +87,7 @@ class MemberRequest(Struct, forbid_unknown_fields=True):
 class ReplaceMemberRequest(MemberRequest):
     """The member to replace."""
 
-    address: Annotated[str, doc("HOST:PORT, if the address has changed."), IGNORE_INVALID] | UnsetType = UNSET
+    address: Annotated[str, doc("HOST:PORT, if the address has changed."), _ADDRESS] | UnsetType = UNSET
 
 
 class TransferRequest(Struct):
@@ -102,10 +103,6 @@ class StepDownRequest(Struct):
         Annotated[int, _STEP_DOWN_RANGE] | Annotated[float, _STEP_DOWN_RANGE],
         FieldRule(f"seconds must be a number, 0 to {STEP_DOWN_S_MAX}"),
     ] = STEP_DOWN_S
-
-
-class EmptyRequest(Struct):
-    """A request without arguments."""
 
 
 class MemberView(Struct):
@@ -224,7 +221,7 @@ class MemberHandlers(Handlers):
         return StepDownView(from_=node, to=to, seconds=body.seconds)
 
     @post("/v1/leader/forget", errors=(409,))
-    async def forget_leader(self, body: EmptyRequest) -> ForgottenLeaderView:
+    async def forget_leader(self) -> ForgottenLeaderView:
         """Make this node forget its leader, so that it may vote for another at once."""
         before = self._node.status()
         self._node.forget_leader()

@@ -14,6 +14,7 @@ from typing import Any, Final
 import msgspec
 
 from smtpraft.admin.answers import ErrorView
+from smtpraft.admin.requests import EmptyRequest
 from smtpraft.admin.routes import JSON, AccessRole, Endpoint, Handlers
 from smtpraft.admin.views import JsonObject
 
@@ -43,7 +44,9 @@ _INFO: Final = {
     "summary": "The admin API of a node.",
     "description": (
         "Send a request to any node: it is forwarded to the leader if necessary. GET changes nothing. `x-role` is the "
-        "role that an operation requires: `read` or `operate`, which includes `read`."
+        "role that an operation requires: `read` or `operate`, which includes `read`. A POST is refused with "
+        "400, and changes nothing, if a field is unknown or given twice, if its fields contradict each other, or if "
+        "its URL has a parameter that the operation does not list."
     ),
     "license": {"name": "Apache-2.0", "identifier": "Apache-2.0"},
 }
@@ -104,6 +107,7 @@ class _Schemas:
 
     def __init__(self) -> None:
         self._pending: list[tuple[Any, JsonObject]] = []
+        self._bodies: list[JsonObject] = []
 
     def of(self, kind: object, **extra: object) -> JsonObject:
         """Return the schema of `kind`. It has only `extra` until `components` is called."""
@@ -112,13 +116,28 @@ class _Schemas:
         self._pending.append((kind, extra))
         return extra
 
+    def of_body(self, kind: object) -> JsonObject:
+        """Like `of`, for the body of a request: no object in it may have other fields than the declared ones."""
+        self._bodies.append(self.of(kind))
+        return self._bodies[-1]
+
     def components(self) -> JsonObject:
         """Fill in the schemas that `of` has returned, and return the components that they refer to."""
         kinds = [kind for kind, _ in self._pending]
         schemas, components = msgspec.json.schema_components(kinds, ref_template=_SCHEMAS + "{name}")
         for (_, target), schema in zip(self._pending, schemas, strict=True):
             target.update(schema)
+        for body in self._bodies:
+            _close(body, components)
         return dict(sorted(components.items()))
+
+
+def _close(schema: JsonObject, components: dict[str, Any]) -> None:
+    """Forbid undeclared fields in all structs that `schema` refers to, at any depth."""
+    for name in re.findall(rf'"{_SCHEMAS}(\w+)"', json.dumps(schema)):
+        if "properties" in components[name]:
+            components[name]["additionalProperties"] = False
+            _close(components[name], components)
 
 
 def _operation(endpoint: Endpoint, tag: str, schemas: _Schemas) -> JsonObject:
@@ -133,7 +152,7 @@ def _operation(endpoint: Endpoint, tag: str, schemas: _Schemas) -> JsonObject:
         operation["x-role"] = endpoint.role.name.lower()
     if parameters := _parameters(endpoint, schemas):
         operation["parameters"] = parameters
-    if "body" in endpoint.types:
+    if endpoint.method == "POST":
         operation["requestBody"] = _request_body(endpoint, schemas)
     operation["responses"] = _responses(endpoint, schemas)
     return operation
@@ -159,10 +178,10 @@ def _parameters(endpoint: Endpoint, schemas: _Schemas) -> list[JsonObject]:
 
 def _request_body(endpoint: Endpoint, schemas: _Schemas) -> JsonObject:
     """Describe the body. It is required if a field is, or if its annotation has `needs_one_of`."""
-    struct = endpoint.types["body"]
-    annotated = typing.get_type_hints(endpoint.function, include_extras=True)["body"]
+    struct = endpoint.types.get("body", EmptyRequest)
+    annotated = typing.get_type_hints(endpoint.function, include_extras=True).get("body", struct)
     required = annotated is not struct or any(field.required for field in msgspec.structs.fields(struct))
-    return {"required": required, "content": {JSON: {"schema": schemas.of(annotated)}}}
+    return {"required": required, "content": {JSON: {"schema": schemas.of_body(annotated)}}}
 
 
 def _responses(endpoint: Endpoint, schemas: _Schemas) -> JsonObject:

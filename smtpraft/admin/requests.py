@@ -1,19 +1,26 @@
 """Parse the JSON body and the query string of a request into a `msgspec.Struct`.
 
 Fields are converted one at a time, in the order of their declaration, so that each can have its own error text (see
-`FieldRule`). The first invalid field is answered with 400. Unknown fields are ignored, unless the struct sets
-`forbid_unknown_fields`.
+`FieldRule`). The first invalid field is answered with 400.
+
+A request that changes something is taken whole or not at all, because an ignored condition would widen the change. So a
+field or parameter that is unknown, invalid or given twice is refused, at any depth. A read ignores unknown parameters,
+which balancers and newer clients send.
 """
 
 from __future__ import annotations
 
+import itertools
+import json
 import typing
-from collections.abc import Callable, Mapping
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 from functools import cache
 from typing import Annotated, Any, Final, Literal, TypeVar
 
 import msgspec
+import msgspec.inspect
 from aiohttp import web
 from msgspec import UNSET, Meta, Struct
 from msgspec.structs import FieldInfo
@@ -23,6 +30,8 @@ from smtpraft.admin.views import doc
 
 PAGE_ITEMS: Final = 100
 PAGE_ITEMS_MAX: Final = 1000
+OBJECTS_MAX: Final = 1000  # in one body: each costs a call of Python on the loop
+_NAME_CHARS_MAX: Final = 60  # of a name that an error quotes
 
 _Request = TypeVar("_Request", bound=Struct)
 
@@ -37,7 +46,7 @@ class FieldRule:
     error: str = ""
     """The error text if the field is invalid or missing, with `$name` for its name. The default is msgspec's text."""
     ignore_invalid: bool = False
-    """Use the field's default instead of an invalid value."""
+    """In a read, use the field's default instead of an invalid value."""
     before: Callable[[Any], object] | None = None
     """Converts the raw value before its type is checked. If it returns `UNSET`, the field counts as absent."""
     after: Callable[[Any], object] | None = None
@@ -93,51 +102,107 @@ class PageQuery(ReadQuery, kw_only=True):
     limit: Annotated[PageSize, _LIMIT] = PAGE_ITEMS
 
 
+class EmptyRequest(Struct):
+    """A request without arguments."""
+
+
 async def parse_body(request: web.Request, kind: type[_Request]) -> _Request:
     """Return the request's JSON object as a `kind`. An empty body counts as `{}`.
 
     Raises:
-        ApiError: 400, the body is not a JSON object or a field is invalid.
+        ApiError: 400, the body is not a JSON object, or a field is unknown, invalid or given twice.
     """
     try:
-        values = await request.json() if request.can_read_body else {}
+        values = await request.json(loads=_decode) if request.body_exists and await request.read() else {}
     except (ValueError, LookupError, RecursionError):  # not JSON, an unknown charset, or nested too deeply
         values = None
     except ConnectionError:  # otherwise aiohttp logs a traceback
         raise ApiError(400, "the connection was closed before the end of the body") from None
     if not isinstance(values, dict):
         raise ApiError(400, "send a JSON object")
-    if kind.__struct_config__.forbid_unknown_fields:
-        known = sorted(kind.__struct_encode_fields__)
-        if unknown := values.keys() - known:
-            raise ApiError(400, f"{min(unknown)!r} is not known here; known: {', '.join(known)}")
-    return _parse(values, kind, strict=True)
+    _refuse_unknown_fields(values, _type_info(kind), "")
+    return _parse(values, kind, strict=True, is_change=True)
 
 
-def parse_query(request: web.Request, kind: type[_Request]) -> _Request:
+def parse_query(request: web.Request, kind: type[_Request], *, is_change: bool = False) -> _Request:
     """Return the request's query as a `kind`. Of a repeated parameter, a list gets all values, others the first.
 
     Raises:
-        ApiError: 400, a parameter is invalid.
+        ApiError: 400, a parameter is invalid; or, with `is_change`, unknown or given twice.
     """
+    is_list = {field.encode_name: typing.get_origin(field.type) is list for field, _ in _fields(kind)}
+    if is_change:
+        if request.query and not is_list:
+            text = f"{_quoted(next(iter(request.query)))} is in the URL, but this request takes no parameters there"
+            raise ApiError(400, f"{text}; send its arguments in the JSON body", "unknown-field")
+        _refuse_unknown(request.query, is_list, "the URL: ")
+        _refuse_repeated(name for name, _ in request.query.items() if not is_list[name])
     values = {
-        field.encode_name: given if typing.get_origin(field.type) is list else given[0]
-        for field, _ in _fields(kind)
-        if (given := request.query.getall(field.encode_name, None))
+        name: given if many else given[0] for name, many in is_list.items() if (given := request.query.getall(name, []))
     }
-    return _parse(values, kind, strict=False)
+    return _parse(values, kind, strict=False, is_change=is_change)
 
 
-def _parse(values: Mapping[str, object], kind: type[_Request], *, strict: bool) -> _Request:
+def _decode(text: str) -> object:
+    """Return the value of a JSON text. Of two fields with one name, `json.loads` alone would drop the first."""
+    count = itertools.count(1)
+
+    def checked(pairs: list[tuple[str, object]]) -> dict[str, object]:
+        if next(count) > OBJECTS_MAX:
+            raise ApiError(400, f"the body has more than {OBJECTS_MAX} objects")
+        if len(fields := dict(pairs)) < len(pairs):
+            _refuse_repeated(name for name, _ in pairs)
+        return fields
+
+    return json.loads(text, object_pairs_hook=checked)
+
+
+def _refuse_unknown_fields(value: object, kind: msgspec.inspect.Type, place: str) -> None:
+    """Check the names in every object of `value` that `kind` declares as a struct. Types are checked later."""
+    match kind, value:
+        case msgspec.inspect.StructType(fields=fields), dict():
+            types = {field.encode_name: field.type for field in fields}
+            _refuse_unknown(value, types, place)
+            for name, inner in value.items():
+                _refuse_unknown_fields(inner, types[name], f"{place}{name}: ")
+        case msgspec.inspect.Metadata(type=annotated), _:
+            _refuse_unknown_fields(value, annotated, place)
+        case msgspec.inspect.UnionType(types=alternatives), _:
+            for alternative in alternatives:
+                _refuse_unknown_fields(value, alternative, place)
+        case msgspec.inspect.CollectionType(item_type=item), list():
+            for inner in value:
+                if isinstance(inner, dict):  # a list may have a hundred thousand texts
+                    _refuse_unknown_fields(inner, item, place)
+
+
+def _refuse_unknown(names: Iterable[str], known: Collection[str], place: str) -> None:
+    for name in names:
+        if name not in known:
+            advice = f"known: {', '.join(sorted(known))}" if known else "this request takes no arguments: send {}"
+            raise ApiError(400, f"{place}{_quoted(name)} is not known here; {advice}", "unknown-field")
+
+
+def _refuse_repeated(names: Iterable[str]) -> None:
+    for name, count in Counter(names).most_common(1):
+        if count > 1:
+            raise ApiError(400, f"{_quoted(name)} is given more than once; send it once", "repeated-field")
+
+
+def _quoted(name: str) -> str:
+    return repr(name if len(name) <= _NAME_CHARS_MAX else name[:_NAME_CHARS_MAX] + "…")
+
+
+def _parse(values: Mapping[str, object], kind: type[_Request], *, strict: bool, is_change: bool) -> _Request:
     parsed = {}
     for field, rule in _fields(kind):
-        value = _parse_field(values.get(field.encode_name, UNSET), field, rule, strict)
+        value = _parse_field(values.get(field.encode_name, UNSET), field, rule, strict, is_change)
         if value is not UNSET:
             parsed[field.name] = value
     return kind(**parsed)
 
 
-def _parse_field(value: object, field: FieldInfo, rule: FieldRule, strict: bool) -> object:
+def _parse_field(value: object, field: FieldInfo, rule: FieldRule, strict: bool, is_change: bool) -> object:
     """Return the checked value of a field, or `UNSET` if its default applies. The value may be a password."""
     name = field.encode_name
     if value is not UNSET and rule.before is not None:
@@ -149,7 +214,7 @@ def _parse_field(value: object, field: FieldInfo, rule: FieldRule, strict: bool)
     try:
         value = msgspec.convert(value, field.type, strict=strict)
     except ValueError as error:  # a ValidationError, or a UnicodeEncodeError for a lone surrogate
-        if rule.ignore_invalid:
+        if rule.ignore_invalid and not is_change:
             return UNSET
         raise ApiError(400, rule.error.replace("$name", name) or f"{name}: {error}") from None
     try:
@@ -157,6 +222,11 @@ def _parse_field(value: object, field: FieldInfo, rule: FieldRule, strict: bool)
     except ValueError as error:
         text = str(error)
         raise ApiError(400, text.replace("$name", name, 1) if text.startswith("$name") else text) from None
+
+
+@cache
+def _type_info(kind: type[Struct]) -> msgspec.inspect.Type:
+    return msgspec.inspect.type_info(kind)
 
 
 @cache

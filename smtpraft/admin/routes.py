@@ -13,7 +13,9 @@ A route is a method of a `Handlers` class, decorated with `get` or `post`:
     `request`      optional: aiohttp's request
     return value   a struct, sent as JSON with status 200; or an aiohttp response, described by `answers=`
 
-A handler reports an error by raising `ApiError`. Annotations are resolved at first use, to keep start-up fast.
+A POST reaches its handler only if `body` and `query` declare every word of it; without them it may have none. The
+handler refuses fields that contradict each other, before it acts. It reports an error by raising `ApiError`.
+Annotations are resolved at first use, to keep start-up fast.
 """
 
 from __future__ import annotations
@@ -29,7 +31,7 @@ from aiohttp import web
 from msgspec import Struct
 
 from smtpraft.admin.answers import json_response
-from smtpraft.admin.requests import parse_body, parse_query
+from smtpraft.admin.requests import EmptyRequest, parse_body, parse_query
 
 ANSWER_S: Final = 4.0  # below the five seconds that the command line waits
 ALL_NODES_S: Final = 14.0  # for requests that involve all nodes: below the fifteen that `smtpraft member` waits
@@ -131,12 +133,11 @@ class Route:
     async def handle(self, request: web.Request) -> web.StreamResponse:
         """Parse the request, call the handler and encode its result."""
         types = self.endpoint.types
-        arguments: dict[str, object] = {}
-        if "request" in types:
-            arguments["request"] = request
-        if "query" in types:
-            arguments["query"] = parse_query(request, types["query"])
-        if "body" in types:
-            arguments["body"] = await parse_body(request, types["body"])
+        is_change = self.endpoint.method != "GET"
+        parts: dict[str, object] = {"request": request}
+        parts["query"] = parse_query(request, types.get("query", EmptyRequest), is_change=is_change)
+        if is_change:
+            parts["body"] = await parse_body(request, types.get("body", EmptyRequest))
+        arguments = {name: part for name, part in parts.items() if name in types}
         result = await self.endpoint.function(self.handlers, **arguments)
         return json_response(result, headers=self.endpoint.headers) if isinstance(result, Struct) else result
