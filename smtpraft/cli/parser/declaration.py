@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import argparse
 import sys
-from collections.abc import Callable, Iterable, Sequence
-from typing import Any, NoReturn
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from types import MappingProxyType
+from typing import Any, NamedTuple, NoReturn
 
 from smtpraft.cli.grammar import DeclaredParser, read
 from smtpraft.cli.parser.postfix import ALIASES
@@ -13,25 +14,58 @@ from smtpraft.client.exits import Exit
 from smtpraft.client.output import printable
 
 
+class _Given(NamedTuple):
+    option: str
+    value: object
+
+
 class Parser(DeclaredParser):
     """The parser of one command. It reports its own mistakes, so that the usage shown is that of the command.
+
+    An option may have only one value, unless it is declared with `action="append"`: argparse alone keeps the last one,
+    and the command would then do something that was not asked.
 
     The modules that word the help and the errors are imported on demand: a correct command line needs neither.
     """
 
     commands: Commands | None = None
+    _given: dict[str, _Given]
+    """The options of the command line that is being parsed, by their `dest`."""
+    _inherited: Mapping[str, _Given] = MappingProxyType({})
+    """Those that stood before this subcommand."""
 
     def parse_known_args(self, args: Iterable[str] | None = None, namespace: Any = None) -> tuple[Any, list[str]]:
-        """Parse `args`; exit with USAGE if any of them is unknown."""
+        """Parse `args`; exit with USAGE if any of them is unknown, or contradicts another."""
         words = list(sys.argv[1:] if args is None else args)
         if self.commands is not None:
             words = self._with_subcommand(self.commands, words)
+        self._given, self._inherited = dict(self._inherited), {}
         arguments, unknown = super().parse_known_args(words, namespace)
         if unknown:
             from smtpraft.cli.parser.mistakes import unknown_arguments
 
             self.error(unknown_arguments(read(self), unknown))
         return arguments, []
+
+    def _get_values(self, action: argparse.Action, arg_strings: list[str]) -> Any:
+        """Convert the words of one argument. argparse calls this for each occurrence, in order."""
+        values = super()._get_values(action, arg_strings)
+        if isinstance(action, argparse._SubParsersAction):
+            self._pass_options_to(action.choices[values[0]])
+        elif action.option_strings and not isinstance(action, argparse._AppendAction):
+            given = _Given(action.option_strings[-1], action.const if action.nargs == 0 else values)
+            first = self._given.setdefault(action.dest, given)
+            if first.value != given.value:
+                twice = f"{given.option} is given twice, with different values; it takes only one"
+                self.error(twice if first.option == given.option else f"{first.option} contradicts {given.option}")
+        return values
+
+    def _pass_options_to(self, below: Parser) -> None:
+        """Check the options that stand before a subcommand, as in `bench --output FILE latency`."""
+        for dest, given in self._given.items():
+            if not any(action.dest == dest and action.default is argparse.SUPPRESS for action in below._actions):
+                self.error(f"{given.option} does not apply to `{below.prog}`, or belongs after it")
+        below._inherited = self._given
 
     def _with_subcommand(self, commands: Commands, words: list[str]) -> list[str]:
         """Return `words` with an alias replaced. Exit with USAGE if the subcommand is missing or unknown."""
