@@ -9,7 +9,7 @@ import os
 import socket
 import ssl
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, BinaryIO, Final
 from urllib.parse import urlencode
@@ -22,6 +22,16 @@ from smtpraft.keyfiles.secrets import read_token
 PAGE_MESSAGES: Final = 500
 _HAS_MAJORITY: Final = "/readyz?exclude=room&exclude=not-draining"
 _OUTCOME_UNKNOWN: Final = "it may be done or not: check before retrying"
+_FILTERS_OF_0_2_0: Final = frozenset(("message_id", "sender", "recipient", "domain", "since", "until", "state"))
+_STATUSES: Final = {
+    400: Exit.USAGE,
+    401: Exit.CONFIG,
+    403: Exit.CONFIG,
+    408: Exit.TEMPFAIL,
+    409: Exit.FAILED,
+    413: Exit.DATA,
+    503: Exit.TEMPFAIL,
+}
 _STALE: Final = {"linearizable": "0"}
 PORT_MAX: Final = 65_535
 FETCH_BYTES: Final = 1024 * 1024
@@ -76,6 +86,13 @@ class HttpResponse:
             return str(json.loads(self.body).get("code", ""))
         except (ValueError, AttributeError):
             return ""
+
+    def failure(self) -> CommandError:
+        """Return the error for a response that the command has no use for, with the exit status of its cause."""
+        text = self.error()
+        if self.status == 404 and text == "not found":  # the node's words for an unknown route
+            text = "this node does not know the request: if it runs an older release, upgrade it"
+        return CommandError(_STATUSES.get(self.status, Exit.UNAVAILABLE), f"{self.endpoint}: {text}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -298,7 +315,7 @@ class ApiClient:
     @staticmethod
     def _allowed(answer: HttpResponse) -> HttpResponse:
         if answer.status in (401, 403):
-            raise CommandError(Exit.CONFIG, f"{answer.endpoint}: {answer.error()}")
+            raise answer.failure()
         return answer
 
     def request_once(self, method: str, path: str, body: Json | None = None) -> HttpResponse:
@@ -382,11 +399,11 @@ class ApiClient:
                 warn_stale(answer)
                 source = replace(self, endpoints=[answer.endpoint])  # read all further pages from the same node
             if answer.status != 200:
-                status = Exit.USAGE if answer.status == 400 else Exit.UNAVAILABLE
-                raise CommandError(status, f"{answer.endpoint}: {answer.error()}")
+                raise answer.failure()
             content = answer.json()
             if filters and not content.get("filtered"):
                 raise CommandError(Exit.UNAVAILABLE, f"{answer.endpoint} cannot filter the queue: upgrade that node")
+            require_filters(answer, filters or ())
             messages = content.get("messages")
             assert isinstance(messages, list)
             for message in messages:
@@ -398,6 +415,19 @@ class ApiClient:
             if not next_after:
                 return
             after = str(next_after)
+
+
+def require_filters(answer: HttpResponse, names: Iterable[str]) -> None:
+    """Check that the node has applied the filters `names`. A read ignores those that its release does not know.
+
+    Raises:
+        CommandError: a filter is newer than release 0.2.0, and is not in the answer's `filters`.
+    """
+    if newer := set(names) - _FILTERS_OF_0_2_0:
+        applied = answer.json().get("filters")
+        if ignored := newer - set(map(str, applied if isinstance(applied, list) else ())):
+            text = f"{answer.endpoint} cannot filter by {' or '.join(sorted(ignored))}: upgrade that node"
+            raise CommandError(Exit.UNAVAILABLE, text)
 
 
 def warn_stale(answer: HttpResponse) -> None:
