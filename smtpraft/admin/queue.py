@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from collections.abc import AsyncIterator
 from typing import Annotated, Final, Literal
 
@@ -11,7 +12,7 @@ from aiohttp import web
 from msgspec import UNSET, Meta, Struct, UnsetType
 from msgspec.structs import asdict, replace
 
-from smtpraft.admin.answers import ApiError, stream
+from smtpraft.admin.answers import ApiError, stream, to_json
 from smtpraft.admin.requests import (
     IGNORE_INVALID,
     PAGE_ITEMS,
@@ -30,7 +31,6 @@ from smtpraft.admin.views import Cursor, MessageView, doc
 from smtpraft.history.scanning import NEWEST, Position
 from smtpraft.history.search import RESULTS_MAX, MailSearch
 from smtpraft.spool import commands
-from smtpraft.spool.bulk import PIECE_MESSAGES
 from smtpraft.spool.client import RECIPIENTS_WHOLE, SpoolClient
 from smtpraft.spool.listing import Listing
 from smtpraft.spool.selection import STATES_IN_QUEUE, MailQuery
@@ -115,7 +115,9 @@ class MessagePageView(Struct):
 
     messages: list[MessageView]
     next: Cursor
+    time: Annotated[float, doc("The node's clock, in seconds since 1970. Ages count from it.")]
     filtered: Annotated[bool, doc("Present if a filter was applied. Older releases ignore it.")] | UnsetType = UNSET
+    filters: Annotated[list[str], doc("The conditions that were applied. Absent up to 0.2.0.")] | UnsetType = UNSET
     total: Annotated[int, doc("If it was asked for.")] | UnsetType = UNSET
 
 
@@ -148,15 +150,18 @@ class QueueHandlers(Handlers):
         else:
             async with asyncio.timeout(ANSWER_S):
                 before = await self._client.catch_up() if query.is_linearizable else NUMBER_END
+            wanted = self._client.in_cluster_time(wanted)
             async with asyncio.timeout(ALL_NODES_S):
                 found = await self._filtered(wanted, after, before, query.limit, recipients_max)
-                more = b', "filtered": true'
+                more = b', "filtered": true, "filters": %s' % to_json(wanted.conditions()).encode()
                 if query.total == "1":
                     more += b', "total": %d' % sum([len(part) async for part, _ in self._select(wanted, 0, before)])
         following = b"null" if found.following is None else b'"%s"' % found.following.encode()
         first, *others = found.messages or [b""]
         pieces = [b'{"messages": [', first, *(b", " + message for message in others)]
-        return await stream(request, [*pieces, b'], "next": %s%s}' % (following, more)], JSON)
+        return await stream(
+            request, [*pieces, b'], "next": %s, "time": %.3f%s}' % (following, time.time(), more)], JSON
+        )
 
     async def _filtered(
         self, wanted: MailQuery, after: MessageId | None, before: int, limit: int, recipients_max: int
@@ -183,13 +188,9 @@ class QueueHandlers(Handlers):
             others = replace(wanted, message_id="")
             parts = [await self._client.select(others, at - 1, at + 1, 1, is_search=False) for at in numbers]
             yield [number for part in parts for _, number in part.messages], None
-            return
-        while True:
-            part = await self._client.select(wanted, after, before, PIECE_MESSAGES, is_search=False)
-            after = 0 if part.last_scanned is None else part.last_scanned[1]
-            yield [number for _, number in part.messages], id_of_number(after) if after else None
-            if not after:
-                return
+        else:
+            async for part in self._client.matching(wanted, after, before):
+                yield part
 
     async def _with_message_id(self, wanted: MailQuery) -> list[int]:
         """Return the numbers of the accepted messages that have the filter's Message-ID, in order."""
@@ -250,7 +251,8 @@ class QueueHandlers(Handlers):
 
     async def _change(self, action: str, op: int, body: QueueChangeRequest) -> QueueChangeView:
         if body.filter is not UNSET:
-            return await self._change_matching(action, op, body, _filter_of(body, body.filter))
+            wanted = self._client.in_cluster_time(_filter_of(body, body.filter))
+            return await self._change_matching(action, op, body, wanted)
         if body.all and body.dry_run:
             return await self._change_matching(action, op, body, _ALL)
         if body.all:

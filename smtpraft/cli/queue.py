@@ -7,8 +7,9 @@ import re
 import sys
 import time
 from argparse import Namespace
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
+from functools import cache
 from typing import Final
 
 from smtpraft.client.api import ApiClient, Json, JsonValue, warn_stale
@@ -24,24 +25,40 @@ _DONE: Final = {
     "release": "Released from hold",
     "flush": "Scheduled for immediate delivery",
 }
-_TEXT_FILTERS: Final = ("message_id", "sender", "recipient", "domain", "state")
+_TEXT_FILTERS: Final = ("message_id", "sender", "recipient", "domain", "user", "client", "state")
 _TIME_FILTERS: Final = ("since", "until")
+_NEWER_FILTERS: Final = ("user", "client")  # release 0.2.0 ignores them in a query
 _AGE: Final = re.compile(r"([0-9]{1,9}(?:\.[0-9]{1,9})?) ?(s|m|min|h|d|w)")
 _UNIT_S: Final = {"s": 1, "m": 60, "min": 60, "h": 3600, "d": 86_400, "w": 604_800}
 
 
-def filters_of(arguments: Namespace) -> dict[str, str]:
-    """Return the filter options as parameters of the API.
+def filters_of(arguments: Namespace, client: ApiClient | None = None) -> dict[str, str]:
+    """Return the filter options as parameters of the API. Ages count from the clock of the node that `client` asks.
 
     Raises:
         CommandError: a value is empty, as from an unset variable in a script, or is not a time.
     """
+    now = cache(lambda: time.time() if client is None else _node_time(client))
     filters = {}
     for name in (*_TEXT_FILTERS, *_TIME_FILTERS):
         if (text := getattr(arguments, name)) is not None:
             option = "--" + name.replace("_", "-")
-            filters[name] = str(_moment(option, text)) if name in _TIME_FILTERS else checked_text(option, text)
+            filters[name] = str(_moment(option, text, now)) if name in _TIME_FILTERS else checked_text(option, text)
     return filters
+
+
+def check_applied(endpoint: str, content: Json, filters: Mapping[str, str]) -> None:
+    """Raise CommandError if `content`, a node's answer to a query with `filters`, shows that it has ignored one."""
+    for name in _NEWER_FILTERS:
+        if name in filters and name not in _list(content, "filters"):
+            raise CommandError(Exit.UNAVAILABLE, f"{endpoint} cannot filter by --{name}: upgrade that node")
+
+
+def _node_time(client: ApiClient) -> float:
+    """Return a node's clock: if ours differed from it, `delete --until 1h` could delete new mail."""
+    answer = client.request("GET", "/v1/queue?limit=1&recipients=0&linearizable=0")
+    clock = answer.json().get("time") if answer.status == 200 else None
+    return clock if isinstance(clock, float) else time.time()  # releases up to 0.2.0 do not tell it
 
 
 def checked_text(name: str, text: str) -> str:
@@ -55,11 +72,11 @@ def checked_text(name: str, text: str) -> str:
     return text.strip()
 
 
-def _moment(option: str, text: str) -> float:
+def _moment(option: str, text: str, now: Callable[[], float]) -> float:
     """Return an age or a date as seconds since 1970. A date without a zone is in local time."""
     try:
         age = _AGE.fullmatch(text.strip())
-        at = time.time() - float(age[1]) * _UNIT_S[age[2]] if age else datetime.fromisoformat(text.strip()).timestamp()
+        at = now() - float(age[1]) * _UNIT_S[age[2]] if age else datetime.fromisoformat(text.strip()).timestamp()
     except (ValueError, OverflowError):
         hint = "write an age such as 30m, 2h or 7d, or a date such as 2026-12-24 or '2026-12-24 18:00'"
         raise CommandError(Exit.USAGE, f"{option} {text!r}: {hint}") from None
@@ -68,7 +85,7 @@ def _moment(option: str, text: str) -> float:
 
 def list_messages(client: ApiClient, arguments: Namespace) -> int:
     """Print the queue as `postqueue -p` does, as a table, or as `postqueue -j` does (one JSON object a line)."""
-    filters = filters_of(arguments)
+    filters = filters_of(arguments, client)
     count = _print_messages(client.queue(arguments.limit, filters), arguments, is_filtered=bool(filters))
     if count == arguments.limit:
         answer, _ = client.read("/v1/queue", filters | {"limit": "1", "recipients": "0", "total": "1"})
@@ -209,7 +226,7 @@ def change(client: ApiClient, arguments: Namespace) -> int:
     """Hold, release, delete or flush messages: by ids, `-` for ids on stdin, `ALL` in upper case, or a filter."""
     action: str = arguments.action
     ids: list[str] = arguments.ids
-    filters = filters_of(arguments)
+    filters = filters_of(arguments, client)
     if len(ids) == 1 and "." in ids[0] and "@" not in ids[0] and action != "delete" and "recipient" not in filters:
         filters["recipient"], ids = "@" + checked_text("the domain", ids[0]), []
     if filters and ids:

@@ -354,6 +354,10 @@ class Node:
         """Return how many ms of cluster time since `stamp_ms` were skipped, by a clock jump or a full outage."""
         return self._driver.clock.jumped_since(stamp_ms)
 
+    def wall_ahead_ms(self) -> int:
+        """Return how far this machine's wall clock is ahead of cluster time; 0 before the start. Thread-safe."""
+        return self._driver.clock.wall_ahead_ms() if self._started else 0
+
     def lease_valid(self, margin_s: float = 0.0) -> bool:
         """True if this node may work on what it owns for at least `margin_s` more seconds."""
         return self.lease_expires_in_s() > margin_s

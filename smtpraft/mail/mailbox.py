@@ -200,6 +200,28 @@ def canonical_local_part(local_part: str) -> str:
     return (unicodedata.normalize("NFC", name) if len(name) <= LOCAL_PART_CHARS_MAX else name).lower()
 
 
+def without_tag(key: str) -> str:
+    """Return a canonical address without its `+tag`: the first `+` of the local part and what follows it."""
+    local_part, at, domain = key.rpartition("@")
+    name, plus, _ = local_part.partition("+")
+    return f"{name}{at}{domain}" if plus and name else key
+
+
+def mailbox_names(address: str) -> tuple[str, str]:
+    """Return the canonical addresses that stand for `address`: itself, and itself without its `+tag`."""
+    key = canonical_address(address)
+    return key, without_tag(key)
+
+
+def is_same_mailbox(wanted: str, address: str) -> bool:
+    """True if `address` is a spelling of the mailbox that an operator names as `wanted`.
+
+    Case, quoting and the form of the domain do not matter. `ann@` stands for all her tags, and `ann+shop@` for that
+    tag alone: an operator who deletes the mail of one tag must not lose the rest.
+    """
+    return canonical_address(wanted) in mailbox_names(address)
+
+
 def original_address(orcpt: str) -> str:
     """Return the address in an ORCPT value (RFC 3461 §4.2). It is not checked."""
     kind, _, address = orcpt.partition(";")

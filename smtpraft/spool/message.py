@@ -23,6 +23,7 @@ from smtpraft.spool.commands import (
 )
 from smtpraft.spool.types import (
     ORDINAL_BITS,
+    QUARANTINE_STATUS,
     BodyPart,
     DsnRequest,
     Forwarded,
@@ -34,7 +35,6 @@ from smtpraft.spool.types import (
 from smtpraft.types import NodeId
 
 HELD_AS_POISON: Final = 2
-QUARANTINE_STATUS: Final = "4.7.1"
 
 
 class QueuedMessage(msgspec.Struct, gc=False):
@@ -92,6 +92,7 @@ class QueuedMessage(msgspec.Struct, gc=False):
             flags & FLAG_WARNED != 0,
             self.forwarded,
             flags & FLAG_DOUBLE_BOUNCE != 0,
+            self.held == HELD_AS_POISON,
         )
 
     @classmethod

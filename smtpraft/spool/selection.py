@@ -1,32 +1,52 @@
 # ruff: noqa: S608 -- statements are built from names in this file, never from values
-"""Selects mail by Message-ID, address, time and state: the filter, and its query on the queue.
+"""Selects mail by Message-ID, address, login, client, time and state: the filter, and its query on the queue.
 
-Addresses are compared without regard to case, and domains as A-labels.
+`mail.mailbox.is_same_mailbox` decides whether an address matches.
 """
 
 from __future__ import annotations
 
+import ipaddress
 from collections.abc import Iterable
+from functools import lru_cache
 from typing import Final, NamedTuple, cast
 
 import apsw
 import msgspec
 
-from smtpraft.mail.mailbox import canonical_address, canonical_domain
+from smtpraft.mail.mailbox import (
+    CACHED_MAX,
+    canonical_address,
+    canonical_domain,
+    is_same_mailbox,
+    mailbox_names,
+    original_address,
+    split,
+)
 from smtpraft.spool.commands import STATES
-from smtpraft.spool.types import TIME_MAX_MS
+from smtpraft.spool.message import HELD_AS_POISON
+from smtpraft.spool.types import QUARANTINE_STATUS, TIME_MAX_MS, DsnRequest, Forwarded
 
 NULL_SENDER: Final = "<>"
 SCANNED_MESSAGES: Final = 10_000  # in one transaction: some milliseconds
+
+IS_QUARANTINED: Final = (
+    "(held = 1 AND EXISTS (SELECT 1 FROM recipients WHERE message = id AND ordinal = 0 AND state = 0"
+    f" AND last_status = '{QUARANTINE_STATUS}'))"
+)
+"""`MessageInfo.is_quarantined`, for a row of `messages`."""
 
 _STATE_CONDITIONS: Final = {
     "waiting": "held = 0",
     "queued": "held = 0 AND due_ms = 0",
     "deferred": "held = 0 AND due_ms > 0",
     "held": "held > 0",
+    "quarantined": IS_QUARANTINED,
+    "poison": f"held = {HELD_AS_POISON}",
 }
 STATES_IN_QUEUE: Final = tuple(_STATE_CONDITIONS)
 _OPEN_STATES: Final = ", ".join(str(number) for number, state in enumerate(STATES) if not state.final)
+_decode_extras: Final = msgspec.msgpack.Decoder(tuple[DsnRequest | None, Forwarded | None]).decode
 
 
 class MailQuery(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -50,11 +70,25 @@ class MailQuery(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     any_address: str = ""
     """An address or `@domain` of the sender or of a recipient. Mail with `any_message_id` also meets this condition."""
     any_message_id: str = ""
+    user: str = ""
+    """A result of `login_key`. Release 0.2.0 ignores this field, and the next."""
+    client: str = ""
+    """A result of `network_key`."""
 
-    def matches(self, sender: str, recipients: Iterable[str], message_id: str, trace: str) -> bool:
+    def conditions(self) -> list[str]:
+        """Return the names of the conditions that are set, as the API spells them."""
+        unset = MailQuery()
+        names = [name for name in self.__struct_fields__ if getattr(self, name) != getattr(unset, name)]
+        return [name.removesuffix("_ms") for name in names]
+
+    def matches(
+        self, sender: str, recipients: Iterable[str], message_id: str, trace: str, user: str = "", client_host: str = ""
+    ) -> bool:
         """True if the mail meets the conditions other than time, state and number."""
         message_id = message_id.lower()
         if self.message_id not in ("", message_id) or self.trace not in ("", trace):
+            return False
+        if not self.matches_client(user, client_host):
             return False
         of_sender, of_recipients = keys_of((sender,)), keys_of(recipients)
         return (
@@ -69,19 +103,70 @@ class MailQuery(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
             )
         )
 
+    def matches_client(self, user: str, client_host: str) -> bool:
+        """True if mail with this `Envelope.auth` and `Envelope.client_host` meets `user` and `client`."""
+        return self.user in ("", user) and (not self.client or _is_in_network(client_host, self.client))
+
 
 def address_key(address: str) -> str:
-    """Return the form in which an address, or `@domain`, is compared."""
-    if address.isascii():
-        return address.lower() or NULL_SENDER
+    """Return the form in which an address, or `@domain`, is compared. It keeps a `+tag`."""
+    if not address:
+        return NULL_SENDER
     return "@" + canonical_domain(address[1:]) if address[0] == "@" else canonical_address(address)
 
 
 def keys_of(addresses: Iterable[str]) -> set[str]:
-    """Return the `address_key` of each address, and of its `@domain`."""
-    keys = set(map(address_key, addresses))
+    """Return each `address_key` that `covers` one of the addresses."""
+    keys: set[str] = set()
+    for address in addresses:
+        keys.update(mailbox_names(address) if address else (NULL_SENDER,))
     keys.update([key[key.rindex("@") :] for key in keys if "@" in key])
     return keys
+
+
+def covers(key: str, address: str) -> bool:
+    """True if `key`, a result of `address_key`, is the mailbox or the domain of `address`."""
+    if key.startswith("@"):
+        return canonical_address(address).endswith(key)
+    return is_same_mailbox(key, address) if address else key == NULL_SENDER
+
+
+def login_key(text: str) -> str:
+    """Return a login name as the queue stores it. A `+tag` is part of the name: it may be another account.
+
+    Raises:
+        ValueError: `text` is not an address.
+    """
+    if not all(split(name := text.strip())):
+        raise ValueError("must be a login name with its domain, such as ann@example.org")
+    return canonical_address(name)
+
+
+def network_key(text: str) -> str:
+    """Return an IP address or network in its normal form. An address literal, as in our own output, is taken too.
+
+    Raises:
+        ValueError: `text` is neither, or has host bits behind its prefix.
+    """
+    written = text.strip().lower().removeprefix("[").removesuffix("]").removeprefix("ipv6:")
+    try:
+        interface = ipaddress.ip_interface(written)
+    except ValueError:
+        raise ValueError("must be an IP address or a network, such as 192.0.2.7 or 2001:db8::/48") from None
+    network = interface.network
+    if int(interface.ip) != int(network.network_address):
+        raise ValueError(f"has host bits: write {interface.ip} for the address, or {network} for the network")
+    if isinstance(network, ipaddress.IPv6Network) and (mapped := network.network_address.ipv4_mapped) is not None:
+        return f"{mapped}/{network.prefixlen - 96}"  # such a client is stored with its IPv4 address
+    return str(network)
+
+
+@lru_cache(maxsize=CACHED_MAX)
+def _is_in_network(client_host: str, network: str) -> bool:
+    try:
+        return ipaddress.ip_address(client_host.removeprefix("IPv6:")) in ipaddress.ip_network(network)
+    except ValueError:  # a notification has no client, and one on a Unix socket has no address
+        return False
 
 
 class Selected(NamedTuple):
@@ -99,6 +184,9 @@ def select(
 
     One call scans `SCANNED_MESSAGES` at most. A search goes from the newest message backwards, and looks at all
     recipients. Otherwise the oldest comes first, and only recipients that still wait count.
+
+    A recipient also matches by the alias that led to it, which is its ORCPT. Only a search goes by the alias's domain:
+    a change of the mail to a domain must spare what that domain forwards elsewhere.
     """
     assert wanted.message_id == wanted.trace == "", "the queue does not store these"
     if wanted.number:
@@ -106,41 +194,78 @@ def select(
     order = "ORDER BY id DESC" if is_search else "ORDER BY id"
     values: dict[str, int | str] = {name: getattr(wanted, name) for name in wanted.__struct_fields__}
     values |= {"after": after, "before": before}
-    rows = "SELECT accepted_ms, id FROM messages WHERE id > :after AND id < :before"
+    in_range = "FROM messages WHERE id > :after AND id < :before"
+    rows = f"SELECT accepted_ms, id {in_range}"
     with connection:
         edge = _pairs(connection.execute(f"{rows} {order} LIMIT 1 OFFSET {SCANNED_MESSAGES - 1}", values))
         if edge:
             values |= {"after": edge[0][1] - 1} if is_search else {"before": edge[0][1] + 1}
-        found = _pairs(connection.execute(f"{rows} AND {_condition(wanted, is_search)} {order} LIMIT {limit}", values))
+        if wanted.client:
+            listed = connection.execute(f"SELECT json_group_array(DISTINCT client_host) {in_range}", values).get
+            hosts = [host for host in msgspec.json.decode(listed) if _is_in_network(host, wanted.client)]
+            values["hosts"] = msgspec.json.encode(hosts).decode()
+        condition = _condition(wanted, is_search, has_extras=connection.table_exists(None, "extras"))
+        found = _pairs(connection.execute(f"{rows} AND {condition} {order} LIMIT {limit}", values))
     return Selected(found, found[-1] if len(found) == limit else edge[0] if edge else None)
 
 
 def register_functions(connection: apsw.Connection) -> None:
-    """Define the SQL function that `select` needs."""
-    connection.create_scalar_function("address_key", lambda *values: address_key(str(values[0])), 1, deterministic=True)
+    """Define the SQL functions that `select` needs."""
+
+    def aliased(*values: apsw.SQLiteValue) -> str:
+        return msgspec.json.encode(_aliased(str(values[0]), cast(bytes, values[1]))).decode()
+
+    connection.create_scalar_function("covers", lambda *values: covers(*map(str, values)), 2, deterministic=True)
+    connection.create_scalar_function("aliased", aliased, 2, deterministic=True)
 
 
-def _condition(wanted: MailQuery, is_search: bool) -> str:
-    def is_equal(column: str, name: str) -> str:
-        key = f"iif(length({column}) = octet_length({column}), lower({column}), address_key({column}))"
-        value: str = getattr(wanted, name)
-        if value == NULL_SENDER:
+def _aliased(key: str, extras: bytes) -> list[int]:
+    """Return the ordinals of the recipients whose ORCPT `key` covers."""
+    try:
+        dsn, _ = _decode_extras(extras)
+    except msgspec.DecodeError as error:
+        raise apsw.CorruptError(f"extras: {error}") from None
+    originals = [] if dsn is None else [orcpt for _, orcpt in dsn.recipients]
+    covered = {orcpt for orcpt in set(originals) if orcpt and covers(key, original_address(orcpt))}
+    return [ordinal for ordinal, orcpt in enumerate(originals) if orcpt in covered]
+
+
+def _condition(wanted: MailQuery, is_search: bool, *, has_extras: bool) -> str:
+    def is_covered(column: str, name: str) -> str:
+        # A call of Python takes the GIL, so SQLite decides alone where the address is written plainly.
+        key: str = getattr(wanted, name)
+        if key == NULL_SENDER:
             return f"{column} = ''"
-        return f"substr({key}, -length(:{name})) = :{name}" if value.startswith("@") else f"{key} = :{name}"
+        is_unusual = f"length({column}) < octet_length({column}) OR {column} GLOB '*[\"[]*' OR {column} GLOB '*.'"
+        if key.startswith("@"):
+            is_equal = f"lower(substr({column}, -length(:{name}))) = :{name}"
+        else:
+            is_equal = f"lower({column}) = :{name}"
+            end = f"instr(:{name}, '@')"
+            is_unusual += f" OR lower(substr({column}, 1, {end})) = substr(:{name}, 1, {end} - 1) || '+'"
+        return f"({is_equal} OR (({is_unusual}) AND covers(:{name}, {column})))"
 
     def has_recipient(name: str) -> str:
-        waits = "" if is_search else f" AND state IN ({_OPEN_STATES})"
-        return f"EXISTS (SELECT 1 FROM recipients WHERE message = id{waits} AND {is_equal('address', name)})"
+        its = "SELECT 1 FROM recipients WHERE message = id" + ("" if is_search else f" AND state IN ({_OPEN_STATES})")
+        by_address = f"EXISTS ({its} AND {is_covered('address', name)})"
+        if not has_extras or (getattr(wanted, name).startswith("@") and not is_search):
+            return by_address
+        ordinals = f"SELECT value FROM extras, json_each(aliased(:{name}, content)) WHERE extras.message = messages.id"
+        return f"({by_address} OR EXISTS ({its} AND ordinal IN ({ordinals})))"
 
     conditions = ["accepted_ms >= :since_ms AND accepted_ms < :until_ms"]
     if wanted.state:
         conditions.append(_STATE_CONDITIONS[wanted.state])
+    if wanted.user:
+        conditions.append("auth = :user")
+    if wanted.client:
+        conditions.append("client_host IN (SELECT value FROM json_each(:hosts))")
     if wanted.sender:
-        conditions.append(is_equal("sender", "sender"))
+        conditions.append(is_covered("sender", "sender"))
     if wanted.recipient:
         conditions.append(has_recipient("recipient"))
     either = [name for name in ("domain", "any_address") if getattr(wanted, name)]
-    conditions += [f"({is_equal('sender', name)} OR {has_recipient(name)})" for name in either]
+    conditions += [f"({is_covered('sender', name)} OR {has_recipient(name)})" for name in either]
     return " AND ".join(conditions)
 
 

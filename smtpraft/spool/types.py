@@ -27,6 +27,9 @@ NUMBER_END: Final = (INDEX_MAX + 1) << ORDINAL_BITS  # above the number of every
 CHUNK_BYTES: Final = 960 * 1024
 """A larger body is split across entries, so that each stays below 1 MiB and does not delay heartbeats."""
 
+QUARANTINE_STATUS: Final = "4.7.1"
+"""The last status of the recipients of a message that was accepted into quarantine, until their first attempt."""
+
 _ALPHABET: Final = "0123456789ABCDEFGHJKMNPQRSTVWXYZ"
 _PAIRS: Final = tuple(a + b for a in _ALPHABET for b in _ALPHABET)
 # A table for `int(…, 32)`. Other characters map to "!", because `int` accepts signs, spaces and "_".
@@ -236,6 +239,8 @@ class MessageInfo(msgspec.Struct, frozen=True, gc=False):
     forwarded: Forwarded | None = None
     is_double_bounce: bool = False
     """True for the report about a notification that failed. Its own failure is never reported."""
+    is_poison: bool = False
+    """True if the message is held because its owner could not process it."""
 
     def sender_for(self, recipient: Recipient) -> str:
         """Return the reverse-path to use when delivering to `recipient`."""
@@ -263,6 +268,17 @@ class MessageInfo(msgspec.Struct, frozen=True, gc=False):
         if self.held:
             return "held"
         return "deferred" if self.next_attempt_ms else "queued"
+
+    @property
+    def is_quarantined(self) -> bool:
+        """True if the message is held because a filter said so at its acceptance."""
+        first = self.recipients[0]
+        return self.held and first.state is RecipientState.QUEUED and first.last_status == QUARANTINE_STATUS
+
+    def has_state(self, state: str) -> bool:
+        """True if the filter `state` matches; see `selection.STATES_IN_QUEUE`."""
+        parts = {"waiting": not self.held, "quarantined": self.is_quarantined, "poison": self.is_poison}
+        return parts.get(state, state == self.state)
 
 
 class Result(msgspec.Struct, frozen=True, gc=False):

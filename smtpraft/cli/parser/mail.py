@@ -7,7 +7,7 @@ from typing import Final
 from smtpraft.cli.parser.declaration import Commands, Parser
 from smtpraft.cli.parser.options import positive, remote, slow_remote
 
-_QUEUE_STATES: Final = ("waiting", "queued", "deferred", "held")
+_QUEUE_STATES: Final = ("waiting", "queued", "deferred", "held", "quarantined", "poison")
 _ID: Final = "00000000N000"
 _DOMAIN: Final = "mail from this domain, and also mail to it"
 _DOMAIN_TO_DELETE: Final = "mail to this domain; refused if mail from it matches too"
@@ -142,6 +142,8 @@ def _add_filters(parser: Parser, states: tuple[str, ...], domain_help: str = _DO
     add("--sender", metavar="ADDRESS", help="the envelope's sender, @DOMAIN, or <> for notifications")
     add("--recipient", metavar="ADDRESS", help="one of the recipients, or @DOMAIN")
     add("--domain", metavar="DOMAIN", help=domain_help)
+    add("--user", metavar="LOGIN", help="sent with this login, whatever the sender")
+    add("--client", metavar="NETWORK", help="sent from this IP address or network, such as 192.0.2.0/24")
     add("--since", metavar="TIME", help="arrived at or after: an age such as 2h, or 2026-12-24 [18:00]")
     add("--until", metavar="TIME", help="arrived before")
     add("--state", metavar="STATE", choices=states, help=f"waiting (queued or deferred), {', '.join(states[1:])}")

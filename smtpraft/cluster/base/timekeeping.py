@@ -112,6 +112,15 @@ class Timekeeper(StampClock):
         """Trust the time learnt from earlier leaders, if this node had joined. The new leader's may be a guess."""
         self._was_there = self._was_there or self._joined
 
+    def wall_ahead_ms(self) -> int:
+        """Return how far this machine's wall clock is ahead of cluster time. Any thread may call it.
+
+        After a reboot, and until the node has joined, its count lacks the downtime: the last known distance applies.
+        """
+        if self.known and (self._was_there or self._joined):
+            return int(self._wall() * 1000) - self.now_ms()
+        return self._wall_ahead_ms
+
     async def answer(self, _arguments: object) -> object:
         """Return this node's answer to `QUESTION`."""
         guess_ms = int(self._wall() * 1000) - self._wall_ahead_ms

@@ -182,11 +182,15 @@ class Single:
         self.bench = bench
         self.node = node
         self.first_index = 1
+        self.wall_is_ahead_ms = 0
         self.refuse = 0
         """How many of the next commands are not replicated."""
 
     def jumped_since(self, stamp_ms: int) -> int:
         return 0
+
+    def wall_ahead_ms(self) -> int:
+        return self.wall_is_ahead_ms
 
     async def replicate(
         self,

@@ -6,11 +6,12 @@ from typing import Any
 
 import pytest
 
-from smtpraft.spool import selection
-from smtpraft.spool.selection import MailQuery, address_key
-from smtpraft.spool.types import NUMBER_END, Envelope, delivered, number_of
+from smtpraft.mail.mailbox import is_same_mailbox
+from smtpraft.spool import SpoolClient, selection
+from smtpraft.spool.selection import MailQuery, address_key, login_key, network_key
+from smtpraft.spool.types import NUMBER_END, DsnRequest, Envelope, delivered, number_of
 
-from .journal import Bench
+from .journal import Bench, Single
 
 ADDRESSES = (
     "Ann@Example.org",
@@ -50,6 +51,92 @@ def test_sql_and_python_agree(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> 
             assert selected(bench, **wanted) == selected(bench, is_search=True, **wanted)[::-1] == expected, wanted
             counts.append(len(expected))
     assert counts[: len(keys)] == [5, 5, 5, 5, 5, 5, 5, 10, 0, 0]
+
+
+SPELLINGS = (
+    "ann@bücher.example",
+    "ANN@xn--bcher-kva.example",
+    '"ann"@xn--bcher-kva.example',
+    '"A\\nn"@xn--bcher-kva.example',
+    "ann@xn--bcher-kva.example.",
+    "ann+news@xn--bcher-kva.example",
+    "Ann+Shop@xn--bcher-kva.example",
+    '"ann+shop"@Bücher.example',
+)
+OTHERS = ("anna@xn--bcher-kva.example", "ann+shop@example.org", "+ann@bücher.example", "b+ann@bücher.example", "")
+
+
+@pytest.mark.parametrize(
+    ("typed", "expected"),
+    [('"Ann"@Bücher.example', SPELLINGS), ("ann+shop@bücher.example", SPELLINGS[-2:]), ("ann+@bücher.example", ())],
+)
+def test_an_address_stands_for_all_spellings_and_a_tag_for_itself(
+    bench: Bench, typed: str, expected: tuple[str, ...]
+) -> None:
+    mail = {number_of(bench.accept(Envelope(each, (each or "postmaster",)))): each for each in (*SPELLINGS, *OTHERS)}
+    key = address_key(typed)
+    assert tuple(each for each in mail.values() if is_same_mailbox(typed, each)) == expected
+    assert tuple(each for each in mail.values() if MailQuery(sender=key).matches(each, (), "", "")) == expected
+    assert tuple(mail[number] for number in selected(bench, sender=key)) == expected
+    assert tuple(mail[number] for number in selected(bench, recipient=key)) == expected
+
+
+@pytest.mark.parametrize(
+    ("wanted", "expected"),
+    [
+        ({"user": login_key(" Ann@Example.org")}, [0, 1]),
+        ({"user": login_key("ann+shop@example.org")}, [2]),
+        ({"client": network_key("192.0.2.0/24")}, [0, 2]),
+        ({"client": network_key("::ffff:192.0.2.7")}, [0]),
+        ({"client": network_key("[IPv6:2001:DB8::7]")}, [1]),
+        ({"client": network_key("0.0.0.0/0"), "user": "ann@example.org"}, [0]),
+    ],
+)
+def test_mail_is_selected_by_login_and_by_network(bench: Bench, wanted: dict[str, Any], expected: list[int]) -> None:
+    origins = [
+        ("ann@example.org", "192.0.2.7"),
+        ("ann@example.org", "IPv6:2001:db8::7"),
+        ("ann+shop@example.org", "192.0.2.70"),
+        ("", "unknown"),
+        ("", ""),
+    ]
+    sent = [bench.accept(Envelope("", ("bob@example.net",), auth=user, client_host=host)) for user, host in origins]
+    assert selected(bench, **wanted) == [number_of(sent[at]) for at in expected]
+    assert [at for at, each in enumerate(origins) if MailQuery(**wanted).matches("", (), "", "", *each)] == expected
+
+
+def test_a_login_or_network_that_could_mean_more_is_refused() -> None:
+    with pytest.raises(ValueError, match="with its domain"):
+        login_key("ann")
+    with pytest.raises(ValueError, match=r"192\.0\.2\.7 for the address, or 192\.0\.2\.0/24 for"):
+        network_key("192.0.2.7/24")
+    with pytest.raises(ValueError, match="an IP address or a network"):
+        network_key("mail.example.org")
+
+
+def test_a_recipient_is_found_by_the_alias_that_led_to_it(bench: Bench) -> None:
+    dsn = DsnRequest(recipients=(("", "rfc822;Sales+2Bnorth@example.org"), ("", "")))
+    message = bench.accept(Envelope("shop@example.com", ("agent@example.net", "carl@example.com"), dsn=dsn))
+    bench.accept(Envelope("shop@example.com", ("agent@example.net",)))
+    found = [number_of(message)]
+    assert (
+        selected(bench, recipient="sales@example.org") == selected(bench, recipient="sales+north@example.org") == found
+    )
+    assert selected(bench, any_address="@example.org", is_search=True) == found
+    assert selected(bench, recipient="@example.org") == []
+    bench.outcome(message, delivered(bench.there(message).recipients[0]))
+    assert selected(bench, recipient="sales@example.org") == []
+    assert selected(bench, recipient="sales@example.org", is_search=True) == found
+
+
+async def test_holding_a_login_holds_its_mail_from_any_sender_and_no_other(bench: Bench) -> None:
+    client = SpoolClient(Single(bench), bench.machine)
+    hers = [
+        bench.accept(Envelope(sender, ("x@example.net",), auth="ann@example.org")) for sender in ("", "a@b.example")
+    ]
+    other = bench.accept(Envelope("ann@example.org", ("x@example.net",), auth="ann+shop@example.org"))
+    assert await client.hold_user("Ann@example.org") == 2
+    assert [bench.there(message).held for message in (*hers, other)] == [True, True, False]
 
 
 def test_a_change_does_not_select_by_a_recipient_that_is_done(bench: Bench) -> None:
