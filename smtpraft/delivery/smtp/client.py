@@ -185,10 +185,10 @@ class SmtpConnection(OutgoingSession):
             answers = [as_deferral(answer) if _wants_extension(answer) else answer for answer in answers]
         return answers if self._failed_tls is None else [self._unless_for_tls(answer) for answer in answers]
 
-    async def verify(self, recipients: Sequence[str]) -> list[Answer]:
-        """Probe up to 100 recipients with a null sender and RCPT, without sending a message."""
+    async def verify(self, recipients: Sequence[str], sender: str = "") -> list[Answer]:
+        """Probe up to 100 recipients with MAIL and RCPT, without sending a message."""
         self.messages += 1
-        transaction = OutgoingMail("", "", recipients, MailText(()), lambda: True, lambda: True)
+        transaction = OutgoingMail("", sender, recipients, MailText(()), lambda: True, lambda: True)
         plan = EnvelopePlan(transaction, transaction.text.unconverted, self.extensions, self.peer)
         if plan.commands:
             commands = [*([b"RSET\r\n"] if self.in_transaction else []), *plan.commands, b"RSET\r\n"]
