@@ -8,11 +8,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
-from typing import Protocol
+from typing import Final, Protocol
 
 from smtpraft.cluster.network.rpc import Arguments, Declined
-from smtpraft.errors import NotReplicated, OutcomeUnknown
+from smtpraft.errors import NotReplicated, OutcomeUnknown, Stopped
 from smtpraft.types import NodeId
+
+NOT_RUNNING: Final = "the node is not running"
+"""The text with which a node that stops declines every query, in all releases."""
 
 Answering = Callable[[Arguments], Awaitable[object]]
 
@@ -29,6 +32,11 @@ class MemberFacts:
     def __init__(self, me: NodeId) -> None:
         self._me = me
         self._answering: dict[str, Answering] = {}
+        self._is_closed = False
+
+    def close(self) -> None:
+        """Decline all queries from now on. Call it before the parts that answer them are closed."""
+        self._is_closed = True
 
     def answer(self, operation: str, answering: Answering) -> None:
         """Register the handler of `operation`. Its result is sent as MessagePack, and must fit in 12 KiB."""
@@ -40,7 +48,9 @@ class MemberFacts:
         return operation in self._answering
 
     async def carry_out(self, operation: str, arguments: Arguments) -> object:
-        """Return this node's own answer."""
+        """Return this node's own answer. Raises Stopped after `close`."""
+        if self._is_closed:
+            raise Stopped(NOT_RUNNING)
         return await self._answering[operation](arguments)
 
     async def ask_all(
@@ -54,7 +64,7 @@ class MemberFacts:
                     async with asyncio.timeout(timeout_s):
                         return await self.carry_out(operation, arguments)
                 return await requests.ask(node, operation, arguments, timeout_s)
-            except (Declined, NotReplicated, OutcomeUnknown, TimeoutError):
+            except (Declined, NotReplicated, OutcomeUnknown, Stopped, TimeoutError):
                 return None
 
         nodes = list(members)

@@ -27,7 +27,7 @@ from typing import Final, NamedTuple, Protocol
 import msgspec
 
 from smtpraft.cluster.base.status import NodeStatus
-from smtpraft.cluster.network.member_facts import MemberFacts
+from smtpraft.cluster.network.member_facts import NOT_RUNNING, MemberFacts
 from smtpraft.cluster.network.rpc import Arguments, Declined
 from smtpraft.errors import SmtpRaftError
 from smtpraft.node.comparison.profile import BYTES_MAX, Packed, Profile, unpack
@@ -242,8 +242,8 @@ class ProfileExchange:
         has_responded = False
         try:
             answer = await self._node.ask_member(peer, STAMPS, self._own_stamps(), timeout_s=ASK_S)
-        except Declined:
-            has_responded = True  # an older release
+        except Declined as error:
+            has_responded = str(error) != NOT_RUNNING  # an older release has nothing to say; a node that stops has
         except SmtpRaftError as error:
             log.debug("settings not exchanged peer=%s reason=%r", peer, error)
         else:
