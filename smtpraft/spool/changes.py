@@ -7,7 +7,7 @@ from operator import attrgetter
 from typing import Final
 
 from smtpraft.spool.message import QueuedMessage
-from smtpraft.spool.types import Changes, MessageId, MessageInfo, Record, id_of_number
+from smtpraft.spool.types import Changes, MessageId, MessageInfo, Record, id_of_number, number_of
 from smtpraft.types import NodeId
 
 CHANGES_MAX: Final = 1000
@@ -64,9 +64,12 @@ class ChangeSet:
             """Return the messages that are still queued and still owned by this node."""
             return tuple([messages[n].info() for n in numbers if n in messages and messages[n].owner == node])
 
+        accepted = infos(sorted(self.accepted))  # in log order, which the ledger's hand-overs do not keep
+        # Mail of a disabled login is held by no command, and delivery may have got it at its commit.
+        self.held.update({number_of(info.id): None for info in accepted if info.held})
         return Changes(
             applied_index,
-            accepted=infos(sorted(self.accepted)),  # in log order, which the ledger's hand-overs do not keep
+            accepted=accepted,
             moved_here=infos(self.moved_here),
             # A message that moved away and back is ours under a new epoch, and was loaded for `moved_here`.
             moved_away=_ids(n for n in self.moved_away if n not in messages or messages[n].owner != node),

@@ -75,9 +75,10 @@ RECORD: Final = 11
 HOLD_POISON: Final = 12
 OPERATOR_OPS: Final = (HOLD, RELEASE, DELETE, FLUSH)
 OF_NAMED_MESSAGES: Final = frozenset(
-    bytes((op,)) for op in (ACCEPT, CHUNK, FORGET_UPLOAD, OUTCOMES, KEY_PUT, KEY_DELETE, RECORD)
+    bytes((op,)) for op in (ACCEPT, CHUNK, FORGET_UPLOAD, OUTCOMES, KEY_PUT, KEY_DELETE)
 )
-"""The first bytes of the commands that refer to messages only by number, or to no message."""
+"""The first bytes of the commands that refer to messages only by number, or to no message. RECORD is not one of them:
+it may disable a login, which concerns the messages after it, and not those before."""
 
 FLAG_SMTPUTF8: Final = 1
 FLAG_8BITMIME: Final = 2

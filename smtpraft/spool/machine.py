@@ -397,6 +397,11 @@ class SpoolMachine:
         counters = decode_counters(self._counters_json)
         return {NodeId(node): count for node, count in counters.owners.items()}
 
+    @property
+    def disabled_logins(self) -> frozenset[str]:
+        """The logins whose new mail is held, as far as the log is applied. Thread-safe."""
+        return self._queue.disabled_logins
+
     def now_ms(self) -> int:
         """Return the current cluster time: the last applied stamp plus the time elapsed on this node since."""
         stamp_ms, at = self._clock

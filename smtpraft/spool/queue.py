@@ -56,7 +56,7 @@ from smtpraft.spool.database.store import HISTORY_MESSAGES, HistoryRow, Store, r
 from smtpraft.spool.journal import JournalRecord
 from smtpraft.spool.keyvalues import ABSENT, KEYS_MAX, MAP_BYTES_MAX, VALUE_BYTES_MAX, KeyResult, key_problem
 from smtpraft.spool.message import HELD_AS_POISON, QueuedMessage
-from smtpraft.spool.records import change_record
+from smtpraft.spool.records import Space, change_record, disabled_logins
 from smtpraft.spool.types import (
     ORDINAL_BITS,
     Changes,
@@ -111,6 +111,8 @@ class Queue:
         self.copied_index = copied_index
         self.now_ms = 0
         """Cluster time. The caller sets it from each item's stamp."""
+        self.disabled_logins = disabled_logins(store.cursor())
+        """Mail that is accepted with one of these logins is held: it was in flight when the login was disabled."""
         self._store = store
         self._node = node
         self._nodes = store.nodes()
@@ -157,6 +159,8 @@ class Queue:
             case RecordHeader():
                 result, changed, effect = change_record(self._store.cursor(), item, header, body_offset)
                 self._changes.records += changed
+                if header.space == Space.DISABLED:
+                    self.disabled_logins = disabled_logins(self._store.cursor())
                 return result, effect
 
     def _accept(self, item: Command, header: AcceptHeader, body_offset: int) -> tuple[object, bytes]:
@@ -194,9 +198,11 @@ class Queue:
         number = message.number
         self._messages[number] = self._dirty[number] = message
         self._cached_recipients += len(message.recipients)
-        self.counters.add(message)
         if message.owner == self._node and not message.held:
             self._changes.accepted[number] = None
+        if message.auth in self.disabled_logins and not message.held:
+            message.held = 1
+        self.counters.add(message)
 
     def _chunk(self, item: Command, header: ChunkHeader, body_offset: int) -> tuple[object, bytes]:
         # Expire abandoned uploads: a chunk can commit after its FORGET_UPLOAD, or its node can die.
