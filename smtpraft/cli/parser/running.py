@@ -42,7 +42,7 @@ def setup(commands: Commands) -> None:
         help="a node and the IP addresses of its machine; once for each node",
     )
     add("--mailboxes", metavar="URL", action="append", help="the mail store, as in lmtp://10.0.0.9:24; may be repeated")
-    add("--postmaster", metavar="ADDRESS", help="who gets the mail for postmaster and abuse (postmaster@DOMAIN)")
+    add("--postmaster", metavar="ADDRESS", help="who gets the mail for postmaster, abuse and root (postmaster@DOMAIN)")
     add("--client-name", metavar="NAME", help="the name of all nodes in mail programs (mail.DOMAIN)")
     add("--acme", metavar="URL", help="the certificate authority, whose terms you accept (letsencrypt)")
     add("--nat", action="store_true", help="the public IPv4 addresses are those of gateways, not of the machines")
@@ -145,4 +145,4 @@ def dkim(commands: Commands) -> None:
     add("domain", metavar="DOMAIN", help="the domain to sign for, including its subdomains")
     add("--selector", metavar="S", help="the key's name in DNS (s1; ed1 for Ed25519)")
     add("--ed25519", action="store_true", help="create an Ed25519 key, to use in addition to an RSA key")
-    add("--out", metavar="FILE", help="a new file for the key (/etc/smtpraft/dkim-DOMAIN-S.pem)")
+    add("--out", metavar="FILE", help="a new file for the key (/etc/smtpraft/keys/dkim-DOMAIN-S.pem)")
