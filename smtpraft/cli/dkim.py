@@ -2,39 +2,40 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 from argparse import Namespace
 from pathlib import Path
-from typing import Final
 
 from smtpraft.cli.configuration import as_toml
 from smtpraft.cli.dns.record import in_zone
 from smtpraft.cli.provision.keys import KEY_GROUP, new_dkim_key, share_with_unit, write_private
+from smtpraft.cli.provision.plan import KEYS
+from smtpraft.client import local_node
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.output import print_json
 from smtpraft.config import DkimKeySettings
 from smtpraft.mail.mailbox import canonical_domain
 from smtpraft.node.settings import key_name_problems
 
-FOLDER: Final = Path("/etc/smtpraft")
-
 
 def new(arguments: Namespace) -> int:
     """Write a new key file; print the DNS record to publish and the setting to add."""
+    if "" in (arguments.out, arguments.selector):
+        raise CommandError(Exit.USAGE, "--out and --selector cannot be empty: give a value, or leave the option out")
     domain = canonical_domain(arguments.domain)
     selector = arguments.selector or ("ed1" if arguments.ed25519 else "s1")
-    path = Path(arguments.out or FOLDER / f"dkim-{domain}-{selector}.pem")
+    path = Path(arguments.out or local_node.ETC / KEYS / f"dkim-{domain}-{selector}.pem")
     setting = DkimKeySettings(domain, selector, os.path.abspath(path))
     if problems := list(key_name_problems(setting)):
         raise CommandError(Exit.USAGE, *problems)
     pem, record = new_dkim_key(ed25519=arguments.ed25519)
     try:
-        if not arguments.out:
-            FOLDER.mkdir(mode=0o755, exist_ok=True)
-        write_private(path, pem)
-    except FileExistsError:
+        (write_private if arguments.out else _write_with_link)(path, pem)
+    except FileExistsError as error:
+        there = error.filename2 or error.filename
         raise CommandError(
-            Exit.CONFIG, f"{path} already exists and was not changed; for another key choose another --selector"
+            Exit.CONFIG, f"{there} already exists and was not changed; for another key choose another --selector"
         ) from None
     except OSError as error:
         advice = "; name a file in a directory of yours: --out FILE" if isinstance(error, PermissionError) else ""
@@ -47,9 +48,31 @@ def new(arguments: Namespace) -> int:
         return Exit.OK
     print(f"{path} has a new private key, which only {readers} may read.\n")
     print(f"1. Publish this record in the zone of {domain}:\n\n{in_zone(name, 'TXT', record)}\n")
-    print("2. Copy the file to every node. The user that the node runs as must be able to read it.")
-    print(f"   Under smtpraft@.service: chgrp {KEY_GROUP} FILE; chmod 640 FILE\n")
+    print("2. Copy the file to the same path on every node. The user that the node runs as must be able to read it.")
+    if Path(setting.key_file).is_relative_to(local_node.ETC / KEYS):
+        print("   Under smtpraft@.service, step 4 sees to that.\n")
+    else:
+        print(f"   Under smtpraft@.service: chgrp {KEY_GROUP} FILE; chmod 640 FILE\n")
     print("3. Once the record is published, add the key to the configuration of every node, beside any others:\n")
     print(f"[dkim]\nkeys = {keys}\n")
     print("4. Run `smtpraft reload` on each machine.")
     return Exit.OK
+
+
+def _write_with_link(path: Path, pem: bytes) -> None:
+    """Create a key file in the folder of keys, and a link to it one level up: settings and scripts name both paths.
+
+    Raises:
+        OSError: either exists already, or cannot be written. Neither was created.
+    """
+    link = local_node.ETC / path.name
+    local_node.ETC.mkdir(mode=0o755, exist_ok=True)
+    with contextlib.suppress(FileExistsError):
+        path.parent.mkdir(mode=0o755)
+        share_with_unit(path.parent)
+    write_private(path, pem)
+    try:
+        link.symlink_to(path.relative_to(local_node.ETC))
+    except OSError:
+        path.unlink()
+        raise

@@ -21,6 +21,7 @@ from cryptography.hazmat.primitives.serialization import (
 )
 
 from smtpraft.cli import main
+from smtpraft.client import local_node
 from smtpraft.config import ConfigError, DkimKeySettings
 from smtpraft.dkim.keys import load, read_keys
 from smtpraft.node.signing import signer_of
@@ -106,6 +107,32 @@ def test_a_file_that_is_there_stays_as_it_is(tmp_path: Path, capsys: pytest.Capt
     assert main(["dkim", "new", "example.org", "--out", str(path)]) == 78
     assert path.read_text() == "mine"
     assert "was not changed" in capsys.readouterr().err
+
+
+def test_a_new_key_is_among_the_other_keys_and_its_older_path_leads_to_it(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(local_node, "ETC", tmp_path / "etc")
+    assert main(["dkim", "new", "example.org", "--ed25519", "-w", "json"]) == 0
+    key = Path(json.loads(capsys.readouterr().out)["key_file"])
+    assert key == tmp_path / "etc/keys/dkim-example.org-ed1.pem"
+    assert (key.is_symlink(), key.stat().st_mode & 0o007) == (False, 0)
+    moved = (tmp_path / "etc").rename(tmp_path / "elsewhere")
+    assert (moved / key.name).samefile(moved / "keys" / key.name)
+
+
+@pytest.mark.parametrize("place", ["", "keys"])
+def test_no_second_key_is_made_under_the_name_of_another(
+    place: str, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(local_node, "ETC", tmp_path)
+    (tmp_path / "keys").mkdir()
+    old = tmp_path / place / "dkim-example.org-ed1.pem"
+    old.write_text("mine")
+    assert main(["dkim", "new", "example.org", "--ed25519"]) == 78
+    assert f"{old} already exists" in capsys.readouterr().err
+    assert main(["dkim", "new", "example.net", "--out", ""]) == 64
+    assert [(path, path.read_text()) for path in tmp_path.rglob("*.pem")] == [(old, "mine")]
 
 
 def test_programs_read_the_same_as_people(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
