@@ -12,7 +12,7 @@ import os
 import shlex
 import sys
 from argparse import Namespace
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Final, TypeVar
@@ -33,11 +33,12 @@ from smtpraft.cli.provision.options import (
     parse_store,
 )
 from smtpraft.cli.provision.plan import ClusterPlan, PlannedNode
+from smtpraft.cli.sendmail.aliases import OWN_FILE
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.local_node import ETC
 from smtpraft.client.output import print_json, printable
 from smtpraft.cluster.base.addresses import is_loopback
-from smtpraft.config import Config
+from smtpraft.config import LETS_ENCRYPT, Config
 from smtpraft.delivery.internet.reserved import is_reserved
 from smtpraft.delivery.routes import parse_destination
 from smtpraft.dkim.keys import DkimKey
@@ -49,6 +50,12 @@ DIRECTORY: Final = "smtpraft-setup"
 ZONE_FILE: Final = "dns.zone"
 _DOMAIN_OPTIONS: Final = ("domain", "postmaster", "client_name", "acme")
 _PLAN_OPTIONS: Final = (*_DOMAIN_OPTIONS, "mailboxes", "node", "nat", "set", "from_postfix")
+_SETTINGS_OF: Final = {
+    "postmaster": ("smtp.postmaster",),
+    "client_name": ("acme.enabled", "acme.names"),
+    "acme": ("acme.enabled", "acme.directory"),
+}
+"""The settings through which an option takes effect."""
 
 _Value = TypeVar("_Value")
 
@@ -57,6 +64,8 @@ def setup(arguments: Namespace) -> int:
     """Do what the options ask for. Without any, ask for a domain if a person typed the command."""
     if arguments.install is not None:
         _refuse_beside("install", ("directory", *_PLAN_OPTIONS), arguments)
+        if not arguments.install:
+            raise CommandError(Exit.USAGE, "--install is empty: name the folder of this machine's node")
         return _install(Path(arguments.install), arguments.write_out)
     if not any(_is_given(arguments, name) for name in _PLAN_OPTIONS):
         if arguments.directory is None and _may_ask(arguments) and not _is_in_script():
@@ -66,12 +75,17 @@ def setup(arguments: Namespace) -> int:
             return _make_secrets(Path(arguments.directory or ETC), arguments.write_out)
     if "=" in (arguments.directory or ""):  # the second value in `--node a=… b=…` is parsed as DIR
         raise CommandError(Exit.USAGE, f"{arguments.directory!r} lacks its option: write --node or --set before each")
-    settings = dict(_parsed("set", parse_setting, arguments.set))
+    settings = _settings(arguments)
     if arguments.from_postfix is not None:
         _refuse_beside("from_postfix", _DOMAIN_OPTIONS, arguments)
+        if arguments.nat and not arguments.node:
+            raise CommandError(Exit.USAGE, "--nat is about the addresses of --node, and none is given")
         plan = _postfix_plan(arguments)
     else:
         plan = _domain_plan(arguments, has_certificate="tls.cert_file" in settings)
+        _refuse_overridden(arguments, plan, settings)
+        plan.root_alias = str(settings.get("smtp.postmaster") or plan.settings["smtp.postmaster"])
+        plan.report.append(f"Mail for root, as from cron, goes to {plan.root_alias}: see the file `{OWN_FILE}`.")
     plan.settings |= settings
     plan.comments |= dict.fromkeys(settings, "")
     return _write(plan, Path(arguments.directory or DIRECTORY), arguments.write_out)
@@ -116,6 +130,26 @@ def _install(folder: Path, style: str) -> int:
 
 
 # ---- options and questions ----
+
+
+def _settings(arguments: Namespace) -> dict[str, object]:
+    settings: dict[str, object] = {}
+    for name, value in _parsed("set", parse_setting, arguments.set):
+        if settings.setdefault(name, value) != value:
+            raise CommandError(Exit.USAGE, f"--set gives {name} two values: give one, or one list with commas")
+    return settings
+
+
+def _refuse_overridden(arguments: Namespace, plan: ClusterPlan, settings: Mapping[str, object]) -> None:
+    """Raise CommandError if a `--set` would undo another option. It may extend a list."""
+    planned = {"acme.directory": LETS_ENCRYPT} | plan.settings
+    for option, names in _SETTINGS_OF.items():
+        for name in names if _is_given(arguments, option) else ():
+            wanted = planned[name]
+            given = settings.get(name, wanted)
+            is_extended = isinstance(wanted, list) and isinstance(given, list) and set(wanted) <= set(given)
+            if given != wanted and not is_extended:
+                raise CommandError(Exit.USAGE, f"--set {name} contradicts {_spelled(option)}: leave one out")
 
 
 def _domain_plan(arguments: Namespace, *, has_certificate: bool) -> ClusterPlan:

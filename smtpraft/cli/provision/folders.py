@@ -1,6 +1,7 @@
 """Writes a folder for each node of a plan: all of them, or nothing. Each is the content of a node's /etc/smtpraft.
 
 DIRECTORY/mx1/mx1.toml       the configuration
+DIRECTORY/mx1/aliases        for `sendmail`: who gets the mail for root
 DIRECTORY/mx1/secret         the same for all nodes, like the next two
 DIRECTORY/mx1/admin-token
 DIRECTORY/mx1/keys/
@@ -19,6 +20,7 @@ from pathlib import Path
 from smtpraft.cli.provision.keys import SECRET_FILES, new_secret, write_private
 from smtpraft.cli.provision.plan import KEYS, ClusterPlan, PlannedNode
 from smtpraft.cli.provision.text import configuration_text
+from smtpraft.cli.sendmail.aliases import OWN_FILE
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.config import Config, ConfigError
 from smtpraft.node.settings import load
@@ -34,6 +36,9 @@ def write_folders(plan: ClusterPlan, directory: Path) -> None:
     refuse_existing([*(directory / node.id for node in plan.nodes), *files])
     shared = {name: new_secret() for name in SECRET_FILES}
     shared |= {f"{KEYS}/{name}": content for name, content in plan.key_files.items()}
+    if plan.root_alias:
+        comment = "# Read by `smtpraft sendmail`, for names that /etc/aliases lacks."
+        shared[OWN_FILE] = f"{comment}\nroot: {plan.root_alias}\n".encode(errors="surrogateescape")
     for node in plan.nodes:
         planned_config(plan, node)
         own = {f"{node.id}.toml": configuration_text(plan, node).encode()}
@@ -42,6 +47,8 @@ def write_folders(plan: ClusterPlan, directory: Path) -> None:
     for node in plan.nodes:  # the modes that the unit needs, in case the folder is copied by hand
         (directory / node.id).chmod(0o755)
         (directory / node.id / f"{node.id}.toml").chmod(0o644)
+        if plan.root_alias:
+            (directory / node.id / OWN_FILE).chmod(0o644)
 
 
 def planned_config(plan: ClusterPlan, node: PlannedNode) -> Config:

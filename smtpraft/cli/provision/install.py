@@ -18,8 +18,9 @@ from pathlib import Path
 from typing import Final
 
 from smtpraft.cli.provision.folders import create_all
-from smtpraft.cli.provision.keys import KEY_GROUP, SECRET_FILES, share_key_folder
+from smtpraft.cli.provision.keys import KEY_GROUP, SECRET_FILES, share_key_folder, share_with_unit
 from smtpraft.cli.provision.plan import KEYS
+from smtpraft.cli.sendmail.aliases import OWN_FILE
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.local_node import ETC
 from smtpraft.config import Address, Config, ConfigError, parse_address, parse_listener
@@ -34,6 +35,7 @@ UNIT_PROGRAM: Final = "/opt/smtpraft/bin/smtpraft"
 _UNIT_FOLDERS: Final = tuple(Path(root, "systemd/system") for root in ("/etc", "/lib", "/usr/lib"))
 _HIDDEN: Final = ("/home", "/root", "/run/user", "/tmp", "/var/tmp")  # noqa: S108  # ProtectHome=, PrivateTmp=
 _JOURNAL_LINES: Final = 10
+_LOOSE_KEYS: Final = "dkim-*.pem"  # beside the configuration, which may name them: `dkim new` leaves a link there
 
 
 def install(folder: Path) -> Config:
@@ -78,6 +80,7 @@ def _read_folder(folder: Path) -> tuple[Path, dict[Path, bytes]]:
         advice = f"name one of {', '.join(inner)}" if inner else "it must have exactly one .toml file"
         raise CommandError(Exit.CONFIG, f"{folder} is not the folder of one node: {advice}")
     paths = [found[0], *(folder / name for name in SECRET_FILES), *sorted((folder / KEYS).rglob("*"))]
+    paths += [path for path in (*folder.glob(_LOOSE_KEYS), folder / OWN_FILE) if path.is_file()]
     try:
         return found[0], {ETC / path.relative_to(folder): path.read_bytes() for path in paths if not path.is_dir()}
     except OSError as error:
@@ -152,7 +155,9 @@ def _copy(files: dict[Path, bytes]) -> None:
     folders = {path.parent for path in new if not path.parent.exists()}
     create_all(new)
     for path in (*folders, *new):
-        if not path.is_relative_to(ETC / KEYS) and path.name not in SECRET_FILES:
+        if path.match(_LOOSE_KEYS):
+            share_with_unit(path)
+        elif not path.is_relative_to(ETC / KEYS) and path.name not in SECRET_FILES:
             path.chmod(0o755 if path in folders else 0o644)
     share_key_folder()
 

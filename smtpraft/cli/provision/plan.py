@@ -49,6 +49,8 @@ class ClusterPlan:
     """The comment above a setting, by the setting's name."""
     key_files: dict[str, bytes] = field(default_factory=dict)
     """The content of the files in `keys/`, by name. See `add_key_file`."""
+    root_alias: str = ""
+    """The address to which `sendmail` on each machine sends mail for `root`."""
     attachments: dict[str, bytes] = field(default_factory=dict)
     """Files for the operator, by name, such as aliases to import. They are written beside the nodes' folders."""
     report: list[str] = field(default_factory=list)

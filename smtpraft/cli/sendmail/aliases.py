@@ -4,7 +4,7 @@
     webmaster: root                 a line that begins with white space continues the last; # begins a comment
 
 Commands, files and `:include:` need local delivery and are ignored. The file is read for each message, so `newaliases`
-has nothing to do.
+has nothing to do. A name that it lacks is looked up in /etc/smtpraft/aliases, where `smtpraft setup` puts `root`.
 """
 
 from __future__ import annotations
@@ -15,13 +15,21 @@ from pathlib import Path
 from typing import Final
 
 from smtpraft.cli.sendmail.addresses import read_list
+from smtpraft.client import local_node
 
 FILE: Final = Path("/etc/aliases")
+OWN_FILE: Final = "aliases"
+"""The name of the second file, in /etc/smtpraft."""
 _ENTRY: Final = re.compile(r'("[^"]*"|[^\s:#"]+)\s*:(.*)', re.DOTALL)
 _DELIVERY: Final = re.compile(r'\s*"?\s*(?:[|/]|:include:)')
 
 
-def read_aliases(path: Path = FILE) -> dict[str, list[str]]:
+def machine_aliases() -> dict[str, list[str]]:
+    """Return the aliases of both files."""
+    return read_aliases(local_node.ETC / OWN_FILE) | {name: to for name, to in read_aliases(FILE).items() if to}
+
+
+def read_aliases(path: Path) -> dict[str, list[str]]:
     """Return the addresses of each alias, by its name in lower case. The result is empty if the file is unreadable."""
     try:
         text = path.read_text("utf-8", "surrogateescape")

@@ -21,7 +21,7 @@ from functools import cache
 from typing import BinaryIO
 
 from smtpraft._version import __version__
-from smtpraft.cli.sendmail.aliases import expanded, read_aliases
+from smtpraft.cli.sendmail.aliases import expanded, machine_aliases
 from smtpraft.cli.sendmail.message import Author, compose, named, read_text
 from smtpraft.cli.sendmail.options import Request, read
 from smtpraft.cli.sendmail.servers import find_servers
@@ -143,7 +143,7 @@ def _author(request: Request, hostname: str) -> Author:
     name = request.full_name
     if name is None:
         name = os.environ.get("NAME") or ("" if request.sender else whole)
-    aliases = {} if request.as_named else read_aliases()
+    aliases = {} if request.as_named else machine_aliases()
     find_domain = cache(lambda: host_domain(hostname))
     return Author(user, host_domain(hostname, dns=False), request.sender, _decoded(name), aliases, find_domain)
 

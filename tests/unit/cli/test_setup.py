@@ -13,6 +13,9 @@ import pytest
 
 from smtpraft.cli import main
 from smtpraft.cli.provision import domain, keys
+from smtpraft.cli.provision.install import _read_folder
+from smtpraft.cli.sendmail import aliases
+from smtpraft.client import local_node
 from smtpraft.config import Config, RouteSettings
 from smtpraft.node.settings import load
 
@@ -73,7 +76,7 @@ def test_each_node_gets_its_own_addresses_and_the_same_mail_settings() -> None:
 def test_secrets_and_keys_are_private_and_the_same_for_all_nodes() -> None:
     assert main(["setup", *DOMAIN, *THREE]) == 0
     public = {path.name for path in Path().rglob("*") if path.stat().st_mode & 0o077}
-    assert public == {"mx1", "mx1.toml", "mx2", "mx2.toml", "mx3", "mx3.toml"}
+    assert public == {"mx1", "mx1.toml", "mx2", "mx2.toml", "mx3", "mx3.toml", "aliases"}
     config, files = config_of("mx1"), contents()
     named = [config.cluster.secret_file, config.admin.token_file, config.tls.key_file, config.dkim.keys[0].key_file]
     copies = [
@@ -87,6 +90,33 @@ def test_secrets_and_keys_are_private_and_the_same_for_all_nodes() -> None:
 def test_the_example_of_the_package_is_what_setup_writes() -> None:
     assert main(["setup", *DOMAIN, *THREE, "--postmaster", "ann@example.org"]) == 0
     assert (DIRECTORY / "mx1/mx1.toml").read_text() == (ROOT / "deploy/mx1.toml").read_text()
+
+
+def test_mail_for_root_goes_to_the_postmaster_unless_the_machine_has_another_alias(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    assert main(["setup", *DOMAIN, *THREE, "--postmaster", "ann@example.org"]) == 0
+    monkeypatch.setattr(local_node, "ETC", DIRECTORY / "mx2")
+    monkeypatch.setattr(aliases, "FILE", Path("aliases"))
+    Path("aliases").write_text("www-data: root\n")
+    assert aliases.expanded(["root", "www-data"], aliases.machine_aliases()) == ["ann@example.org"]
+    Path("aliases").write_text("root: bob@example.org\n")
+    assert aliases.expanded(["root"], aliases.machine_aliases()) == ["bob@example.org"]
+
+
+def test_an_installation_takes_the_aliases_and_a_key_under_both_of_its_paths(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert main(["setup", *DOMAIN, *THREE]) == 0
+    monkeypatch.setattr(local_node, "ETC", DIRECTORY / "mx1")
+    assert main(["dkim", "new", "example.org", "--ed25519"]) == 0
+    files = {str(path.relative_to("/etc/smtpraft")): text for path, text in _read_folder(DIRECTORY / "mx1")[1].items()}
+    assert files["dkim-example.org-ed1.pem"] == files["keys/dkim-example.org-ed1.pem"]
+    assert files["aliases"].endswith(b"\nroot: postmaster@example.org\n")
+
+
+def test_a_setting_may_extend_what_an_option_asks_for() -> None:
+    names = "--set=acme.names=smtp.example.org,old.example.org"
+    assert main(["setup", *DOMAIN, *THREE, "--client-name=smtp.example.org", names, names]) == 0
+    assert config_of("mx1").acme.names == ["smtp.example.org", "old.example.org"]
 
 
 def test_the_records_cover_every_address_and_domain(capsys: Capture) -> None:
@@ -161,6 +191,13 @@ def test_further_settings_are_written_and_an_own_certificate_replaces_acme() -> 
         ([*DOMAIN, *THREE, "--set=smtp.workers=99"], 78, "smtpraft: smtp.workers = 99: must be 0 to 64"),
         ([*DOMAIN, *THREE, "--acme=http://ca.example"], 78, "https://"),
         ([*DOMAIN, "--install=mx1"], 64, "--install does not go with --domain, --mailboxes"),
+        (["--install="], 64, "--install is empty"),
+        ([*DOMAIN, *THREE, "--set=smtp.workers=1", "--set=smtp.workers=2"], 64, "gives smtp.workers two values"),
+        ([*DOMAIN, *THREE, "--postmaster=a@example.org", "--set=smtp.postmaster=b@example.org"], 64, "contradicts"),
+        ([*DOMAIN, *THREE, "--client-name=a.example.org", "--set=acme.names=b.example.org"], 64, "contradicts"),
+        ([*DOMAIN, *THREE, "--acme=letsencrypt", "--set=acme.directory=https://ca.example"], 64, "contradicts --acme"),
+        ([*DOMAIN, *THREE, "--acme=https://ca.example", "--set=acme.enabled=false"], 64, "contradicts --acme"),
+        (["--from-postfix=.", "--nat"], 64, "--nat is about the addresses of --node"),
     ],
 )
 def test_a_mistake_is_named_and_nothing_is_written(
