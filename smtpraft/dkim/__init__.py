@@ -4,6 +4,7 @@ canonical   the canonical form of header fields and body
 author      the domain in `From:`, parsed leniently, which selects the key
 addresses   the addresses in `From:`, parsed strictly, for checking a user's rights
 keys        loads and checks private keys
+record      judges a key's record in DNS
 signer      builds the `DKIM-Signature:` fields of a message
 verifier    checks those of a message that arrives
 

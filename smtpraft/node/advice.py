@@ -12,8 +12,9 @@ import re
 from collections.abc import Iterable, Iterator
 from typing import Final
 
+from smtpraft.client.local_node import dialled
 from smtpraft.cluster.base.addresses import is_loopback, parse_advertise, parse_listen, parse_peers
-from smtpraft.config import Address, Config, parse_listener
+from smtpraft.config import Address, Config, parse_address, parse_listener
 from smtpraft.delivery.routes import MX, Destination, RouteKind, Routes
 from smtpraft.keyfiles.files import UnusableFile
 from smtpraft.keyfiles.secrets import read_password, read_shared_secret
@@ -121,6 +122,35 @@ def _senders(config: Config) -> Iterator[str]:
     smtp = config.smtp
     if not smtp.relay_networks and not smtp.local_domains:
         yield "smtp.relay_networks and smtp.local_domains are empty: only mail to this host's own name is accepted"
+    if smtp.relay_networks and (warning := sendmail_warning(config)):
+        yield warning
+
+
+def sendmail_warning(config: Config) -> str:
+    """Return a warning if `sendmail` may relay with the default `smtp.relay_networks` but not with these, or ""."""
+    sources = [
+        source
+        for listener in map(parse_listener, config.smtp.listen)
+        if not listener.role_with(has_certificate=config.has_certificate).takes_logins
+        and (source := _own_source(listener.address))
+    ]
+    loopback = [source for source in sources if source.is_loopback]
+    networks = list(map(ipaddress.ip_network, config.smtp.relay_networks))
+    if not loopback or any(source in network for source in sources for network in networks):
+        return ""
+    return (
+        "smtp.relay_networks lacks loopback, so this machine's own programs (cron, sendmail) may send to "
+        f'smtp.local_domains only; a list replaces the default: to let them relay, add "{loopback[0]}"'
+    )
+
+
+def _own_source(listener: Address) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
+    """Return the address from which this machine connects to `listener`, or None if that takes a lookup."""
+    host = parse_address(dialled(str(listener))).host
+    try:
+        return ipaddress.ip_address("127.0.0.1" if is_loopback(host) and ":" not in host else host)
+    except ValueError:
+        return None
 
 
 def _routes(config: Config) -> Iterator[str]:

@@ -12,7 +12,7 @@ import os
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Generic, TypeVar
+from typing import Final, Generic, TypeVar
 
 import msgspec
 
@@ -20,12 +20,16 @@ from smtpraft.config import SETTINGS, Config, ConfigError, find_warnings, key_fi
 from smtpraft.delivery.queues import load_libraries
 from smtpraft.delivery.routes import Routes, routes_of
 from smtpraft.dkim.keys import DkimKey, read_keys
+from smtpraft.dkim.record import key_fault
 from smtpraft.errors import Stopped
 from smtpraft.node import advice, preflight
 from smtpraft.node.comparison.profile import Packed, profile_of
 from smtpraft.node.settings import broken_rules, read_secrets
+from smtpraft.node.signing import public_records
 
 log = logging.getLogger("smtpraft.cli.reload")
+
+KEY_LOOKUP_S: Final = 2.0  # a name server that is away must not delay the reload for long
 
 _Result = TypeVar("_Result")
 
@@ -94,6 +98,10 @@ def prepare(running: Config, wanted: Config, *, keys: Sequence[DkimKey], routes:
     if change.live:
         known = set(_warnings(running))
         warnings += [warning for warning in _warnings(config) if warning not in known]
+        if not config.smtp.relay_networks and not advice.sendmail_warning(running):
+            warnings += filter(None, [advice.sendmail_warning(config)])  # `advise` takes an empty list as intended
+    if added := [key for key in new_keys if key not in keys]:
+        warnings += asyncio.run(_key_warnings(added, config.delivery.nameservers))
     warnings += _credential_warnings(config)
     profile = profile_of(config, new_routes, new_keys)
     return Prepared(change, token, new_keys, new_routes, new_routes.moved_since(routes), profile, warnings)
@@ -101,6 +109,30 @@ def prepare(running: Config, wanted: Config, *, keys: Sequence[DkimKey], routes:
 
 def _warnings(config: Config) -> list[str]:
     return [*find_warnings(config), *advice.advise(config), *filter(None, [preflight.trust_warning(config.delivery)])]
+
+
+async def _key_warnings(keys: Sequence[DkimKey], nameservers: Sequence[str]) -> list[str]:
+    """Return a warning for each key that DNS does not publish.
+
+    Such a key is still used: the node's name server may be away, or see other records than receivers do.
+    """
+    from smtpraft.dns.resolver import Kind, Resolver
+
+    records, dns = public_records(keys), Resolver(nameservers, logs_failures=False)
+    lookups = {name: asyncio.create_task(dns.texts(name), name="DKIM record") for name in records}
+    await asyncio.wait(lookups.values(), timeout=KEY_LOOKUP_S)
+    warnings, unanswered = [], []
+    for name, lookup in lookups.items():
+        if lookup.cancel() or lookup.result().kind is Kind.FAILED:
+            unanswered.append(name)
+        elif fault := key_fault(lookup.result().records, records[name]):
+            warnings.append(
+                f"dkim.keys: mail is now signed with {name}, but {fault}, so receivers cannot verify it; publish the "
+                "record that `smtpraft dns` prints, or go back to the old keys until it is there"
+            )
+    if unanswered:
+        warnings.append(f"dkim.keys: DNS did not answer for {', '.join(unanswered)}; check with `smtpraft dns`")
+    return warnings
 
 
 def _credential_warnings(config: Config) -> Iterator[str]:

@@ -43,6 +43,7 @@ async def test_mail_of_a_domain_with_a_key_arrives_signed(tmp_path: Path, engine
             "SMTP__WORKERS": str(workers),
             "DKIM__KEYS": f"example.org=s1:{key_file}",
             "DELIVERY__ROUTES": f"*=smtp://127.0.0.1:{sink.port}",
+            "DELIVERY__NAMESERVERS": f"127.0.0.1:{sink.port}",  # nothing answers there by UDP
         }
         with served(tmp_path, **settings) as node:
             port, _ = await asyncio.to_thread(node.serving)
@@ -51,6 +52,7 @@ async def test_mail_of_a_domain_with_a_key_arrives_signed(tmp_path: Path, engine
             key_file.write_bytes(new_pem)
             node.process.send_signal(signal.SIGHUP)
             await until(lambda: "reloaded changed=dkim.keys" in node.log)
+            await until(lambda: "DNS did not answer for s1._domainkey.example.org" in node.log)
 
             async def signs_with_the_new_key() -> bool:
                 count = len(sink.received) + 1

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import ipaddress
-import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final, TypeVar
@@ -13,12 +12,12 @@ from smtpraft.cli.dns.record import DnsRecord, RecordState
 from smtpraft.cli.dns.sources import NodeSources, public_sources, sending_addresses, stray_advice
 from smtpraft.cli.dns.spf import SpfPermError, SpfTempError, repaired, spf_of, unauthorized, with_addresses
 from smtpraft.delivery.internet.reserved import is_reserved
+from smtpraft.dkim.record import key_fault, syntax_fault, tags_of
 from smtpraft.dns.resolver import Found, Kind
 from smtpraft.dns.spf import AllDns
 
 FIRST_DMARC: Final = "v=DMARC1; p=none; rua=mailto:postmaster@{}"
 PREFERENCE: Final = 10
-_TAG: Final = re.compile(r"\s*([A-Za-z]\w*)\s*=([^;]*)", re.ASCII)
 _AT_PROVIDER: Final = (
     "this is set by the provider of the address, not in your domain's zone: look for `reverse DNS` at your provider"
 )
@@ -206,16 +205,12 @@ class RecordChecker:
         state, advice = RecordState.MISSING, ""
         if answer.kind is Kind.FAILED:
             state, advice = RecordState.UNKNOWN, no_answer(answer)
-        elif len(answer.records) > 1:
-            state, advice = (
-                RecordState.DIFFERENT,
-                f"there are {len(answer.records)} records instead of one: keep only this one",
-            )
         elif answer.records:
-            fault = _syntax_fault(answer.records[0]) or _dkim_fault(_tags(answer.records[0]), _tags(text))
+            fault = key_fault(answer.records, text)
             if not fault:
                 return DnsRecord(name, "TXT", (answer.records[0],), RecordState.RIGHT, purpose)
-            state, advice = RecordState.DIFFERENT, f"{fault}, so every signature fails: replace it"
+            remedy = ": keep only this one" if len(answer.records) > 1 else ", so every signature fails: replace it"
+            state, advice = RecordState.DIFFERENT, fault + remedy
         return DnsRecord(name, "TXT", (text,), state, purpose, advice)
 
     async def _dmarc(self, domain: str) -> DnsRecord:
@@ -227,11 +222,11 @@ class RecordChecker:
             answer = await self.dns.texts(f"_dmarc.{place}")
             if answer.kind is Kind.FAILED:
                 return DnsRecord(name, "TXT", first, RecordState.UNKNOWN, purpose, no_answer(answer))
-            found = [text for text in answer.records if _tags(text).get("v") == "DMARC1"]
+            found = [text for text in answer.records if tags_of(text).get("v") == "DMARC1"]
             if len(found) > 1:
                 advice = f"there are {len(found)} such records at _dmarc.{place}, so all are ignored: keep one"
                 return DnsRecord(name, "TXT", tuple(found), RecordState.DIFFERENT, purpose, advice)
-            if found and (fault := _syntax_fault(found[0]) or _dmarc_fault(_tags(found[0]))):
+            if found and (fault := syntax_fault(found[0]) or _dmarc_fault(tags_of(found[0]))):
                 advice = f"{fault}, so receivers apply no policy: correct {found[0]}, or replace it by this"
                 return DnsRecord(f"_dmarc.{place}", "TXT", first, RecordState.DIFFERENT, purpose, advice)
             if found:
@@ -277,16 +272,6 @@ def _unpublished_addresses(host: MailHost, found: Sequence[str], answers: Sequen
     return [DnsRecord(host.name, "A", placeholder, state, host.purpose, advice)]
 
 
-def _dkim_fault(published: Mapping[str, str], ours: Mapping[str, str]) -> str:
-    """Return why receivers cannot verify our signatures with the `published` tags, or "" (RFC 6376 §3.6.1)."""
-    if published.get("p") != ours["p"] or published.get("k", "rsa") != ours["k"]:
-        return "DNS has another key"
-    for tag, accepted in (("v", {"DKIM1"}), ("h", {"sha256"}), ("s", {"*", "email"})):
-        if tag in published and accepted.isdisjoint(published[tag].split(":")):
-            return f"the record in DNS says {tag}={published[tag]}"
-    return ""
-
-
 def _dmarc_fault(published: Mapping[str, str]) -> str:
     """Return why the `published` tags are not a valid policy, or "" (RFC 7489 §6.6.3)."""
     if "p" not in published and "rua" not in published:
@@ -295,14 +280,6 @@ def _dmarc_fault(published: Mapping[str, str]) -> str:
         if published.get(tag, "none").lower() not in ("none", "quarantine", "reject"):
             return f"{tag}= must be none, quarantine or reject"
     return ""
-
-
-def _syntax_fault(text: str) -> str:
-    """Return why receivers discard a DKIM or DMARC record as a whole, or "" (RFC 6376 §3.2, §3.6.1)."""
-    names = [match[1] for part in text.split(";") if (match := _TAG.match(part))]
-    if len(set(names)) < len(names):
-        return "the record in DNS has a tag twice"
-    return "the record in DNS does not begin with v=" if "v" in names[1:] else ""
 
 
 def _completed(record: DnsRecord, unknown: Sequence[str]) -> DnsRecord:
@@ -320,11 +297,6 @@ def by_family(addresses: Sequence[str]) -> dict[str, tuple[str, ...]]:
         "A": tuple(address for address in addresses if ":" not in address),
         "AAAA": tuple(address for address in addresses if ":" in address),
     }
-
-
-def _tags(text: str) -> dict[str, str]:
-    """Return the tags of a DKIM or DMARC record, without white space (RFC 6376 §3.2)."""
-    return {match[1]: "".join(match[2].split()) for part in text.split(";") if (match := _TAG.match(part))}
 
 
 def no_answer(answer: Found[_Record]) -> str:

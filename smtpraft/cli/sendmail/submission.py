@@ -30,6 +30,7 @@ DOT_S: Final = 660.0  # RFC 5321 §4.5.3.2.6: ten minutes, plus a margin
 _REPLY_LINE: Final = re.compile(rb"([2-5][0-9][0-9])(?:([ \t-])(.*))?\r?\n", re.DOTALL)
 _REPLY_BYTES_MAX: Final = 64 * 1024
 _NOTIFY: Final = re.compile("never|(?:success|failure|delay)(?:,(?:success|failure|delay))*", re.IGNORECASE)
+_RELAYING_DENIED: Final = "Error: relaying denied"  # as in `smtp.policy`, which is too slow to import
 _PIPELINED: Final = 100  # commands sent before their replies are read
 
 
@@ -295,9 +296,10 @@ def _envelope(
                 taken.update(recipients[number - 1 : number])
             elif not (taken and answer.code in (452, 552)):
                 status = Exit.UNAVAILABLE if command.startswith("MAIL") else Exit.NO_SUCH
-                raise MessageRefused(
-                    _status(answer, status), f"{command.partition('> ')[0].removesuffix('>')}>: {answer}"
-                )
+                text = f"{command.partition('> ')[0].removesuffix('>')}>: {answer}"
+                if answer.text.endswith(_RELAYING_DENIED):
+                    text += f"; to allow it, add {connection.socket.getsockname()[0]} to smtp.relay_networks"
+                raise MessageRefused(_status(answer, status), text)
     return taken
 
 

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+from base64 import b64encode
 from pathlib import Path
 
 import msgspec
@@ -13,14 +15,21 @@ from smtpraft.config import (
     Config,
     ConfigError,
     DeliverySettings,
+    DkimKeySettings,
+    DkimSettings,
     LogSettings,
     RouteSettings,
     SmtpSettings,
     TlsSettings,
 )
 from smtpraft.delivery.routes import routes_of
+from smtpraft.dkim.keys import read_keys
 from smtpraft.errors import Stopped
+from smtpraft.node import reload as reloading
+from smtpraft.node.advice import advise
 from smtpraft.node.reload import Prepared, Reloads, compare, prepare
+from smtpraft.node.signing import public_records
+from tests.parity.name_server import NameServer, Zone
 
 
 def prepared(running: Config, wanted: Config) -> Prepared:
@@ -109,3 +118,63 @@ def test_a_domain_has_moved_only_if_it_keeps_none_of_its_servers() -> None:
     before = config(same=["lmtp://a"], wider=["lmtp://a"], moved=["lmtp://a"])
     after = config(same=["lmtp://a"], wider=["lmtp://b", "lmtp://a"], moved=["lmtp://b"], new=["lmtp://b"])
     assert prepared(before, after).moved_domains == ["moved.example"]
+
+
+@pytest.mark.parametrize(
+    ("listen", "networks", "to_add"),
+    [
+        ("0.0.0.0:25", ["10.0.0.100"], "127.0.0.1"),
+        ("0.0.0.0:25", ["::1/128"], "127.0.0.1"),
+        ("[::]:25", ["127.0.0.0/8"], "::1"),
+        ("10.0.0.1:25", ["127.0.0.0/8"], ""),
+        ("0.0.0.0:25", ["10.0.0.100", "127.0.0.1"], ""),
+        ("10.0.0.1:25", ["10.0.0.0/24"], ""),
+        ("submission=0.0.0.0:587", ["10.0.0.100"], ""),
+    ],
+)
+def test_relay_networks_without_this_machine_are_pointed_out(listen: str, networks: list[str], to_add: str) -> None:
+    config = Config(smtp=SmtpSettings(listen=[listen], relay_networks=networks))
+    said = [text.rpartition(" ")[2] for text in advise(config) if "sendmail" in text]
+    assert said == ([f'"{to_add}"'] if to_add else [])
+
+
+@pytest.mark.parametrize("networks", [["10.0.0.100"], []])
+def test_a_reload_that_shuts_out_sendmail_says_so_once_and_relays_for_no_more(networks: list[str]) -> None:
+    wanted = Config(smtp=SmtpSettings(relay_networks=networks))
+    found = prepared(Config(), wanted)
+    assert sum("sendmail" in warning for warning in found.warnings) == 1
+    assert found.change.merged.smtp.relay_networks == networks
+    assert prepared(wanted, wanted).warnings == []
+
+
+@pytest.mark.parametrize(
+    ("published", "said"),
+    [
+        ("{}", ""),
+        ("", "s1._domainkey.example.org, but DNS has no such record"),
+        ("v=DKIM1; k=ed25519; p=AAAA", "s1._domainkey.example.org, but DNS has another key"),
+        (None, "DNS did not answer for s1._domainkey.example.org"),
+    ],
+)
+async def test_a_new_dkim_key_is_looked_up_and_taken_whatever_dns_says(
+    published: str | None, said: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "key").touch(0o600)
+    (tmp_path / "key").write_bytes(b64encode(bytes(32)))
+    dkim = DkimSettings([DkimKeySettings("example.org", "s1", str(tmp_path / "key"))])
+    keys, _ = read_keys(dkim.keys)
+    text = (published or "").format(*public_records(keys).values()).replace(";", "\\059")
+    server = NameServer()
+    server.add(Zone("example.org", text and f's1._domainkey TXT "{text}"', {}, lambda _: None))
+    monkeypatch.setattr(reloading, "KEY_LOOKUP_S", 0.01 if published is None else 60.0)
+    udp, _ = await asyncio.get_running_loop().create_datagram_endpoint(
+        asyncio.DatagramProtocol if published is None else lambda: server, ("127.0.0.1", 0)
+    )
+    with contextlib.closing(udp):
+        running = Config(delivery=DeliverySettings(nameservers=[f"127.0.0.1:{udp.get_extra_info('sockname')[1]}"]))
+        wanted = msgspec.structs.replace(running, dkim=dkim)
+        found = await asyncio.to_thread(prepared, running, wanted)
+        again = await asyncio.to_thread(prepare, wanted, wanted, keys=keys, routes=found.routes, data_dir=tmp_path)
+    assert found.keys == keys
+    assert [said in warning for warning in found.warnings] == ([True] if said else [])
+    assert again.warnings == []
