@@ -5,7 +5,7 @@ from __future__ import annotations
 import codecs
 import io
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 
@@ -31,11 +31,7 @@ def as_json(value: object, indent: int | None = None) -> str:
     """Return `value` as JSON, escaping control characters and any that stdout cannot encode."""
     import json  # not at the top: `sendmail` loads this module, and has no use for JSON
 
-    text = json.dumps(value, ensure_ascii=False, indent=indent)
-    if not text.replace("\n", "").isprintable():
-        unseen = {character for character in text if not character.isprintable()} - {"\n"}
-        table: dict[str, str | int | None] = {character: json.dumps(character)[1:-1] for character in unseen}
-        text = text.translate(str.maketrans(table))
+    text = escape_lines(json.dumps(value, ensure_ascii=False, indent=indent), json.dumps)
     try:
         text.encode(getattr(sys.stdout, "encoding", None) or "utf-8")
     except UnicodeEncodeError:
@@ -46,6 +42,14 @@ def as_json(value: object, indent: int | None = None) -> str:
 def printable(text: str) -> str:
     """Return `text` with control characters escaped, so that untrusted text is safe to print on a terminal."""
     return "".join(character if character.isprintable() else ascii(character)[1:-1] for character in text)
+
+
+def escape_lines(text: str, literal: Callable[[str], str] = ascii) -> str:
+    """Like `printable`, but line feeds stay. `literal` quotes one character: pass `json.dumps` if `text` is JSON."""
+    if text.replace("\n", "").isprintable():
+        return text
+    unseen = (character for character in set(text) if not character.isprintable() and character != "\n")
+    return text.translate({ord(character): literal(character)[1:-1] for character in unseen})
 
 
 def write_content(content: bytes) -> None:

@@ -2,10 +2,13 @@
 
 A background thread does the writing, so that a stalled reader of stderr never delays a heartbeat. Lines beyond a
 backlog of `WAITING_BYTES_MAX` are dropped, and their number is logged once the reader resumes.
+
+Both formats escape every character that is not printable, wherever it stands: an exception may quote a stranger's mail.
 """
 
 from __future__ import annotations
 
+import json
 import logging
 import os
 import select
@@ -19,6 +22,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from smtpraft import compiled
+from smtpraft.client.output import escape_lines
 from smtpraft.spool import messagelog
 from smtpraft.spool.messagelog import MessageEvent
 
@@ -267,7 +271,7 @@ class TextFormatter(_Formatter):
             text += _node_text(record.msg, self.node_and_term())
         if record.exc_info:
             text = f"{text}\n{self.formatException(record.exc_info)}"
-        return text.replace("\n", "\n    ")
+        return _indented(text)
 
     def event_line(
         self, created: float, name: str, event: MessageEvent, node_and_term: NodeAndTerm, thread: str
@@ -275,7 +279,11 @@ class TextFormatter(_Formatter):
         """Return the line that `format` would produce for a record of this event."""
         facts = event.shape.template % event.values
         text = f"{_stamp(created)} INFO {_area(name)} {facts}{_node_text(event, node_and_term)}"
-        return text.replace("\n", "\n    ")
+        return _indented(text)
+
+
+def _indented(text: str) -> str:
+    return escape_lines(text).replace("\n", "\n    ")
 
 
 def _node_text(event: MessageEvent, node_and_term: NodeAndTerm) -> str:
@@ -284,8 +292,6 @@ def _node_text(event: MessageEvent, node_and_term: NodeAndTerm) -> str:
 
 class JsonFormatter(_Formatter):
     """Formats one JSON object per line: time, level, area, message, thread, and any traceback."""
-
-    _encode = staticmethod(msgspec.json.Encoder().encode)
 
     def format(self, record: logging.LogRecord) -> str:
         facts: dict[str, object] = {
@@ -299,7 +305,7 @@ class JsonFormatter(_Formatter):
             _add_event(facts, record.msg, self.node_and_term())
         if record.exc_info:
             facts["traceback"] = self.formatException(record.exc_info)
-        return self._encode(facts).decode()
+        return _json_line(facts)
 
     def event_line(
         self, created: float, name: str, event: MessageEvent, node_and_term: NodeAndTerm, thread: str
@@ -313,7 +319,15 @@ class JsonFormatter(_Formatter):
             "thread": thread,
         }
         _add_event(facts, event, node_and_term)
-        return self._encode(facts).decode()
+        return _json_line(facts)
+
+
+def _json_line(facts: dict[str, object]) -> str:
+    try:
+        line = msgspec.json.encode(facts).decode()
+    except UnicodeEncodeError:  # a lone surrogate, which stands for a byte that was not UTF-8
+        line = json.dumps(facts, ensure_ascii=False, separators=(",", ":"))
+    return escape_lines(line, json.dumps)  # JSON itself escapes only the characters below the space
 
 
 def _add_event(facts: dict[str, object], event: MessageEvent, node_and_term: NodeAndTerm) -> None:

@@ -15,6 +15,8 @@ import pytest
 from smtpraft.client.output import print_json, print_rows, printable
 from smtpraft.node import logs
 from smtpraft.node.logs import BackgroundHandler, JsonFormatter, TextFormatter
+from smtpraft.spool.messagelog import DEAD_LETTER, MessageEvent
+from smtpraft.spool.types import message_id
 
 
 def test_simple_columns_are_aligned_and_a_table_is_ruled(capsys: pytest.CaptureFixture[str]) -> None:
@@ -61,6 +63,25 @@ def test_json_is_one_object_a_line() -> None:
     assert facts["message"] == 'with "quotes"\n'
     assert facts["area"] == "cluster.node"
     assert "ValueError: x" in facts["traceback"]
+
+
+@pytest.mark.parametrize(
+    "character", ["\0", "\a", "\b", "\r", "\x1b", "\x7f", "\x85", "\x9b", "\u2028", "\u202e", "\udc9b"]
+)
+@pytest.mark.parametrize("form", [TextFormatter, JsonFormatter])
+def test_no_control_character_reaches_the_log(form: type[TextFormatter], character: str) -> None:
+    """In a message, in a traceback, and in a field of an event that is not quoted."""
+    text = f"Grüße{character}[2J"
+    failed = record("failed")
+    failed.exc_info = (ValueError, ValueError(text), None)
+    event = MessageEvent(DEAD_LETTER, (message_id(1), text, 1))
+    lines = [form().format(record(text)), form().format(failed)]
+    lines.append(form().event_line(0.0, "smtpraft.delivery", event, logs.NodeAndTerm(), "MainThread"))
+    for line in lines:
+        assert line.replace("\n    ", "").isprintable()
+        assert "Grüße\\" in line
+    if form is JsonFormatter:
+        assert json.loads(lines[0])["message"] == json.loads(lines[2])["recipients"] == text
 
 
 def test_lines_leave_in_order_and_all_of_them_before_the_end() -> None:
