@@ -13,17 +13,18 @@ from typing import Final
 HOSTNAME_DEFAULT: Final = "localhost"  # the default of `smtp.hostname`, meaning that it is not set
 MAILNAME_FILE: Final = "/etc/mailname"  # Debian Policy §11.6: the mail name for all programs on the machine
 HOSTS_FILE: Final = "/etc/hosts"
+RESOLVER_S: Final = 1.0  # for commands; the resolver itself waits ten seconds for each name server that is silent
 
 _LABEL: Final = r"[A-Za-z0-9_](?:[A-Za-z0-9_-]*[A-Za-z0-9_])?"
 _DOMAIN: Final = re.compile(rf"{_LABEL}(?:\.{_LABEL})*")
 
 
-def host_domain(hostname: str = HOSTNAME_DEFAULT, *, dns: bool = True) -> str:
+def host_domain(hostname: str = HOSTNAME_DEFAULT, *, dns: bool = True, wait_s: float | None = None) -> str:
     """Return this machine's mail domain.
 
     That is `hostname` (the setting `smtp.hostname`) if it is set, else the name in /etc/mailname, else the machine's
-    name, fully qualified if possible. The last step may block on DNS, so call this before an event loop serves.
-    Without `dns` it never blocks: only /etc/hosts is used to qualify the name.
+    name, fully qualified if possible. The last step may block on DNS, for at most `wait_s` if that is given, so call
+    this before an event loop serves. Without `dns` it never blocks: only /etc/hosts is used to qualify the name.
     """
     if hostname != HOSTNAME_DEFAULT and _DOMAIN.fullmatch(hostname):
         return hostname
@@ -35,10 +36,24 @@ def host_domain(hostname: str = HOSTNAME_DEFAULT, *, dns: bool = True) -> str:
         return words[0]
     name = socket.gethostname()
     if "." not in name:
-        whole = _name_from_resolver(name) if dns else _name_from_hosts_file(name)
+        whole = _name_within(name, wait_s) if dns else _name_from_hosts_file(name)
         if "." in whole and not whole.startswith("localhost."):
             name = whole
     return name if _DOMAIN.fullmatch(name) else HOSTNAME_DEFAULT
+
+
+def _name_within(name: str, wait_s: float | None) -> str:
+    """Return the resolver's whole name for `name`; after `wait_s`, that in /etc/hosts."""
+    if wait_s is None:
+        return _name_from_resolver(name)
+    import threading  # few calls of `sendmail` come here
+
+    found: list[str] = []
+    # The lookup cannot be interrupted. A daemon thread does not delay the exit.
+    lookup = threading.Thread(target=lambda: found.append(_name_from_resolver(name)), name="hostname", daemon=True)
+    lookup.start()
+    lookup.join(wait_s)
+    return found[0] if found else _name_from_hosts_file(name)
 
 
 def _name_from_resolver(name: str) -> str:

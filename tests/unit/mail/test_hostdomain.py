@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import socket
+import threading
 
 import pytest
 
 from smtpraft.mail import hostdomain
 from smtpraft.mail.hostdomain import host_domain
+from tests.waiting import LIMIT_S
 
 
 @pytest.fixture
@@ -51,3 +53,18 @@ def test_without_dns_only_the_hosts_file_completes_a_short_name(mailname, monkey
     assert host_domain(dns=False) == "web"
     hosts.write_text("127.0.0.1 localhost # web\n\n127.0.1.1\tweb.example.com Web\n")
     assert host_domain(dns=False) == "web.example.com"
+
+
+def test_a_command_does_not_wait_for_a_silent_name_server(mailname, monkeypatch, tmp_path):
+    answers = threading.Event()
+
+    def resolve(*_, **__):
+        answers.wait(LIMIT_S)
+        return [(0, 0, 0, "web.example.com", ())]
+
+    monkeypatch.setattr(hostdomain, "HOSTS_FILE", str(tmp_path / "hosts"))
+    monkeypatch.setattr(socket, "gethostname", lambda: "web")
+    monkeypatch.setattr(socket, "getaddrinfo", resolve)
+    assert host_domain(wait_s=0.01) == "web"
+    answers.set()
+    assert host_domain(wait_s=LIMIT_S) == "web.example.com"
