@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import os
 import shutil
-import sys
 import tempfile
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -24,8 +23,8 @@ if TYPE_CHECKING:
 
 MAKE_S: Final = 600.0  # the node copies its state before it sends the first byte
 _ALONE: Final = (
-    "the configuration has cluster.join and no cluster.peers, so this node is restored as a cluster by itself. If you "
-    "restore other nodes too, do not start it: empty {}, replace `join` with `peers`, and restore again"
+    "nothing was restored: with cluster.join and no cluster.peers, this node would become a cluster by itself",
+    "replace `join` with `peers`, which names the other nodes; or remove `join` if you restore only this node",
 )
 
 
@@ -79,27 +78,26 @@ def status(arguments: argparse.Namespace) -> int:
 
 def restore(arguments: argparse.Namespace) -> int:
     """Initialise this node of a new cluster from a snapshot file."""
-    restored = restore_into(arguments.file, arguments.config)
-    _print(restored, arguments.write_out)
-    options = options_of(arguments.config)
-    if options.join and not options.peers:
-        print(f"smtpraft: warning: {_ALONE.format(options.data_dir)}", file=sys.stderr)
+    _print(restore_into(arguments.file, arguments.config), arguments.write_out)
     return Exit.OK
 
 
 def options_of(config_path: str | None) -> NodeOptions:
-    """Return the node options from the configuration at `config_path`.
+    """Return the options of the node to restore, from the configuration at `config_path`.
 
     Raises:
-        CommandError: the configuration cannot be used.
+        CommandError: the configuration cannot be used, or is that of a node that joins a running cluster.
     """
     from smtpraft.config import ConfigError
     from smtpraft.node.settings import load_or_fail, node_options
 
     try:
-        return node_options(load_or_fail(config_path, as_unit=True).config, None)
+        options = node_options(load_or_fail(config_path, as_unit=True).config, None)
     except ConfigError as error:
         raise CommandError(Exit.CONFIG, *error.problems) from None
+    if options.join and not options.peers:
+        raise CommandError(Exit.CONFIG, *_ALONE)
+    return options
 
 
 def restore_into(file: str, config_path: str | None) -> dict[str, object]:

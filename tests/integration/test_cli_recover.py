@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import shutil
 import sys
 from pathlib import Path
 
@@ -39,7 +38,7 @@ async def test_a_restore_that_fails_leaves_nothing_and_is_typed_again(
     assert (facts["restored_as"], facts["messages"]) == ("node-9", "1")
 
 
-async def test_restoring_a_node_that_joined_warns_that_it_becomes_a_cluster_by_itself(
+async def test_a_node_that_joined_is_not_restored_as_a_cluster_by_itself(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     saved, home, config = tmp_path / "saved", tmp_path / "new", tmp_path / "new.toml"
@@ -48,9 +47,13 @@ async def test_restoring_a_node_that_joined_warns_that_it_becomes_a_cluster_by_i
     settings = f'[node]\nid = "node-9"\ndata_dir = "{home}"\n[cluster]\nname = "other"\n'
     command = ("snapshot", "restore", str(saved), "--config", str(config))
     config.write_text(settings + 'join = ["127.0.0.1:5002"]\n')
-    status, _, complaint = await typed(capsys, *command)
-    assert (status, "replace `join` with `peers`" in complaint) == (0, True), complaint
-    shutil.rmtree(home)
+    recovered = tmp_path / "recovered"
+    recover = ("recover", str(tmp_path / "old"), "--save", str(recovered), "--accept-data-loss", "-c", str(config))
+    for words in (command, recover):
+        status, _, complaint = await typed(capsys, *words)
+        assert (status, "replace `join` with `peers`" in complaint) == (Exit.CONFIG, True), complaint
+    assert not home.exists()
+    assert not recovered.exists()
     config.write_text(settings + 'peers = ["node-8=127.0.0.1:5002"]\n')
     status, _, complaint = await typed(capsys, *command)
     assert (status, complaint) == (0, "")
