@@ -87,7 +87,9 @@ class MemberRequest(Struct):
 class ReplaceMemberRequest(MemberRequest):
     """The member to replace."""
 
-    address: Annotated[str, doc("HOST:PORT, if the address has changed."), _ADDRESS] | UnsetType = UNSET
+    address: Annotated[str, Meta(min_length=1), doc("HOST:PORT, if the address has changed."), _ADDRESS] | UnsetType = (
+        UNSET
+    )
 
 
 class TransferRequest(Struct):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from argparse import ArgumentTypeError
 
 from smtpraft.cli.parser.declaration import Commands
-from smtpraft.cli.parser.options import output, positive, remote, seconds, slow_remote
+from smtpraft.cli.parser.options import named, output, positive, remote, seconds, slow_remote
 
 
 def member(commands: Commands) -> None:
@@ -58,7 +58,9 @@ def member(commands: Commands) -> None:
         )
         action.add_argument("node", metavar="NODE", help="its id, as `member list` shows it")
         if operation == "replace":
-            action.add_argument("address", metavar="HOST:PORT", nargs="?", help="the new address, if it has changed")
+            action.add_argument(
+                "address", metavar="HOST:PORT", nargs="?", type=named, help="the new address, if it has changed"
+            )
         action.add_argument("--force", action="store_true", help="make a change that was refused as unsafe")
 
 
@@ -73,7 +75,7 @@ def leader(commands: Commands) -> None:
         "make another node the leader",
         remote,
         examples=["smtpraft leader transfer mx2"],
-    ).add_argument("node", metavar="NODE", nargs="?", help="the new leader (the most up-to-date voter)")
+    ).add_argument("node", metavar="NODE", nargs="?", type=named, help="the new leader (the most up-to-date voter)")
     actions.add(
         "step-down",
         "cli.member:step_down",
@@ -124,7 +126,9 @@ def snapshot(commands: Commands) -> None:
         examples=["smtpraft snapshot restore /backup/mail.snap --config /etc/smtpraft/mx1.toml"],
     )
     restore.add_argument("file", metavar="FILE", help="the backup")
-    restore.add_argument("-c", "--config", metavar="FILE", help="the new node's configuration (SMTPRAFT_CONFIG)")
+    restore.add_argument(
+        "-c", "--config", metavar="FILE", type=named, help="the new node's configuration (SMTPRAFT_CONFIG)"
+    )
 
 
 def recover(commands: Commands) -> None:
@@ -141,7 +145,7 @@ def recover(commands: Commands) -> None:
     add("directories", metavar="DIR", nargs="+", help="a surviving data directory of a stopped node")
     add("--save", metavar="FILE", required=True, help="the snapshot file to create")
     add("--accept-data-loss", action="store_true", help="recover; without this, only report what would be lost")
-    add("-c", "--config", metavar="NEW.toml", help="also restore it as this node of the new cluster")
+    add("-c", "--config", metavar="NEW.toml", type=named, help="also restore it as this node of the new cluster")
 
 
 def wal(commands: Commands) -> None:

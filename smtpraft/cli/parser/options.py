@@ -27,9 +27,10 @@ def remote(parser: ArgumentParser, timeout_s: float = _TIMEOUT_S) -> None:
     add(
         "--endpoints",
         metavar="HOST:PORT,…",
+        type=named,
         help="admin API addresses; a local port, https://… and unix:PATH work too (SMTPRAFT_ENDPOINTS)",
     )
-    add("-c", "--config", metavar="FILE", help="use the node that this file configures (SMTPRAFT_CONFIG)")
+    add("-c", "--config", metavar="FILE", type=named, help="use the node that this file configures (SMTPRAFT_CONFIG)")
     add("--token-file", metavar="FILE", help="bearer token of the admin API (SMTPRAFT_TOKEN_FILE)")
     for name, text in (
         ("cacert", "CA certificate to trust"),
@@ -50,6 +51,13 @@ def remote(parser: ArgumentParser, timeout_s: float = _TIMEOUT_S) -> None:
 def slow_remote(timeout_s: float) -> Callable[[ArgumentParser], None]:
     """Return `remote` with a longer default timeout."""
     return lambda parser: remote(parser, timeout_s)
+
+
+def named(text: str) -> str:
+    """Return `text` unless it names nothing: an unset variable in a script must not select the default."""
+    if not text.replace(",", "").strip():
+        raise ArgumentTypeError("it is empty; give it a value, or leave it out")
+    return text
 
 
 def positive(text: str) -> int:

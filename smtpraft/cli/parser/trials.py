@@ -88,18 +88,19 @@ def _add_latency(actions: Commands) -> None:
 
 def simulate(commands: Commands) -> None:
     """Declare `simulate`."""
-    add = commands.add(
+    parser = commands.add(
         "simulate",
         "cli.simulate:simulate",
         "simulate clusters under faults, in virtual time",
         output,
         details="This tests smtpraft itself, not your cluster. The same seed gives the same run.",
         examples=["smtpraft simulate --seeds 20", "smtpraft simulate --seed 7"],
-    ).add_argument
+    )
+    add, first_seed = parser.add_argument, parser.add_mutually_exclusive_group()
     add("--seeds", metavar="N", type=positive, help="number of runs (1000; 1 with --seed)")
     add("--seconds", metavar="S", type=positive, default=10, help="simulated time per run (10)")
-    add("--seed", metavar="N", type=int, help="the first seed (0)")
-    add("--fresh", action="store_true", help="begin with a random seed")
+    first_seed.add_argument("--seed", metavar="N", type=int, help="the first seed (0)")
+    first_seed.add_argument("--fresh", action="store_true", help="begin with a random seed")
     add("--nodes", metavar="N", type=int, choices=range(1, 8), help="nodes per cluster (1 to 7)")
     add("--only", metavar="FAULT,…", help="inject only these faults; `none` injects no faults")
     add("--jobs", metavar="N", type=positive, default=1, help="parallel runs (1)")
