@@ -11,13 +11,16 @@ from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.output import print_json, print_rows
 
 _HEADERS: Final = ("NODE", "ROLE", "LEADER", "ADDRESS", "REACHABLE", "LAG", "STATE", "INCARNATION")
+_IN_DNS: Final = (
+    "If DNS names its machine (MX, SPF, the name for mail programs), take it out: `smtpraft dns` shows where"
+)
 _LASTING_REFUSALS: Final = (
     (r"is not a member; the members are", Exit.NO_SUCH),
-    (r"the same node twice|has the address|at \S+ is \S+, not ", Exit.USAGE),
+    (r"the same node twice|has the address|at \S+ is \S+, not |Name the address of its cluster\.listen", Exit.USAGE),
     (r"is a (member|voter) already|nothing to replace|is a member with another data directory", Exit.FAILED),
     (r"leaves one copy|one failure from loss: of \d+ voters then, \d+ must be there \(", Exit.FAILED),
     (r"belongs to cluster|with the data directory that it has|does not accept peer connections", Exit.CONFIG),
-    (r"refuses: .*secret", Exit.CONFIG),
+    (r"refuses: .*(secret|TLS|upgrade)", Exit.CONFIG),
 )
 """The leader's reasons that a retry cannot change, with their exit statuses.
 
@@ -68,7 +71,7 @@ def change(client: ApiClient, arguments: Namespace) -> int:
         case "promote":
             what = f"Promoted {names} to voter"
         case _:
-            what = f"Removed {names}; it stops by itself if it runs"
+            what = f"Removed {names}; it stops by itself if it runs\n{_IN_DNS}"
     print(what)
     return Exit.OK
 
@@ -91,8 +94,7 @@ def transfer(client: ApiClient, arguments: Namespace) -> int:
     # Without a target, a repeated request would move leadership a second time.
     answer = client.request("POST", "/v1/leader/transfer", body, next_on=(409, 503), idempotent=bool(arguments.node))
     if answer.status != 200:
-        status = Exit.USAGE if answer.status == 400 else Exit.TEMPFAIL
-        raise CommandError(status, f"{answer.endpoint}: {answer.error()}")
+        raise answer.failure()
     facts = answer.json()
     if arguments.write_out == "json":
         print_json(facts)
@@ -131,8 +133,7 @@ def _facts(answer: HttpResponse) -> Json:
         status = next((status for pattern, status in _LASTING_REFUSALS if re.search(pattern, reason)), Exit.TEMPFAIL)
         raise CommandError(status, f"{answer.endpoint}: {reason}")
     if answer.status != 200:
-        status = {400: Exit.USAGE, 404: Exit.UNAVAILABLE}.get(answer.status, Exit.TEMPFAIL)
-        raise CommandError(status, f"{answer.endpoint}: {answer.error()}")
+        raise answer.failure()
     return answer.json()
 
 

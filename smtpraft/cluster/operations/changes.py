@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Final
 from smtpraft.cluster.base.addresses import parse_peer
 from smtpraft.cluster.membership import priority
 from smtpraft.cluster.membership.leader_duties import LAG_ENTRIES_MAX
-from smtpraft.cluster.network.handshake import NodeIdentity
+from smtpraft.cluster.network.handshake import NodeIdentity, Reason
 from smtpraft.cluster.network.rpc import Arguments, Declined
 from smtpraft.cluster.operations.handover import MAY_STILL, hand_over, hand_over_on_request
 from smtpraft.cluster.operations.identify import NoAnswer, NodeAnswer, ask
@@ -319,9 +319,7 @@ class MembershipChanges:
         try:
             answer = await self._ask(driver.transport.identity, peer.host, peer.port, ASK_S)
         except NoAnswer as error:
-            raise Declined(
-                f"{error}. Start it first: smtpraft serve --join HOST:PORT of a member (NodeOptions.join)"
-            ) from None
+            raise Declined(f"{error}{_remedy(error.reason, replaces=replaces)}") from None
         if answer.node != peer.id:
             raise Declined(f"at {peer.host}:{peer.port} is {answer.node}, not {peer.id}")
         if answer.cluster_id != driver.options.cluster_id:
@@ -425,6 +423,20 @@ def role_of(node: NodeId, voters: Iterable[NodeId], outgoing: Iterable[NodeId], 
     if node in voters:
         return "voter"
     return "learner" if node in learners else "leaving" if node in outgoing else "none"
+
+
+def _remedy(reason: Reason | None, *, replaces: bool) -> str:
+    """Return the sentence to append when a new node cannot be asked, or "" if its refusal says enough."""
+    match reason:
+        case None:
+            how = "with an empty data directory" if replaces else "with cluster.join set to the address of a member"
+            return f". Start it first, {how}. If it runs, check its cluster.listen and the firewall"
+        case Reason.GARBAGE:
+            return ". Name the address of its cluster.listen, not that of SMTP or of the admin API"
+        case Reason.SECRET:
+            return ". Copy the members' cluster.secret_file to it, and restart it"
+        case _:
+            return ""
 
 
 def _unconfirmed(reason: str) -> OutcomeUnknown:

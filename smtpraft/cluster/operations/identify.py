@@ -30,7 +30,14 @@ READ_BYTES: Final = 65_536
 
 
 class NoAnswer(SmtpRaftError):
-    """The address is unreachable, or its node refused the handshake or gave no valid answer."""
+    """The address is unreachable, or its node refused the handshake or gave no valid answer.
+
+    `reason` is None if nothing answered, and GARBAGE if the answer was not a node's.
+    """
+
+    def __init__(self, text: str, reason: Reason | None = None) -> None:
+        super().__init__(text)
+        self.reason = reason
 
 
 class NodeAnswer(msgspec.Struct, frozen=True):
@@ -85,13 +92,13 @@ async def ask(identity: NodeIdentity, host: str, port: int, timeout_s: float = H
     except TimeoutError:
         raise NoAnswer(f"no answer from {address} within {timeout_s:g} s") from None
     except ssl.SSLError as error:
-        raise NoAnswer(f"{address} sent an invalid response: {tls.describe_error(error)}") from None
+        raise NoAnswer(f"{address} sent an invalid response: {tls.describe_error(error)}", Reason.GARBAGE) from None
     except OSError as error:
         raise NoAnswer(f"no answer from {address}: {error.strerror or error}") from None
     except HandshakeRefused as refused:
-        raise NoAnswer(f"{address} refuses: {refused.text}") from None
+        raise NoAnswer(f"{address} refuses: {refused.text}", refused.reason) from None
     except (CorruptFrame, msgspec.DecodeError) as error:
-        raise NoAnswer(f"{address} sent an invalid response: {error}") from None
+        raise NoAnswer(f"{address} sent an invalid response: {error}", Reason.GARBAGE) from None
 
 
 async def _ask_once(identity: NodeIdentity, host: str, port: int, stream: tls.TlsStream | None) -> NodeAnswer:

@@ -22,6 +22,7 @@ def test_a_wrong_address_is_a_usage_error(line: str, nobody: str, capsys: pytest
     [
         ("this leaves one copy of everything: its disk is one failure from loss (`force` insists)", Exit.FAILED),
         ("a:1 refuses: mx1 and mx4 do not have the same secret. Start it first", Exit.CONFIG),
+        ("a:1 refuses: not a smtpraft node: b'220'. Name the address of its cluster.listen, not that", Exit.USAGE),
         ("mx4 was removed from this cluster with the data directory that it has: stop it", Exit.CONFIG),
         ("this leaves the cluster one failure from loss: of 3 voters then, 2 must be there, and mx3 is not", 75),
         ("mx4 has not caught up: it lags; it is promoted by itself once it has (`force` insists)", Exit.TEMPFAIL),
