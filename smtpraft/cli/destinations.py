@@ -19,7 +19,7 @@ def list_destinations(client: ApiClient, arguments: Namespace) -> int:
     """Print the destinations with the most waiting mail across the cluster, and the suspended ones."""
     answer, _ = client.read("/v1/overview")
     if answer.status != 200:
-        raise CommandError(Exit.UNAVAILABLE, f"{answer.endpoint}: {answer.error()}")
+        raise answer.failure()
     found = answer.json()["destinations"]
     assert isinstance(found, list)
     if arguments.write_out == "json":
@@ -46,11 +46,11 @@ def suspend(client: ApiClient, arguments: Namespace) -> int:
     if arguments.action == "suspend":
         body["why"] = arguments.why
     answer = client.request("POST", f"/v1/destinations/{arguments.action}", dict(body))
-    if answer.status == 404:
+    if answer.code() == "no-such-destination":
         hints = [_ONE_DOMAIN] if arguments.action == "suspend" else []
         raise CommandError(Exit.NO_SUCH, answer.error(), *hints)
     if answer.status != 200:
-        raise CommandError(Exit.UNAVAILABLE, f"{answer.endpoint}: {answer.error()}")
+        raise answer.failure()
     facts = answer.json()
     if arguments.write_out == "json":
         print_json(facts)

@@ -142,6 +142,5 @@ def _value(found: Json) -> bytes:
 
 
 def _fail(answer: HttpResponse) -> NoReturn:
-    code = answer.code()
-    status = {400: Exit.USAGE, 409: Exit.FAILED}.get(answer.status, Exit.UNAVAILABLE)
-    raise CommandError(status, f"{code}: {answer.error()}" if code else f"{answer.endpoint}: {answer.error()}")
+    code, failure = answer.code(), answer.failure()
+    raise CommandError(failure.status, f"{code}: {answer.error()}") if code else failure

@@ -16,7 +16,7 @@ def level(client: ApiClient, arguments: argparse.Namespace) -> int:
         CommandError: an endpoint failed. The other endpoints are still handled.
     """
     rows: list[tuple[str, object]] = []
-    failures = []
+    failures: list[CommandError] = []
     for endpoint in client.endpoints:
         try:
             if arguments.level is None:
@@ -24,16 +24,16 @@ def level(client: ApiClient, arguments: argparse.Namespace) -> int:
             else:
                 answer = client.ask(endpoint, "POST", "/v1/log/level", {"level": arguments.level})
         except EndpointError as error:
-            failures.append(str(error))
+            failures.append(CommandError(Exit.UNAVAILABLE, str(error)))
             continue
         if answer.status == 200:
             rows.append((endpoint, answer.json()["level"]))
         else:
-            failures.append(f"{endpoint}: {answer.error()}")
+            failures.append(answer.failure())
     if arguments.write_out == "json":
         print_json(dict(rows))
     else:
         print_rows(("ENDPOINT", "LEVEL"), rows, arguments.write_out)
     if failures:
-        raise CommandError(Exit.UNAVAILABLE, *failures)
+        raise CommandError(max(failure.status for failure in failures), *map(str, failures))
     return Exit.OK

@@ -3,8 +3,8 @@
     report-TIME/endpoint-N/status.json, overview.json, members.json, metrics.txt, readyz.txt, events.txt, error.txt
     report-TIME/machine.json
 
-The archive holds no mail, sender or recipient address, token or key: the queried routes return none of these. The last
-reply of a destination is left out, because a remote server wrote it.
+The archive holds no mail, mail address, login, token or key. Fields that quote another server, an operator or a setting
+are left out whole (`_QUOTING`). In all other text, each word with an @ is left out, such as the login in a relay's URL.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import io
 import json
 import os
 import platform
-import sys
+import re
 import tarfile
 import time
 from argparse import Namespace
@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import Final
 
 from smtpraft._version import __version__
-from smtpraft.client.api import ApiClient, EndpointError
+from smtpraft.client.api import ApiClient, EndpointError, HttpResponse, JsonValue
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.output import print_json
 from smtpraft.node import compiled_parts
@@ -36,21 +36,28 @@ _ROUTES: Final = {
     "readyz.txt": "/readyz?verbose",
 }
 EVENTS_S: Final = 1.5
+_LEFT_OUT: Final = "(left out)"
+_QUOTING: Final = frozenset(
+    {("destinations", "down"), ("destinations", "suspended"), ("troubles", "details"), ("settings_differences", "text")}
+)
+"""Each is the name of a list, and a field of its entries."""
+_WORD: Final = re.compile(r'[^\s"<>`/]+')
 
 
 def report(client: ApiClient, arguments: Namespace) -> int:
-    """Write the archive. If no endpoint answers, it still describes this machine, and the result is UNAVAILABLE."""
+    """Write the archive. If no endpoint answers, it still describes this machine, and the status says why."""
     client.check_files()
     stamp = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
     path = Path(arguments.file or f"smtpraft-report-{stamp}.tar.gz")
     answered = 0
+    refusals: list[CommandError] = []
     try:
         with path.open("xb") as file, tarfile.open(fileobj=file, mode="w:gz") as archive:
             os.fchmod(file.fileno(), 0o600)
             _add(archive, f"report-{stamp}/machine.json", json.dumps(_machine(), indent=1))
             for number, endpoint in enumerate(client.endpoints, start=1):
                 folder = f"report-{stamp}/endpoint-{number}"
-                for name, text in _facts(client, endpoint):
+                for name, text in _facts(client, endpoint, refusals):
                     _add(archive, f"{folder}/{name}", text)
                     answered += name == "status.json"
     except FileExistsError:
@@ -62,38 +69,58 @@ def report(client: ApiClient, arguments: Namespace) -> int:
     else:
         print(f"{path}: {answered} of {len(client.endpoints)} endpoints answered")
     if not answered:
-        print("smtpraft: no endpoint answered; the archive describes only this machine", file=sys.stderr)
-        return Exit.UNAVAILABLE
+        status = max((refusal.status for refusal in refusals), default=Exit.UNAVAILABLE)
+        reasons = (line for refusal in refusals for line in refusal.lines)
+        raise CommandError(status, *reasons, "no endpoint answered; the archive describes only this machine")
     return Exit.OK
 
 
-def _facts(client: ApiClient, endpoint: str) -> Iterator[tuple[str, str]]:
+def _facts(client: ApiClient, endpoint: str, refusals: list[CommandError]) -> Iterator[tuple[str, str]]:
+    """Yield the name and the text of each file. If the node refuses to give its status, add that to `refusals`."""
     for name, path in _ROUTES.items():
         try:
             answer = client.ask(endpoint, "GET", path)
-        except EndpointError as error:
-            yield "error.txt", f"{error}\n"
+            if answer.status == 200 or name == "readyz.txt":
+                yield name, _public_body(name, answer)
+                continue
+        except (EndpointError, CommandError) as error:
+            yield "error.txt", _public_text(f"{error}\n")
             return
-        text = answer.body.decode("utf-8", "replace")
-        if name == "overview.json" and answer.status == 200:
-            view = answer.json()
-            for row in view["destinations"] if isinstance(view["destinations"], list) else ():
-                if isinstance(row, dict) and row.get("down"):
-                    row["down"] = "(left out)"
-            text = json.dumps(view, indent=1)
-        if answer.status == 200 or name == "readyz.txt":
-            yield name, text
-        else:
-            yield f"{name}.error", f"HTTP {answer.status}: {answer.error()}\n"
+        if name == "status.json":
+            refusals.append(answer.failure())
+        yield f"{name}.error", _public_text(f"HTTP {answer.status}: {answer.error()}\n")
     single = replace(client, endpoints=[endpoint], timeout_s=EVENTS_S)
     lines = []
     try:
         for event_name, event in single.stream("/v1/events?topics=cluster&after=0"):
             if event_name == "cluster":
-                lines.append(json.dumps(event))
+                lines.append(json.dumps(_public(event)))
     except CommandError:
         pass  # no further event arrived within EVENTS_S
     yield "events.txt", "".join(f"{line}\n" for line in lines)
+
+
+def _public_body(name: str, answer: HttpResponse) -> str:
+    if name.endswith(".json"):
+        return json.dumps(_public(answer.json()), indent=1)
+    return _public_text(answer.body.decode("utf-8", "replace"))
+
+
+def _public(value: JsonValue, name: str = "") -> JsonValue:
+    """Return `value`, the content of the field `name`, without private text."""
+    if isinstance(value, dict):
+        return {key: _blank(each) if (name, key) in _QUOTING else _public(each, key) for key, each in value.items()}
+    if isinstance(value, list):
+        return [_public(each, name) for each in value]
+    return _public_text(value) if isinstance(value, str) else value
+
+
+def _blank(value: JsonValue) -> JsonValue:
+    return [_LEFT_OUT for _ in value] if isinstance(value, list) else value and _LEFT_OUT
+
+
+def _public_text(text: str) -> str:
+    return _WORD.sub(lambda word: _LEFT_OUT if "@" in word[0] else word[0], text)
 
 
 def _machine() -> dict[str, object]:

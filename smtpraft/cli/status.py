@@ -23,12 +23,12 @@ def status(client: ApiClient, arguments: Namespace) -> int:
     """Print one line per endpoint; with `--cluster`, also one for each member that is not among the endpoints."""
     client.check_files()
     found: list[tuple[str, Json]] = []
-    failures: list[str] = []
+    failures: list[CommandError] = []
     with ThreadPoolExecutor(max_workers=8) as pool:
         for endpoint, outcome in zip(
             client.endpoints, pool.map(lambda endpoint: _status_of(client, endpoint), client.endpoints), strict=True
         ):
-            if isinstance(outcome, str):
+            if isinstance(outcome, CommandError):
                 failures.append(outcome)
             else:
                 found.append((endpoint, outcome))
@@ -55,8 +55,8 @@ def status(client: ApiClient, arguments: Namespace) -> int:
         _print_differences([facts for _, facts in found])
         _print_troubles(client, found[0][0])
     for failure in failures:
-        print(f"smtpraft: {printable(failure)}", file=sys.stderr)
-    return Exit.UNAVAILABLE if failures else Exit.OK
+        print(f"smtpraft: {printable(str(failure))}", file=sys.stderr)
+    return max((failure.status for failure in failures), default=Exit.OK)
 
 
 def _membership_notice(facts: Json) -> str:
@@ -139,16 +139,14 @@ def _print_troubles(client: ApiClient, endpoint: str) -> None:
                 print(f"  {printable(line)}", file=sys.stderr)
 
 
-def _status_of(client: ApiClient, endpoint: str) -> Json | str:
+def _status_of(client: ApiClient, endpoint: str) -> Json | CommandError:
     try:
         answer = client.ask(endpoint, "GET", "/v1/status")
-        if answer.status != 200:
-            return f"{endpoint}: {answer.error()}"
-        return answer.json()
+        return answer.json() if answer.status == 200 else answer.failure()
     except EndpointError as error:
-        return str(error)
+        return CommandError(Exit.UNAVAILABLE, str(error))
     except CommandError as error:
-        return error.lines[0]
+        return error
 
 
 def _unseen(found: list[tuple[str, Json]]) -> list[Json]:
@@ -230,7 +228,7 @@ def health(client: ApiClient, arguments: Namespace) -> int:
             answer = client.ask(endpoint, "GET", "/healthz?quorum=1")
             error = "" if answer.status == 200 else answer.error()
             if error:
-                failed = max(failed, Exit.TEMPFAIL if answer.status == 503 else Exit.UNAVAILABLE)
+                failed = max(failed, answer.failure().status)
         except EndpointError as failure:
             error = str(failure).removeprefix(f"{endpoint}: ")
             failed = max(failed, Exit.UNAVAILABLE)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import http.client
 import json
 import os
@@ -32,6 +33,10 @@ _STATUSES: Final = {
     413: Exit.DATA,
     503: Exit.TEMPFAIL,
 }
+_NOT_ACCEPTED: Final = "the token that was sent is not this node's: check --token-file"
+_CLOSED: Final = "the connection was closed before the answer was complete: the node may have stopped; see its log"
+_X509_NOT_IN_DATE: Final = (9, 10)  # OpenSSL's X509_V_ERR_CERT_NOT_YET_VALID and _CERT_HAS_EXPIRED
+_X509_OTHER_NAME: Final = (62, 64)  # X509_V_ERR_HOSTNAME_MISMATCH and _IP_ADDRESS_MISMATCH
 _STALE: Final = {"linearizable": "0"}
 PORT_MAX: Final = 65_535
 FETCH_BYTES: Final = 1024 * 1024
@@ -56,7 +61,7 @@ class HttpResponse:
     status: int
     body: bytes
     note: str = ""
-    """Why the client has no token; appended to the error text of a 401 or 403."""
+    """What to do about the client's token; appended to the error text of a 401 or 403."""
 
     def json(self) -> Json:
         """Return the body as a JSON object.
@@ -92,7 +97,8 @@ class HttpResponse:
         text = self.error()
         if self.status == 404 and text == "not found":  # the node's words for an unknown route
             text = "this node does not know the request: if it runs an older release, upgrade it"
-        return CommandError(_STATUSES.get(self.status, Exit.UNAVAILABLE), f"{self.endpoint}: {text}")
+        status = Exit.TEMPFAIL if self.code() == "older-release" else _STATUSES.get(self.status, Exit.UNAVAILABLE)
+        return CommandError(status, f"{self.endpoint}: {text}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -154,6 +160,12 @@ class ApiClient:
         wanted = self.token and (self.token_named or not endpoint.startswith("unix:"))
         return {"Authorization": f"Bearer {self.token}"} if wanted else {}
 
+    def _response(self, endpoint: str, status: int, body: bytes) -> HttpResponse:
+        note = self.note
+        if status == 401 and not note:
+            note = _NOT_ACCEPTED if self._credentials(endpoint) else "name the token's file with --token-file"
+        return HttpResponse(endpoint, status, body, note)
+
     def check_files(self) -> None:
         """Check the TLS files if any endpoint uses HTTPS, so that a bad file is not reported as an endpoint failure.
 
@@ -189,6 +201,7 @@ class ApiClient:
             CommandError: no endpoint returns a stream, or the stream is invalid, breaks or is silent for `timeout_s`.
         """
         failures = []
+        refusals = []
         for endpoint in self.endpoints:
             try:
                 connection = self._connection(endpoint)
@@ -200,8 +213,8 @@ class ApiClient:
                 continue
             with contextlib.closing(connection):
                 if response.status != 200:
-                    answer = HttpResponse(endpoint, response.status, error_body, self.note)
-                    failures.append(f"{endpoint}: {answer.error()}")
+                    refusals.append(self._response(endpoint, response.status, error_body).failure())
+                    failures += refusals[-1].lines
                     continue
                 name = ""
                 try:
@@ -214,7 +227,7 @@ class ApiClient:
                 except (http.client.HTTPException, OSError) as error:
                     raise CommandError(Exit.UNAVAILABLE, f"{endpoint}: connection lost: {_reason(error)}") from None
                 return
-        raise CommandError(Exit.UNAVAILABLE, *failures)
+        raise CommandError(max((refusal.status for refusal in refusals), default=Exit.UNAVAILABLE), *failures)
 
     def ask(self, endpoint: str, method: str, path: str, body: Json | None = None) -> HttpResponse:
         """Send a request to one endpoint and return its response.
@@ -235,13 +248,10 @@ class ApiClient:
                 sent = True
                 connection.request(method, path, data, headers)
                 response = connection.getresponse()
-                return HttpResponse(endpoint, response.status, response.read(), self.note)
+                return self._response(endpoint, response.status, response.read())
             finally:
                 connection.close()
-        except http.client.HTTPException as error:
-            reason = _reason(error) if isinstance(error, http.client.InvalidURL) else "the server is not smtpraft"
-            raise EndpointError(f"{endpoint}: {reason}", sent=sent) from None
-        except (OSError, UnicodeError) as error:
+        except (http.client.HTTPException, OSError, UnicodeError) as error:
             raise EndpointError(f"{endpoint}: {_reason(error)}", sent=sent) from None
 
     def request(
@@ -363,7 +373,7 @@ class ApiClient:
                     connection.request("GET", path, headers=headers)
                     response = connection.getresponse()
                     if response.status != 200:
-                        answer = HttpResponse(endpoint, response.status, response.read(), self.note)
+                        answer = self._response(endpoint, response.status, response.read())
                         failures.append(f"{endpoint}: {answer.error()}")
                         status = Exit.CONFIG if answer.status in (401, 403) else Exit.TEMPFAIL
                         continue
@@ -437,19 +447,46 @@ def warn_stale(answer: HttpResponse) -> None:
 
 
 def _reason(error: Exception) -> str:
-    if isinstance(error, TimeoutError):
-        return "no answer in time"
-    if isinstance(error, ssl.SSLCertVerificationError):
-        return f"its certificate is not trusted: {error.verify_message}; see --cacert"
-    if isinstance(error, FileNotFoundError):
-        return "no such socket: no node is running there"
-    if isinstance(error, ConnectionRefusedError):
-        return "connection refused: no node is running there"
-    if isinstance(error, socket.gaierror | UnicodeError):
-        return "no such host"
-    if isinstance(error, OSError) and error.strerror:
-        return error.strerror
+    """Return why a request got no response and, where the cause is clear, what to do."""
+    match error:
+        case TimeoutError():
+            return "no answer in time"
+        case FileNotFoundError():
+            return "no such socket: no node is running there"
+        case PermissionError(errno=errno.EACCES):
+            return "permission denied: only root and the node's user can open its socket"
+        case ConnectionRefusedError():
+            return "connection refused: no node is running there"
+        case socket.gaierror() | UnicodeError():
+            return "no such host"
+        case ConnectionError() | http.client.IncompleteRead() | ssl.SSLEOFError():  # includes RemoteDisconnected
+            return _CLOSED
+        case ssl.SSLError():
+            return _tls_reason(error)
+        case http.client.BadStatusLine(line=line) if line.startswith(("220", "421", "554")):
+            return "this is an SMTP port; name the address of admin.listen"
+        case http.client.BadStatusLine(line=line) if line.startswith("\x15\x03"):  # a TLS alert
+            return "this port speaks TLS; write https:// before the address"
+        case http.client.HTTPException() if not isinstance(error, http.client.InvalidURL):
+            return "the answer is not HTTP; name the address of admin.listen"
+        case OSError(strerror=str(text)):
+            return text
     return str(error) or type(error).__name__
+
+
+def _tls_reason(error: ssl.SSLError) -> str:
+    if isinstance(error, ssl.SSLCertVerificationError):
+        advice = "see --cacert"
+        if error.verify_code in _X509_OTHER_NAME:
+            advice = "ask the node by a name that its certificate has"
+        elif error.verify_code in _X509_NOT_IN_DATE:
+            advice = "renew it, or check this machine's clock"
+        return f"its certificate is not trusted: {error.verify_message.rstrip('.')}; {advice}"
+    if error.reason in ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE"):
+        return "this port does not speak TLS; leave out https://, or set admin.tls_cert_file on the node"
+    if "ALERT" in (error.reason or "") and any(word in error.reason for word in ("CERTIFICATE", "UNKNOWN_CA")):
+        return "it refuses the client certificate; see --cert, and admin.tls_client_ca_file on the node"
+    return error.strerror or str(error)
 
 
 def endpoints_from(text: str | None, config: str | None = None) -> tuple[list[str], str]:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import errno
+import json
 import os
+import tarfile
 import threading
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
@@ -14,6 +16,8 @@ from urllib.parse import parse_qs, urlsplit
 import pytest
 
 from smtpraft.cli import main, snapshot
+from smtpraft.client.api import ApiClient
+from smtpraft.client.exits import CommandError
 
 
 @dataclass
@@ -22,6 +26,7 @@ class Server:
 
     port: int = 0
     status: int = 200
+    """0: the reply is sent as it is, without a status line."""
     paths: list[str] = field(default_factory=list)
     reply: Callable[[], bytes | None] = lambda: None
 
@@ -39,7 +44,7 @@ def server() -> Iterator[Server]:
             self.rfile.read(int(self.headers.get("Content-Length", 0)))
             state.paths.append(self.path)
             if (body := state.reply()) is not None:
-                self.wfile.write(b"HTTP/1.0 %d -\r\n\r\n" % state.status + body)
+                self.wfile.write(b"HTTP/1.0 %d -\r\n\r\n" % state.status + body if state.status else body)
 
         def do_POST(self) -> None:
             self.do_GET()
@@ -79,6 +84,58 @@ def test_an_event_that_is_not_a_json_object_is_an_error(
     server.reply = lambda: b"event: cluster\ndata: " + data + b"\n\n"
     assert main(["events", "--endpoints", server.endpoint]) == 69
     assert "not smtpraft's" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("reply", "cause"),
+    [
+        (None, "the node may have stopped"),
+        (b'HTTP/1.1 200 OK\r\nContent-Length: 99\r\n\r\n{"node', "the node may have stopped"),
+        (b"220 mx.example.org ESMTP\r\n", "this is an SMTP port"),
+        (b"\x15\x03\x03\x00\x02\x02\x32", "write https://"),
+        (b"SSH-2.0-server\r\n", "the answer is not HTTP"),
+    ],
+)
+def test_a_missing_answer_is_explained_by_its_cause(
+    reply: bytes | None, cause: str, server: Server, capsys: pytest.CaptureFixture[str]
+) -> None:
+    server.status, server.reply = 0, lambda: reply
+    assert main(["status", "--endpoints", server.endpoint]) == 69
+    assert cause in capsys.readouterr().err
+
+
+def test_a_filter_that_an_older_node_ignores_lists_nothing(server: Server) -> None:
+    client, page = ApiClient([server.endpoint]), {"messages": [{"id": "A"}], "next": None, "filtered": True}
+    server.reply = lambda: json.dumps(page).encode()
+    assert list(client.queue(None, {"state": "held"})) == [{"id": "A"}]
+    with pytest.raises(CommandError, match="cannot filter by user: upgrade that node"):
+        next(client.queue(None, {"state": "held", "user": "ann@example.org"}))
+    page["filters"] = ["state", "user"]
+    assert list(client.queue(None, {"state": "held", "user": "ann@example.org"})) == [{"id": "A"}]
+
+
+def test_a_report_has_no_address_login_or_quoted_text(server: Server, tmp_path: Path) -> None:
+    relay = "smtps://private-login%40example.org@relay.example:465"
+    view = {
+        "destinations": [
+            {"name": relay, "waiting": 7, "down": "421 private is locked", "suspended": "private has asked"},
+            {"name": "lmtp://store:24", "down": None, "suspended": None},
+        ],
+        "settings_differences": [{"setting": "smtp.unlimited_users", "text": 'mx2 lacks "private"'}],
+        "health": {"troubles": [{"kind": "relay", "title": f"{relay} is down", "details": ["535 no user private"]}]},
+        "of_a_later_release": ["mail for <privaté@example.org> waits"],
+    }
+    server.reply = lambda: json.dumps(view, ensure_ascii=False).encode() if "overview" in server.paths[-1] else b"{}"
+    assert main(["report", str(tmp_path / "report.tar.gz"), "--endpoints", server.endpoint]) == 0
+    with tarfile.open(tmp_path / "report.tar.gz") as archive:
+        (file,) = (archive.extractfile(name) for name in archive.getnames() if name.endswith("overview.json"))
+        assert file is not None
+        text = file.read().decode()
+    assert "privat" not in text
+    kept = json.loads(text)
+    assert [(row.get("waiting"), bool(row["down"])) for row in kept["destinations"]] == [(7, True), (None, False)]
+    assert kept["settings_differences"][0]["setting"] == "smtp.unlimited_users"
+    assert kept["health"]["troubles"][0]["kind"] == "relay"
 
 
 def test_topics_are_escaped_in_the_url(server: Server) -> None:
