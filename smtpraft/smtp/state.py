@@ -4,17 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import enum
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Final, Protocol
 
 from aiosmtpd.smtp import Envelope, Session
 
+from smtpraft.mail.mailbox import original_address
 from smtpraft.recipients.result import RecipientAnswer
 from smtpraft.smtp.chunks import Chunks
 from smtpraft.smtp.command import original_recipient
 from smtpraft.smtp.policy import IpAddress, Rights, address_literal
 
 COMMIT_BYTES_PER_S: Final = 1024 * 1024  # each MiB of a message adds a second to its commit deadline
+OVERLAPPING_MAX: Final = 50  # aliases of one message that are kept although they lead to a recipient that it has
+ALIASES_BYTES_MAX: Final = 16 * 1024
+_PAIR_BYTES: Final = 7  # MessagePack's headers of an array and two texts
 ENVELOPE_BYTES_MAX: Final = 900 * 1024
 """The limit for the recipients of a message, with their DSN parameters, which must fit into one log entry of 1 MiB.
 
@@ -148,6 +152,8 @@ class Transaction(Envelope):
         self.body_8bitmime = False
         self.originals: dict[str, str] = {}
         """Maps the target of an alias to the address that the client gave in RCPT."""
+        self.overlapping: dict[str, Sequence[str]] = {}
+        """The targets of the aliases that lead to a recipient that was there before."""
         self.sender_outside = ""
         """The reverse-path for recipients outside the local domains; if empty, `mail_from` is used."""
         self.recipients_seen: set[tuple[str, str]] = set()
@@ -188,3 +194,35 @@ def stored_bytes(address: str, dsn: tuple[str, str], found: RecipientAnswer | No
         return len((address + notify + original).encode()) + _RECIPIENT_OVERHEAD_BYTES
     each_bytes = len(notify) + len((original or original_recipient(address)).encode()) + _RECIPIENT_OVERHEAD_BYTES
     return len("".join(found.addresses).encode()) + len(found.addresses) * each_bytes
+
+
+def note_overlap(envelope: Transaction, address: str, targets: Sequence[str], present: set[str]) -> None:
+    """Remember the alias `address` if it leads to one of the recipients that are `present` already."""
+    if len(envelope.overlapping) < OVERLAPPING_MAX and any(each != address and each in present for each in targets):
+        envelope.overlapping[address] = targets
+
+
+def further_aliases(envelope: Transaction) -> list[tuple[str, str]]:
+    """Return the entries for aliases that end `DsnRequest.recipients`, as far as the envelope has room.
+
+    A recipient has one ORCPT. It lacks the alias if the client has sent its own, or has reached that recipient twice.
+    """
+    if not envelope.overlapping and not (envelope.originals and envelope.dsn):
+        return []
+    ordinals = {address: ordinal for ordinal, address in enumerate(envelope.rcpt_tos)}
+    targets = {alias: list(addresses) for alias, addresses in envelope.overlapping.items()}
+    for address, (_, orcpt) in envelope.dsn.items():
+        alias = envelope.originals.get(address)
+        if orcpt and alias and alias not in envelope.overlapping and original_address(orcpt) != alias:
+            targets.setdefault(alias, []).append(address)
+    room_bytes = min(ALIASES_BYTES_MAX, ENVELOPE_BYTES_MAX - envelope.recipients_bytes)
+    aliases = []
+    for alias, addresses in targets.items():
+        numbers = ",".join([str(ordinals[address]) for address in addresses if address in ordinals])
+        orcpt = original_recipient(alias)
+        room_bytes -= len(numbers) + len(orcpt.encode()) + _PAIR_BYTES
+        if room_bytes < 0:
+            break
+        if numbers and orcpt:
+            aliases.append((numbers, orcpt))
+    return aliases
