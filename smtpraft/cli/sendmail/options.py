@@ -144,6 +144,8 @@ def read(words: Sequence[str]) -> Request:
                 request.mode = "kept"
             case "help" | "version":
                 request.mode = name
+    if request.mode == "flush" and request.recipients:
+        raise CommandError(Exit.USAGE, f"-q takes no argument {request.recipients[0]!r}; to select mail, write -qRTEXT")
     return request
 
 
@@ -206,10 +208,15 @@ def _read_flush(request: Request, value: str) -> None:
     if _NUMBER.fullmatch(value):
         request.mode = "daemon"
         return
-    if value[:1] not in ("", "I", "R", "S", "f"):
+    which = value.removeprefix("f")  # -qf: in the foreground
+    if which[:1] not in ("", "I", "R", "S"):
         raise CommandError(Exit.USAGE, f"-q{value} is not known here; see sendmail --help")
+    if len(which) == 1:  # every message contains the empty text
+        raise CommandError(Exit.USAGE, f"-q{value} needs a text, without a space before it: -q{value}TEXT")
+    if which and request.which not in ("", which):
+        raise CommandError(Exit.USAGE, f"-q{request.which} and -q{which}: -q takes only one selection")
     request.mode = "flush"
-    request.which = value.removeprefix("f")  # -qf: in the foreground
+    request.which = which or request.which
 
 
 def _read_named(request: Request, value: str) -> None:

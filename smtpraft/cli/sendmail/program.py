@@ -27,7 +27,7 @@ from smtpraft.cli.sendmail.options import Request, read
 from smtpraft.cli.sendmail.servers import find_servers
 from smtpraft.cli.sendmail.submission import NotTaken, SubmissionReports, submit, verify
 from smtpraft.client.exits import CommandError, Exit
-from smtpraft.mail.hostdomain import host_domain
+from smtpraft.mail.hostdomain import RESOLVER_S, host_domain
 
 
 def sendmail(words: Sequence[str]) -> int:
@@ -116,7 +116,7 @@ def _send_kept(request: Request) -> None:
 
     servers, hostname = find_servers(request.servers, os.environ)
     if waiting():
-        send_kept(servers, host_domain(hostname))
+        send_kept(servers, host_domain(hostname, wait_s=RESOLVER_S))
 
 
 def _verify(request: Request) -> int:
@@ -144,7 +144,7 @@ def _author(request: Request, hostname: str) -> Author:
     if name is None:
         name = os.environ.get("NAME") or ("" if request.sender else whole)
     aliases = {} if request.as_named else machine_aliases()
-    find_domain = cache(lambda: host_domain(hostname))
+    find_domain = cache(lambda: host_domain(hostname, wait_s=RESOLVER_S))
     return Author(user, host_domain(hostname, dns=False), request.sender, _decoded(name), aliases, find_domain)
 
 

@@ -9,7 +9,7 @@ from smtpraft.cli.endpoints import with_client
 from smtpraft.cli.parser import build_parser
 from smtpraft.cli.queue import list_messages
 from smtpraft.client.api import ApiClient, Json
-from smtpraft.client.exits import CommandError, Exit
+from smtpraft.client.exits import Exit
 
 _IDS_AT_ONCE: Final = 1000
 
@@ -40,7 +40,7 @@ def flush(which: str) -> int:
 def _flush(client: ApiClient, body: Json) -> None:
     answer = client.request("POST", "/v1/queue/flush", body)
     if answer.status != 200:
-        raise CommandError(Exit.UNAVAILABLE, f"{answer.endpoint}: {answer.error()}")
+        raise answer.failure()
 
 
 def _searched(message: Json, kind: str) -> str:

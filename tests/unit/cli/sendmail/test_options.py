@@ -105,3 +105,14 @@ def test_what_nobody_knows_is_a_matter_of_usage_and_named(line):
         asked(line)
     assert caught.value.status == Exit.USAGE
     assert "-" in str(caught.value)
+
+
+@pytest.mark.parametrize("line", ["-qR example.org", "-qS", "-q a@x.example", "-qSann -qRexample.org", "-qfoo"])
+def test_a_flush_ignores_no_word_of_its_selection(line):
+    with pytest.raises(CommandError, match="-q") as caught:
+        asked(line)
+    assert caught.value.status == Exit.USAGE
+
+
+def test_a_flush_in_the_foreground_keeps_its_selection():
+    assert asked("-qRexample.org -qf").which == "Rexample.org"
