@@ -40,7 +40,7 @@ def _reload(client: ApiClient, endpoint: str) -> tuple[Exit, Json]:
         case 404:
             return Exit.UNAVAILABLE, {"error": "this node runs an older release; send it SIGHUP (`systemctl reload`)"}
         case _:
-            return Exit.UNAVAILABLE, {"error": answer.error()}
+            return answer.failure().status, {"error": answer.error()}
 
 
 def _print(endpoint: str, result: Json) -> None:
