@@ -35,7 +35,10 @@ from smtpraft.mail.mailbox import canonical_address, complete
 NO_LOGIN: Final = ("nologin", "proxy", "proxy_maybe")
 """An `OK` with one of these fields is not a login: the account is suspended, or another server checks the password."""
 REFUSED: Final = "refused by Dovecot: see its log"
-NEEDS_REALM: Final = "refused by Dovecot: for SCRAM with a name that has no domain, set its auth_default_realm"
+NEEDS_REALM: Final = (
+    "refused by Dovecot: for SCRAM with a name that has no domain, set its auth_default_realm (Dovecot 2.3) or "
+    "auth_default_domain (2.4)"
+)
 
 
 class CannotReplay(SmtpRaftError):

@@ -38,6 +38,18 @@ ssl = no
 auth_mechanisms = {mechanisms}
 auth_failure_delay = 0
 auth_verbose = yes
+listen = 127.0.0.1
+service auth {{
+  unix_listener auth-client {{
+    mode = 0600
+  }}
+  inet_listener nodes {{
+    port = {port}
+  }}
+}}
+"""
+OF_VERSION = {
+    "2.3": """\
 disable_plaintext_auth = yes
 passdb {{
   driver = passwd-file
@@ -47,16 +59,21 @@ userdb {{
   driver = static
   args = uid=65534 gid=65534 home=/nonexistent
 }}
-service auth {{
-  unix_listener auth-client {{
-    mode = 0600
-  }}
-  inet_listener {{
-    address = 127.0.0.1
-    port = {port}
-  }}
+""",
+    "2.4": """\
+dovecot_config_version = 2.4.0
+dovecot_storage_version = 2.4.0
+auth_allow_cleartext = no
+passdb passwd-file {{
+  passwd_file_path = {directory}/users
 }}
-"""
+userdb static {{
+}}
+""",
+}
+DEFAULT_DOMAIN = {"2.3": "auth_default_realm", "2.4": "auth_default_domain"}
+# Runs a command in the root directory $0, which gets our /dev, and the directory of temporary files $1.
+IN_ROOT = 'mkdir -p "$0$1"; mount --bind "$1" "$0$1"; mount --rbind /dev "$0/dev"; shift; exec chroot "$0" "$@"'
 USERS = """\
 anna@example.org:{PLAIN}correct horse::::::
 bert:{PLAIN}battery staple::::::user=Bert@Example.org
@@ -73,7 +90,12 @@ Ask = Callable[..., DovecotLogins]
 class Judge:
     """A Dovecot that does nothing but know people."""
 
-    def __init__(self, directory: Path, port: int) -> None:
+    def __init__(self, directory: Path, port: int, root: Path) -> None:
+        """`root` is the root directory of the system whose Dovecot it is."""
+        assert PROGRAM is not None
+        enter = ["unshare", "--mount", "sh", "-ec", IN_ROOT, str(root), str(directory.parent)]
+        self._program = [PROGRAM] if root == Path("/") else [*enter, "/usr/sbin/dovecot"]
+        self.version = subprocess.check_output([*self._program, "--version"], text=True)[:3]
         self.directory = directory
         self.run = directory / "run"
         self.socket = str(self.run / "auth-client")
@@ -84,9 +106,9 @@ class Judge:
 
     def start(self, mechanisms: str = "plain login scram-sha-256 cram-md5") -> None:
         file = self.directory / "dovecot.conf"
-        file.write_text(SETTINGS.format(run=self.run, directory=self.directory, mechanisms=mechanisms, port=self.port))
-        assert PROGRAM is not None
-        self._process = subprocess.Popen([PROGRAM, "-F", "-c", str(file)], start_new_session=True)
+        settings = OF_VERSION[self.version] + SETTINGS
+        file.write_text(settings.format(run=self.run, directory=self.directory, mechanisms=mechanisms, port=self.port))
+        self._process = subprocess.Popen([*self._program, "-F", "-c", str(file)], start_new_session=True)
         self._groups.append(self._process.pid)
         process = self._process
         until_blocking(lambda: os.path.exists(self.socket) or process.poll() is not None, self.log)
@@ -117,12 +139,12 @@ class Judge:
 
 
 @contextmanager
-def new_judge() -> Iterator[Judge]:
+def new_judge(root: Path) -> Iterator[Judge]:
     # A socket's path has 107 bytes at most.
     with tempfile.TemporaryDirectory(prefix="smtpraft-dovecot-") as name, closing(PortBlock()) as block:
         directory = Path(name)
         directory.chmod(0o755)  # its parts have users of their own
-        judge = Judge(directory, block.ports[0])
+        judge = Judge(directory, block.ports[0], root)
         try:
             yield judge
         finally:
@@ -131,15 +153,20 @@ def new_judge() -> Iterator[Judge]:
 
 
 @pytest.fixture
-def judge() -> Iterator[Judge]:
-    with new_judge() as judge:
+def root() -> Path:
+    return Path("/")
+
+
+@pytest.fixture
+def judge(root: Path) -> Iterator[Judge]:
+    with new_judge(root) as judge:
         yield judge
 
 
 @pytest.fixture
-def second() -> Iterator[Judge]:
+def second(root: Path) -> Iterator[Judge]:
     """A running server that reports Anna under another name, which shows that it has checked the login."""
-    with new_judge() as judge:
+    with new_judge(root) as judge:
         (judge.directory / "users").write_text("anna@example.org:{PLAIN}correct horse::::::user=second@example.org\n")
         judge.start()
         yield judge
@@ -371,8 +398,8 @@ async def test_dovecot_gets_the_name_with_the_default_domain(
     assert len(set(guesses(logins))) == 2
     assert "my-secret" not in caplog.text
     assert await scram(logins, "anna", "correct horse") == WRONG
-    assert "set its auth_default_realm" in caplog.text
+    assert DEFAULT_DOMAIN[judge.version] in caplog.text
     judge.stop()
-    judge.start("scram-sha-256\nauth_default_realm = example.org")
+    judge.start(f"scram-sha-256\n{DEFAULT_DOMAIN[judge.version]} = example.org")
     await until(lambda: logins.mechanisms == ("SCRAM-SHA-256",))
     assert await scram(logins, "anna", "correct horse") == ANNA

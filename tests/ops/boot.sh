@@ -1,13 +1,13 @@
 #!/bin/sh
-# In namespaces of its own: Debian's systemd as the first process of a copy of this machine. What it writes is in memory.
-# boot.sh DIRECTORY: its `memory` is the machine's disk, which a second boot finds again; its `share` is /mnt there.
+# In namespaces of its own: Debian's systemd as the first process of a copy of ROOT. What it writes is in memory.
+# boot.sh DIRECTORY ROOT: DIRECTORY/memory is the disk, which a second boot finds again; DIRECTORY/share is /mnt there.
 set -eu
 work=$1
 mount --make-rprivate /
 mkdir -p "$work/memory/upper" "$work/memory/work" "$work/memory/root"
 mkdir -p -m 700 "$work/memory/home"
 root=$work/memory/root
-mount -t overlay overlay -o "lowerdir=/,upperdir=$work/memory/upper,workdir=$work/memory/work" "$root"
+mount -t overlay overlay -o "lowerdir=$2,upperdir=$work/memory/upper,workdir=$work/memory/work" "$root"
 mount -t proc proc "$root/proc"
 mount -t sysfs -o ro sysfs "$root/sys"
 mount -t cgroup2 cgroup2 "$root/sys/fs/cgroup"

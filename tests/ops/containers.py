@@ -22,6 +22,7 @@ import yaml
 from benches.system import debian
 from tests.waiting import until_blocking
 
+from . import releases
 from .machine import Machine
 
 ROOT: Final = Path(__file__).parents[2]
@@ -35,8 +36,9 @@ PROGRAMS: Final = {
     "nft": "nftables",
     "setcap": "libcap2-bin",
     "ip": "iproute2",
+    "strace": "strace",
 }
-"""What test_mail_store.py needs, with the packages. `python -m tests.ops.containers` installs what is missing."""
+"""What the tests on internet.py need, with the packages. `python -m tests.ops.containers` installs what is missing."""
 _WAIT_S: Final = 120.0
 _PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
@@ -72,7 +74,7 @@ class Container:
         """Start it as a unit of its name. `wait`: until it has ended, with success."""
         lines = []
         for source, target, is_read_only in sorted(self.mounts, key=lambda mount: mount[1]):
-            lines.append(f"if [ -d {source} ]; then mkdir -p {target}; else install -D /dev/null {target}; fi")
+            lines.append(f"mkdir -p {target}")  # so only a directory can be mounted, whose files can be replaced
             lines.append(f"mount --no-mtab --bind {'-o ro ' * is_read_only}{source} {target}")
         if all(target != "/run" for _, target, _ in self.mounts):
             lines.append("mount --no-mtab -o remount,bind,ro /run")
@@ -88,6 +90,12 @@ class Container:
         inside = ["nsenter", "-t", self._first_process(), "-m", "-p", "--"]
         done = self.machine.run(*inside, *self._confined(), *command, given=given, check=check)
         return done.stdout + done.stderr
+
+    def replace(self, path: str, text: str) -> None:
+        """Replace a file of one of its mounts from outside, by renaming a new one, as editors and the kubelet do."""
+        target, source = max((target, source) for source, target, _ in self.mounts if path.startswith(target))
+        script = 'cp -p "$0" "$0.new"; cat > "$0.new"; mv "$0.new" "$0"'
+        self.machine.run("sh", "-ec", script, source + path.removeprefix(target), given=text)
 
     def wait_healthy(self) -> None:
         """Wait until its health check succeeds."""
@@ -159,8 +167,6 @@ def compose_up(made: Machine, images: Mapping[str, Image], variables: Mapping[st
             continue
         assert (service["network_mode"], service["read_only"], service["cap_drop"]) == ("host", True, ["ALL"])
         mounts = [(_empty_directory(made), target, False) for target in service["tmpfs"]]
-        secrets = service.get("secrets", [])
-        mounts += [(HOST + composed["secrets"][each["source"]]["file"], each["target"], True) for each in secrets]
         for source, target, is_read_only in map(_compose_volume, service["volumes"]):
             path = f"{HOST}/{source.lstrip('/')}"
             if source in composed["volumes"]:  # a new volume gets the content and the owner that the image has there
@@ -228,6 +234,7 @@ def _pod_container(
         value = variable.get("value") or fields[variable["valueFrom"]["fieldRef"]["fieldPath"]]
         environ[variable["name"]] = re.sub(r"\$\((\w+)\)", lambda found: environ[found[1]], value)
     security = spec["securityContext"]
+    assert not any("subPath" in each for each in spec["volumeMounts"]), "such a file does not follow its replacement"
     assert (security["readOnlyRootFilesystem"], security["capabilities"]["drop"]) == (True, ["ALL"])
     health_check = []
     if probe := spec.get("readinessProbe", {}).get("httpGet"):
@@ -280,3 +287,4 @@ def _empty_directory(made: Machine) -> str:
 
 if __name__ == "__main__":
     debian.install([name for program, name in PROGRAMS.items() if shutil.which(program) is None])
+    releases.install()

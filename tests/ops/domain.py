@@ -1,7 +1,7 @@
 """example.org on three booted machines, set up with the commands of docs/domain.md, and the internet around them.
 
     203.0.113.1 to .3, 10.0.0.1 to .3    mx1 to mx3: systemd, sshd, and the package file on mx1
-    10.0.0.9                             Dovecot, with the mailboxes of ann and bob
+    10.0.0.9                             Debian's Dovecot, with the mailboxes of ann and bob
     203.0.113.25                         example.net: Postfix, with opendkim and opendmarc as judges
     203.0.113.53                         knot and unbound, with the records that `setup` printed
     203.0.113.80                         pebble, whose roots the machines trust
@@ -29,15 +29,16 @@ from pathlib import Path
 from typing import Final
 
 from benches.system import debian
-from tests.internet.dovecot import Dovecot
 from tests.internet.names import SILENT, Kind, name_service
 from tests.internet.namespace import own_network
 from tests.manual import WITHOUT_THE_PACKAGE, to_type
 from tests.pebble import Pebble
 from tests.waiting import until_blocking
 
+from . import releases
 from .machine import Machine, machine
 from .programs import needed
+from .store import ON_THE_STORE, Store
 
 NODES: Final = {f"mx{number}": f"203.0.113.{number}" for number in (1, 2, 3)}
 STORE: Final = "10.0.0.9"
@@ -96,10 +97,11 @@ class Domain:
 
     machines: dict[str, Machine]
     elsewhere: Machine
-    store: Dovecot
     trust: ssl.SSLContext
     """Verifies the certificates that pebble issues."""
     directory: Path
+    store: Store = field(init=False)
+    store_machine: ExitStack = field(default_factory=ExitStack)
     zones: dict[str, str] = field(default_factory=dict)
     """The records that are published, by zone."""
     name_service: ExitStack = field(default_factory=ExitStack)
@@ -110,6 +112,20 @@ class Domain:
         """Run a command in root's home directory on a node's machine; return what it printed."""
         self.typed[node].append(command)
         return self.machines[node].run("bash", "-c", f"cd; {command}", given=given).stdout
+
+    def use_store(self, release: int) -> None:
+        """Give the domain a store with that release of Debian. It replaces one with another release."""
+        if hasattr(self, "store"):
+            if self.store.release == release:
+                return
+            self.store.stop()  # closes the nodes' connections
+            self.store_machine.close()
+        directory = Path(tempfile.mkdtemp(prefix="store-", dir=self.directory))
+        made = self.store_machine.enter_context(machine(directory, releases.root_of(release)))
+        _connect(made, [STORE])
+        self.store = Store(made, release, [USER, "bob@example.org"])
+        for each in self.machines.values():
+            each.run("ip", "neighbour", "flush", "to", STORE)
 
     def publish(self, zones: dict[str, str]) -> None:
         """Replace all zones. The name servers start anew, so their caches are empty."""
@@ -139,7 +155,7 @@ class Domain:
             client.sendmail("sam@example.net", [USER], _message("sam@example.net", USER, subject))
 
         def arrived() -> list[Message]:
-            return [each for each in map(email.message_from_bytes, self.store.mail(USER)) if each["Subject"] == subject]
+            return [each for each in self.store.mail(USER) if each["Subject"] == subject]
 
         until_blocking(arrived, self.journals, WAIT_S)
         return arrived()[0]
@@ -166,10 +182,10 @@ class Domain:
 
 
 def commands_of_page() -> list[tuple[str, str]]:
-    """Return the commands of docs/domain.md in their order, each with its node."""
+    """Return the commands of docs/domain.md for the nodes in their order, each with its node."""
     found = []
     for block in to_type("domain.md"):
-        if block in to_type("domain.md", WITHOUT_THE_PACKAGE):
+        if block in to_type("domain.md", WITHOUT_THE_PACKAGE) or block.startswith(ON_THE_STORE):
             continue
         where, *lines = block.replace("\\\n", "").splitlines()
         nodes = re.findall(r"\bmx\d\b", where)
@@ -184,16 +200,14 @@ def domain(package: Path) -> Iterator[Domain]:
     """Boot the machines and follow the page, up to its last command: `smtpraft check setup` is left to the test."""
     for program, name in _PROGRAMS.items():
         needed(program, name)
-    own = [f"{STORE}/24", f"{RESOLVER}/24", f"{AUTHORITY}/24"]
+    own = [f"{RESOLVER}/24", f"{AUTHORITY}/24"]
     wire = ["link add name wire type bridge", *(f"addr add {each} dev wire" for each in own), "link set wire up"]
     with ExitStack() as stack:
         base = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="smtpraft-domain-")))
         base.chmod(0o755)
-        for name in (*NODES, "elsewhere", "store", "pebble"):
+        for name in (*NODES, "elsewhere", "pebble"):
             (base / name).mkdir()
         stack.enter_context(own_network([SILENT], wire))
-        people = {USER: PASSWORD, "bob@example.org": PASSWORD}
-        store = stack.enter_context(Dovecot(base / "store", people, address=STORE, ports=(24, 12345)))
         pebble = stack.enter_context(Pebble(base / "pebble", host=AUTHORITY, dns=f"{RESOLVER}:53", http_port=80))
         machines = {name: stack.enter_context(machine(base / name)) for name in (*NODES, "elsewhere")}
         elsewhere = machines.pop("elsewhere")
@@ -205,8 +219,10 @@ def domain(package: Path) -> Iterator[Domain]:
         _allow_ssh(machines["mx1"], [machines["mx2"], machines["mx3"]])
         shutil.copy(package, machines["mx1"].share / package.name)
         machines["mx1"].run("cp", f"/mnt/{package.name}", "/root")
-        made = Domain(machines, elsewhere, store, ssl.create_default_context(cadata=root), base)
+        made = Domain(machines, elsewhere, ssl.create_default_context(cadata=root), base)
         stack.enter_context(made.name_service)
+        stack.enter_context(made.store_machine)
+        made.use_store(max(releases.RELEASES))
         *commands, last = commands_of_page()
         assert last == ("mx1", "smtpraft check setup")
         for node, command in commands:
@@ -271,3 +287,4 @@ def _message(sender: str, recipient: str, subject: str) -> str:
 
 if __name__ == "__main__":
     debian.install([name for program, name in _PROGRAMS.items() if shutil.which(program) is None])
+    releases.install()

@@ -10,6 +10,7 @@ from typing import Final, NamedTuple
 import trustme
 
 from .domain import ELSEWHERE, Domain
+from .store import LMTP_SETTINGS
 
 _DKIM_KEY: Final = "/etc/smtpraft/keys/dkim-example.org-s1.pem"
 
@@ -74,6 +75,16 @@ def _store_stopped(made: Domain) -> Iterator[None]:
         made.store.start()
 
 
+@contextmanager
+def _store_cuts_the_domain_off(made: Domain) -> Iterator[None]:
+    made.use_store(13)
+    made.store.machine.run("sh", "-ec", f"cp {LMTP_SETTINGS}.debian {LMTP_SETTINGS}; systemctl restart dovecot")
+    try:
+        yield
+    finally:
+        made.store.follow_page()
+
+
 def _certificate_without_chain(made: Domain) -> AbstractContextManager[None]:
     issued, file = trustme.CA().create_child_ca().issue_cert("imap.example.org"), "/etc/smtpraft/keys/imap.pem"
     made.machines["mx2"].write(file, (issued.private_key_pem.bytes() + issued.cert_chain_pems[0].bytes()).decode())
@@ -119,6 +130,9 @@ FAULTS: Final = {
     ),
     "the mail store is down": Fault(
         _store_stopped, "CRITICAL delivery the mail store lmtp://10.0.0.9:24 takes no mail", "start it"
+    ),
+    "the mail store cuts the domain off": Fault(
+        _store_cuts_the_domain_off, "CRITICAL delivery the mail store lmtp://10.0.0.9:24 knows no", "20-lmtp.conf"
     ),
     "a milter does not run": Fault(
         _edited("mx1", r'/^\[smtp\]/a milters = ["127.0.0.1:11332"]', reloads=False),

@@ -33,15 +33,16 @@ find "$(readlink cgroup)" -depth -type d -exec rmdir {} +
 _POWER: Final = """\
 find "$1/memory/cgroup/" -mindepth 1 -depth -type d -exec rmdir {} +
 echo $$ > "$1/memory/cgroup/cgroup.procs"
-exec unshare --pid --fork --kill-child --mount --uts --ipc --cgroup sh "$0" "$1"
+exec unshare --pid --fork --kill-child --mount --uts --ipc --cgroup sh "$0" "$1" "$2"
 """
 
 
 class Machine:
     """A machine whose disk and addresses stay while it is switched off. `share` is /mnt in it."""
 
-    def __init__(self, hardware: int, directory: Path) -> None:
+    def __init__(self, hardware: int, directory: Path, root: Path) -> None:
         self._hardware = hardware
+        self._root = root
         self._directory = directory
         self._process: subprocess.Popen[bytes] | None = None
         self._first = 0  # the process id of its systemd, outside
@@ -60,7 +61,7 @@ class Machine:
         inside = ["setpriv", "--pdeathsig", "KILL", "nsenter", "-t", str(self._hardware), "-m", "-n", "--"]
         log = self._directory / "boot.log"
         with log.open("wb") as file:
-            command = [*inside, "sh", "-ec", _POWER, str(BOOT), str(self._directory)]
+            command = [*inside, "sh", "-ec", _POWER, str(BOOT), str(self._directory), str(self._root)]
             self._process = process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=file, stderr=file)
         deadline = time.monotonic() + BOOT_S
         while time.monotonic() < deadline:
@@ -130,8 +131,8 @@ class Machine:
 
 
 @contextmanager
-def machine(directory: Path) -> Iterator[Machine]:
-    """Boot one; end it and all that runs in it. `directory` exists and is empty."""
+def machine(directory: Path, root: Path = Path("/")) -> Iterator[Machine]:
+    """Boot a copy of `root`; end it and all that runs in it. `directory` exists and is empty."""
     if os.geteuid() != 0:
         pytest.skip("a machine of its own takes root")
     needed("systemctl", "systemd")
@@ -142,7 +143,7 @@ def machine(directory: Path) -> Iterator[Machine]:
         assert hardware.stdout is not None
         if (words := hardware.stdout.readline().decode()) != "ready\n":
             _give_up(words)
-        made = Machine(hardware.pid, directory)
+        made = Machine(hardware.pid, directory, root)
         try:
             made.switch_on()
             yield made

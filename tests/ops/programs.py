@@ -6,23 +6,25 @@ import os
 import shutil
 import sys
 from pathlib import Path
+from typing import NoReturn
 
 import pytest
 
 
 def needed(name: str, package: str) -> str:
-    """Return the path of a program; where it is not, skip the test, saying how to install it.
-
-    With SMTPRAFT_REQUIRE_PROGRAMS in the environment (`make test-ops` as root sets it) the test fails instead.
-    """
+    """Return the path of a program; where it is not, skip the test, saying how to install it."""
     here = str(Path(sys.executable).parent)  # what pip has brought
     path = shutil.which(name, path=f"{here}{os.pathsep}{os.environ.get('PATH', '')}")
     if path is None:
-        words = f"{name} is not installed: apt-get install {package}"
-        if os.environ.get("SMTPRAFT_REQUIRE_PROGRAMS"):
-            pytest.fail(words)
-        pytest.skip(words)
+        missing(f"{name} is not installed: apt-get install {package}")
     return path
+
+
+def missing(words: str) -> NoReturn:
+    """Skip the test. With SMTPRAFT_REQUIRE_PROGRAMS in the environment (`make test-ops` as root sets it), fail it."""
+    if os.environ.get("SMTPRAFT_REQUIRE_PROGRAMS"):
+        pytest.fail(words)
+    pytest.skip(words)
 
 
 def fetching() -> dict[str, str]:

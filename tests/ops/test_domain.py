@@ -15,6 +15,7 @@ from tests.waiting import until_blocking
 
 from .domain import NODES, WAIT_S, Domain, commands_of_page, domain
 from .faults import FAULTS
+from .releases import RELEASES
 
 pytestmark = [pytest.mark.ops, pytest.mark.timeout(900)]
 
@@ -84,8 +85,11 @@ def test_dns_has_all_that_a_running_node_looks_for(installed: Domain) -> None:
 
 
 @pytest.mark.nodes
-def test_mail_flows_in_both_directions(installed: Domain) -> None:
-    assert_mail_flows(installed, list(NODES), "with all on")
+@pytest.mark.parametrize("release", RELEASES, ids="debian-{}".format)
+def test_mail_flows_in_both_directions_with_a_store_on_each_release(installed: Domain, release: int) -> None:
+    installed.use_store(release)
+    assert_mail_flows(installed, list(NODES), f"with Debian {release}")
+    installed.machines["mx1"].run("smtpraft", "check", "setup")
 
 
 @pytest.mark.nodes

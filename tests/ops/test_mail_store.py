@@ -1,12 +1,9 @@
 """A domain with Dovecot and rspamd, set up as docs/containers.md and docs/dovecot-rspamd.md say, on booted machines.
 
-    203.0.113.1 to .3, 10.0.0.1 to .3    mx1 to mx3
-    203.0.113.9, 10.0.0.9                the store, where it has a machine of its own
-    203.0.113.25                         example.net: a stranger, and the server that users write to
-    203.0.113.53, 203.0.113.80           unbound, with the records that `setup` wrote; pebble
-    10.0.0.50                            a machine in the private network that is not a node
+203.0.113.1 to .3, 10.0.0.1 to .3    mx1 to mx3
+203.0.113.9, 10.0.0.9                the store, where it has a machine of its own: with Debian 12, or 13
 
-The test's thread is in that network too, which no packet leaves.
+internet.py has the rest of the network.
 """
 
 from __future__ import annotations
@@ -18,122 +15,28 @@ import shutil
 import smtplib
 import socket
 import ssl
-import subprocess
-import tempfile
-import uuid
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
-from email.utils import formatdate
 from pathlib import Path
 from typing import Final
 
 import pytest
-from aiosmtpd.controller import Controller
-from aiosmtpd.smtp import SMTP, Envelope, Session
+from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from tests.internet.namespace import own_network
-from tests.pebble import Pebble
-from tests.waiting import until_blocking
-
-from .containers import HOST, PROGRAMS, ROOT, Container, build_images, compose_up, kubectl_apply
-from .machine import Machine, machine
-from .programs import needed
+from .containers import HOST, ROOT, Container, build_images, compose_up, kubectl_apply
+from .internet import ELSEWHERE, NEIGHBOUR, WAIT_S, Internet, internet, is_open, message, stranger
+from .machine import Machine
+from .releases import RELEASES, ROOT_SHELL, root_of
 
 pytestmark = [pytest.mark.ops, pytest.mark.nodes, pytest.mark.timeout(900)]
 
-ELSEWHERE: Final = "203.0.113.25"
-RESOLVER: Final = "203.0.113.53"
-AUTHORITY: Final = "203.0.113.80"
-NEIGHBOUR: Final = "10.0.0.50"
 ANN: Final = "ann@example.org"
 SAM: Final = "sam@example.net"
 PASSWORD: Final = " a pass:word with $HOME and \\n "
 GTUBE: Final = "XJS*C4JDBQADN1.NSBN3*2IDNEN*GTUBE-STANDARD-ANTI-UBE-TEST-EMAIL*C.34X"
-WAIT_S: Final = 120.0
-
-# Without a cache directory, rspamd does not spend its first minute on compiling patterns.
-_NO_HYPERSCAN: Final = 'disable_hyperscan = true;\nhs_cache_dir = "/nonexistent";\n'
-_JOURNAL: Final = "journalctl -q -o cat | grep -v rspamd_ | tail -n 30"
-# The packages are installed already.
-_ROOT_SHELL: Final = "apt-get() { shift 2; dpkg --status $* > /dev/null; }; PATH=/usr/local/bin:$PATH; cd /mnt\n"
-_ZONE: Final = f"""\
-$TTL 60
-. SOA ns.test. hostmaster.test. 1 600 600 600 60
-imap.example.org. A 203.0.113.9
-example.net. MX 10 mx.example.net.
-example.net. TXT "v=spf1 mx -all"
-mx.example.net. A {ELSEWHERE}
-25.113.0.203.in-addr.arpa. PTR mx.example.net.
-1.113.0.203.in-addr.arpa. PTR mx1.example.org.
-2.113.0.203.in-addr.arpa. PTR mx2.example.org.
-3.113.0.203.in-addr.arpa. PTR mx3.example.org.
-"""
-_UNBOUND: Final = f"""\
-server:
-  interface: {RESOLVER}
-  access-control: 0.0.0.0/0 allow
-  chroot: ""
-  directory: "."
-  username: ""
-  use-syslog: no
-  local-zone: "113.0.203.in-addr.arpa." nodefault
-auth-zone:
-  name: "."
-  zonefile: "zone"
-"""
-
-
-@dataclass
-class Internet:
-    """The network around the machines. It is also the handler of example.net's mail server."""
-
-    directory: Path
-    stack: ExitStack
-    pebble: Pebble
-    trust: ssl.SSLContext
-    machines: list[Machine] = field(default_factory=list)
-    received: list[tuple[str, bytes]] = field(default_factory=list)
-    """The client's address and the message, for all mail that example.net got."""
-
-    async def handle_DATA(self, _: SMTP, session: Session, envelope: Envelope) -> str:  # noqa: N802
-        self.received.append((session.peer[0], envelope.original_content))
-        return "250 OK"
-
-    def boot(self, number: int) -> Machine:
-        """Boot the machine whose addresses end in `number`."""
-        (self.directory / str(number)).mkdir()
-        made = self.stack.enter_context(machine(self.directory / str(number)))
-        made.connect("wire", [f"203.0.113.{number}/24", f"10.0.0.{number}/24"])
-        made.write("/etc/resolv.conf", f"nameserver {RESOLVER}\n")
-        made.write("/etc/hosts", "127.0.0.1 localhost\n")
-        roots = self.pebble.ca_file.read_text() + self.pebble.root()
-        made.run("tee", "-a", "/etc/ssl/certs/ca-certificates.crt", given=roots)
-        made.write("/etc/rspamd/override.d/options.inc", _NO_HYPERSCAN)
-        self.machines.append(made)
-        return made
-
-    def publish(self, records: str) -> None:
-        """Start the name server, with the domain's `records`."""
-        (self.directory / "zone").write_text(_ZONE + records)
-        (self.directory / "unbound.conf").write_text(_UNBOUND)
-        command = ["setpriv", "--pdeathsig", "KILL", "unbound", "-d", "-p", "-c", "unbound.conf"]
-        self.stack.callback(self.stack.enter_context(subprocess.Popen(command, cwd=self.directory)).kill)
-        until_blocking(lambda: is_open(RESOLVER, 53))
-
-    def until(self, condition: Callable[[], object]) -> None:
-        """Wait until `condition` is true. A connection, a TLS handshake or a command that fails counts as false."""
-
-        def attempt() -> object:
-            try:
-                return condition()
-            except (OSError, imaplib.IMAP4.error):
-                return False
-
-        def journals() -> str:
-            return "\n".join(made.run("sh", "-c", _JOURNAL).stdout for made in self.machines)
-
-        until_blocking(attempt, journals, WAIT_S)
 
 
 @dataclass
@@ -159,6 +62,13 @@ class Domain:
 
         self.internet.until(lambda: self.inbox() is not None)
         self.internet.until(lambda: all(map(is_ready, self.nodes)))
+
+    def mail_user(self, *arguments: str, given: str = "", check: bool = True) -> str:
+        """Run `mail-user` on the store; return what it printed."""
+        if self.containers:
+            return self.containers["dovecot"].exec("mail-user", *arguments, given=given, check=check)
+        done = self.internet.machines[-1].run("/usr/local/bin/mail-user", *arguments, given=given, check=check)
+        return done.stdout + done.stderr
 
     @contextmanager
     def submission(self, node: str, user: str = ANN, password: str = PASSWORD) -> Iterator[smtplib.SMTP]:
@@ -189,43 +99,10 @@ class Domain:
             return [part[1] for part in parts if isinstance(part, tuple)]
 
 
-def is_open(address: str, port: int, source: str = "") -> bool:
-    try:
-        socket.create_connection((address, port), WAIT_S, (source, 0)).close()
-    except ConnectionRefusedError:
-        return False
-    return True
-
-
-def stranger(node: str, source: str = ELSEWHERE) -> smtplib.SMTP:
-    return smtplib.SMTP(node, 25, "mx.example.net", WAIT_S, (source, 0))
-
-
-def message(sender: str, recipient: str, body: str) -> str:
-    head = f"From: {sender}\nTo: {recipient}\nSubject: Hello\nDate: {formatdate()}\n"
-    return f"{head}Message-ID: <{uuid.uuid4().hex}.{sender}>\n\n{body}\n"
-
-
 def blocks(page: str) -> list[str]:
     """Return the code blocks of a page, with continued lines joined."""
     text = (ROOT / "docs" / page).read_text().replace("\\\n", "")
     return re.findall(r"^```\w+\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
-
-
-@contextmanager
-def internet() -> Iterator[Internet]:
-    for program, name in PROGRAMS.items():
-        needed(program, name)
-    addresses = [f"addr add {each}/24 dev wire" for each in (ELSEWHERE, RESOLVER, AUTHORITY, NEIGHBOUR)]
-    with ExitStack() as stack:
-        stack.enter_context(own_network([], ["link add name wire type bridge", *addresses, "link set wire up"]))
-        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="smtpraft-store-")))
-        pebble = stack.enter_context(Pebble(directory / "pebble", host=AUTHORITY, dns=f"{RESOLVER}:53"))
-        made = Internet(directory, stack, pebble, ssl.create_default_context(cadata=pebble.root()))
-        server = Controller(made, ELSEWHERE, 25, server_hostname="mx.example.net", ready_timeout=WAIT_S)
-        server.start()
-        stack.callback(server.stop)
-        yield made
 
 
 def in_containers(net: Internet, package: Path, runtime: str) -> Domain:
@@ -251,7 +128,7 @@ def in_containers(net: Internet, package: Path, runtime: str) -> Domain:
         if number == 1:
             domain.containers = {each.name.removeprefix("container-"): each for each in started}
     net.until(lambda: is_open("203.0.113.1", 993))
-    domain.containers["dovecot"].exec("mail-user", "set", ANN, given=f"{PASSWORD}\n")
+    domain.mail_user("set", ANN, given=f"{PASSWORD}\n")
     return domain
 
 
@@ -268,14 +145,15 @@ def _prepare_for_compose(made: Machine, number: int) -> dict[str, str]:
     return dict(line.split("=") for line in written.splitlines())
 
 
-def on_machines(net: Internet, package: Path) -> Domain:
-    """Follow docs/dovecot-rspamd.md, with one node."""
-    node, store = net.boot(1), net.boot(9)
+def on_machines(net: Internet, package: Path, release: int) -> Domain:
+    """Follow docs/dovecot-rspamd.md, with one node, and a store on that release of Debian."""
+    node, store = net.boot(1), net.boot(9, root_of(release))
     page = blocks("dovecot-rspamd.md")
     shutil.copy(package, node.share / "smtpraft.deb")
     node.run("dpkg", "--install", "/mnt/smtpraft.deb")
     (options,) = (block for block in page if block.startswith("--mailboxes"))
     own = ["--domain", "example.org", "--node", "mx1=203.0.113.1,10.0.0.1", "--acme", net.pebble.directory]
+    own += ["--postmaster", ANN]
     node.run("smtpraft", "setup", "/mnt/folders", *own, *shlex.split(options))
     net.publish((node.share / "folders/dns.zone").read_text())
     shutil.copytree(ROOT / "deploy/dovecot", store.share / "dovecot")
@@ -283,17 +161,18 @@ def on_machines(net: Internet, package: Path) -> Domain:
     store.write("/etc/letsencrypt/cli.ini", f"server = {net.pebble.directory}\n{answers}")
     for place, made, service in (("the store", store, "dovecot"), ("each node", node, "rspamd")):
         script = "".join(block for block in page if block.startswith(f"# on {place}\n"))
-        done = made.run("bash", "-exc", _ROOT_SHELL + script, given=f"{PASSWORD}\n", check=False)
+        done = made.run("bash", "-exc", ROOT_SHELL + script, given=f"{PASSWORD}\n", check=False)
         assert done.returncode == 0, done.stderr + made.journal(service)
     node.run("systemctl", "start", "rspamd")  # as its package does when it is installed
     node.run("smtpraft", "setup", "--install", "/mnt/folders/mx1")
     return Domain(net, ["203.0.113.1"], 9, "imap.example.org")
 
 
-@pytest.fixture(scope="module", params=["compose", "kubernetes", "machines"])
+@pytest.fixture(scope="module", params=["compose", "kubernetes", *(f"debian-{each}" for each in RELEASES)])
 def domain(request: pytest.FixtureRequest, package: Path) -> Iterator[Domain]:
     with internet() as net:
-        made = on_machines(net, package) if request.param == "machines" else in_containers(net, package, request.param)
+        kind, _, release = request.param.partition("-")
+        made = on_machines(net, package, int(release)) if release else in_containers(net, package, kind)
         made.wait_ready()
         yield made
 
@@ -368,22 +247,27 @@ def test_the_node_is_healthy_without_root_and_trusts_no_address(containers: dict
     node.exec("smtpraft", "reload")
 
 
-def test_users_are_changed_and_removed(domain: Domain, containers: dict[str, Container]) -> None:
-    dovecot = containers["dovecot"]
+def test_check_setup_finds_the_store_and_the_filter_in_order(domain: Domain) -> None:
+    if domain.containers:
+        pytest.skip("the test before runs it in the container")
+    assert "SETUP OK" in domain.internet.machines[0].run("smtpraft", "check", "setup").stdout
+
+
+def test_users_are_changed_and_removed(domain: Domain) -> None:
     for password in ("first", "second"):
-        dovecot.exec("mail-user", "set", "Bob@example.org", given=password)
+        domain.mail_user("set", "Bob@example.org", given=password)
     for address in ("bob", "../x@example.org", "a@..", "a:b@example.org", "a@example.org\nb@example.org"):
-        assert "write" in dovecot.exec("mail-user", "set", address, given="password", check=False)
-    assert "no password" in dovecot.exec("mail-user", "set", "eve@example.org", check=False)
-    assert dovecot.exec("mail-user", "list").split() == [ANN, "bob@example.org"]
+        assert "write" in domain.mail_user("set", address, given="password", check=False)
+    assert "no password" in domain.mail_user("set", "eve@example.org", check=False)
+    assert domain.mail_user("list").split() == [ANN, "bob@example.org"]
 
     def logs_in() -> bool:
-        with domain.submission(domain.nodes[1], "bob@example.org", "second"):
+        with domain.submission(domain.nodes[-1], "bob@example.org", "second"):
             return True
 
     domain.internet.until(logs_in)
-    dovecot.exec("mail-user", "delete", "bob@example.org")
-    assert dovecot.exec("mail-user", "list").split() == [ANN]
+    domain.mail_user("delete", "bob@example.org")
+    assert domain.mail_user("list").split() == [ANN]
 
 
 def test_dovecot_follows_the_nodes_certificate(domain: Domain, containers: dict[str, Container]) -> None:
@@ -397,6 +281,26 @@ def test_dovecot_follows_the_nodes_certificate(domain: Domain, containers: dict[
     node.stop()
     node.start()
     domain.internet.until(lambda: serial(domain.imap_socket(domain.imap_name)) != before)
+    domain.wait_ready()
+
+
+def test_dovecot_follows_a_new_key(domain: Domain, containers: dict[str, Container]) -> None:
+    """docs/certificates.md, "To change the key". In Kubernetes, Dovecot's copy may change later than the node's."""
+    node, path = containers["node"], "/etc/smtpraft/keys/tls.pem"
+    key = ec.generate_private_key(ec.SECP256R1())
+    text = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()).decode()
+
+    def is_shown() -> bool:
+        with domain.imap_socket(domain.imap_name) as connection:
+            return x509.load_der_x509_certificate(connection.getpeercert(True) or b"").public_key() == key.public_key()
+
+    before = node.exec("cat", "/var/lib/smtpraft/acme/certificate.pem")
+    node.replace(path, text)
+    node.exec("smtpraft", "reload")
+    domain.internet.until(lambda: node.exec("cat", "/var/lib/smtpraft/acme/certificate.pem") != before)
+    assert domain.inbox() is not None
+    containers["dovecot"].replace(path, text)
+    domain.internet.until(is_shown)
     domain.wait_ready()
 
 

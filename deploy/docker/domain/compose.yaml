@@ -53,10 +53,10 @@ services:
     security_opt: ["no-new-privileges:true"]
     environment:
       PRIVATE_ADDRESS: ${PRIVATE_ADDRESS:?write the private address of this machine into .env}
-    secrets:
-      - {source: tls-key, target: /etc/smtpraft/keys/tls.pem}
     volumes:
       - mail:/srv/mail
+      # Directories: a file that is mounted alone, as a secret is, does not follow its replacement.
+      - /etc/smtpraft/keys:/etc/smtpraft/keys:ro
       - type: bind
         source: /var/lib/smtpraft/acme
         target: /var/lib/smtpraft/acme
@@ -67,7 +67,3 @@ services:
 volumes:
   rspamd:
   mail:
-
-secrets:
-  tls-key:
-    file: /etc/smtpraft/keys/tls.pem
