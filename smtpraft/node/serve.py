@@ -20,7 +20,7 @@ from smtpraft.client.exits import CommandError, Exit
 from smtpraft.cluster.base.threads import started_pool
 from smtpraft.config import Config, ConfigError
 from smtpraft.dkim.keys import read_keys
-from smtpraft.node import compiled_parts, logs, preflight
+from smtpraft.node import compiled_parts, confinement, logs, preflight
 from smtpraft.node.daemon import Daemon
 from smtpraft.node.loops import loop_factory
 from smtpraft.node.settings import JOIN_VARIABLE, load, load_or_fail, read_secrets
@@ -76,7 +76,7 @@ def serve(arguments: Namespace) -> int:
             "running without the compiled implementation of %s: correct, but slow; install a wheel for this platform",
             ", ".join(name for name, runs in parts.items() if not runs),
         )
-    for warning in (*loaded.warnings, *warnings, *doubts(certificates, time.time())):
+    for warning in (*loaded.warnings, *warnings, *doubts(certificates, time.time()), *confinement.warnings()):
         log.warning("%s", warning)
     if (untrusted := preflight.trust_warning(loaded.config.delivery)) is not None:
         log.warning("%s", untrusted)

@@ -51,6 +51,8 @@ MEMORY_FACTOR: Final = 12
 """A step may allocate `MEMORY_BYTES`, and this many times the size of its input."""
 TRACEBACK_BYTES_MAX: Final = 8192
 DESCRIPTORS_MAX: Final = 4096  # inherited ones have low numbers, and an old kernel closes them one by one
+OOM_SCORE: Final = "/proc/self/oom_score_adj"
+ADDRESS_SPACE: Final = "/proc/self/statm"
 
 
 def serve_forks(control: socket.socket) -> NoReturn:
@@ -126,11 +128,14 @@ def _fork_child(data: int, control: socket.socket) -> int:
 
 
 def yield_to_node() -> None:
-    """Make the kernel prefer the node to this process when processor time or memory is short."""
-    with contextlib.suppress(OSError):  # a system call filter may forbid it
+    """Make the kernel prefer the node to this process when processor time or memory is short.
+
+    The node has warned at its start if this is forbidden (`node/confinement.py`).
+    """
+    with contextlib.suppress(OSError):
         os.nice(NICENESS)
     with contextlib.suppress(OSError):
-        Path("/proc/self/oom_score_adj").write_text("1000")
+        Path(OOM_SCORE).write_text("1000")
 
 
 class _StallCheck:
@@ -189,14 +194,14 @@ def _limited(input_bytes: int, base_bytes: int) -> Iterator[None]:
 
 
 def _set_memory_limit(limits: tuple[int, int]) -> None:
-    with contextlib.suppress(OSError, ValueError):  # a system call filter may forbid it
+    with contextlib.suppress(OSError, ValueError):  # forbidden: the node has warned at its start
         resource.setrlimit(resource.RLIMIT_AS, limits)
 
 
 def _address_space_bytes() -> int:
     """Return the size of this process's address space, or 0 if the system does not say."""
     try:
-        return int(Path("/proc/self/statm").read_text().split()[0]) * resource.getpagesize()
+        return int(Path(ADDRESS_SPACE).read_text().split()[0]) * resource.getpagesize()
     except OSError:
         return 0
 
