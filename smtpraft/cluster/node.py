@@ -10,7 +10,7 @@ import logging
 import math
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -39,7 +39,7 @@ from smtpraft.cluster.snapshot import snapshots
 from smtpraft.cluster.snapshot.files import SnapshotFiles
 from smtpraft.cluster.snapshot.sender import Copy
 from smtpraft.cluster.upkeep.disk_health import DiskState
-from smtpraft.consensus import Role
+from smtpraft.consensus import ProposalDropped, Role
 from smtpraft.consensus.config import ELECTION_RAFT
 from smtpraft.errors import CommandFailed, NotReplicated, SmtpRaftError, Stopped
 from smtpraft.storage import Identity, RealDisk, Wal, WalStats
@@ -168,9 +168,18 @@ class Node:
         self.commit_times = driver.proposals.commit_times
         clock = driver.clock
         clock.ask_members = partial(self.ask_members, timekeeping.QUESTION, {}, timeout_s=timekeeping.ASK_AGAIN_S)
+        clock.on_set = self._publish_time
         if not self.member_facts.knows(timekeeping.QUESTION):
             self.member_facts.answer(timekeeping.QUESTION, clock.answer)
         self._started = True
+
+    def _publish_time(self) -> None:
+        """Append an empty entry, so that the members of an idle cluster learn from its stamp how long they were off."""
+        driver = self._driver
+        driver.core.stamp = driver.clock.now_ms()
+        with suppress(ProposalDropped):  # the next leader begins with such an entry
+            driver.core.propose([b""])
+        driver.want_turn()
 
     def _priority_task_done(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled() and (error := task.exception()) is not None:

@@ -30,6 +30,7 @@ QUESTION: Final = "clock"
 NOTE_S: Final = 60.0
 ASK_AGAIN_S: Final = 1.0
 ASKED_MAX: Final = 30
+SET_MS_MIN: Final = 500  # a smaller step does not show in the times that people read
 
 AskMembers = Callable[[], Awaitable[Mapping[NodeId, object | None]]]
 
@@ -84,6 +85,8 @@ class Timekeeper(StampClock):
         self._task: asyncio.Task[None] | None = None
         self.ask_members: AskMembers
         """Sends `QUESTION` to every member, including this one. Must be set before the node runs."""
+        self.on_set: Callable[[], None] = lambda: None
+        """Called when the members' replies have set this leader's clock ahead. The others learn that from an entry."""
         note = self._read()
         if note is not None:
             self.jumps = note.jumps
@@ -94,6 +97,12 @@ class Timekeeper(StampClock):
         if newest_stamp_ms:
             self.heard(newest_stamp_ms, passed=True)
         self._saved_jumps = len(self.jumps)
+        self._began_with_gap = self.known and not self._was_there
+
+    @property
+    def _has_gap(self) -> bool:
+        """True after a reboot, until the node has joined: its count lacks the downtime."""
+        return self._began_with_gap and not (self._was_there or self._joined)
 
     def _read(self) -> _Note | None:
         try:
@@ -147,7 +156,10 @@ class Timekeeper(StampClock):
             for answer in (await self.ask_members()).values():
                 with contextlib.suppress(msgspec.ValidationError):  # no reply, or a release without this request
                     words.append(msgspec.convert(answer, _Word))
+            before_ms = self.now_ms()
             if self._take(words, majority()):
+                if self.now_ms() - before_ms >= SET_MS_MIN:
+                    self.on_set()
                 return
             await asyncio.sleep(ASK_AGAIN_S)
 
@@ -176,7 +188,7 @@ class Timekeeper(StampClock):
 
     def save(self) -> None:
         """Write `clock.json`, from any thread. Errors are only logged, because the file is optional."""
-        if not self.known:
+        if not self.known or self._has_gap:  # the next process would take a count with a gap for exact
             return
         cluster_ms, passed_ms, wall_ms = self.now_ms(), int(self._passed() * 1000), int(self._wall() * 1000)
         note = msgspec.json.encode(_Note(cluster_ms, self._boot, passed_ms, wall_ms, self.jumps))

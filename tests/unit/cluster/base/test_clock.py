@@ -144,8 +144,23 @@ def three(tmp_path, *ahead_ms):
         machines.append(Machine(directory, ahead_ms=ahead))
     for machine in machines:
         keeper = machine.keeper(NOON)
+        keeper.joined()
         keeper.save()
     return machines
+
+
+async def test_the_distance_to_the_wall_clock_does_not_include_an_outage(tmp_path):
+    """Also if the process restarts before there is a majority. The leader then has the others told."""
+    [machine] = three(tmp_path, 7_200_000)
+    machine.restart(DAY, "second")
+    machine.keeper(NOON).save()
+    keeper, told = machine.keeper(NOON), []
+    keeper.on_set = lambda: told.append(keeper.now_ms())
+    assert keeper.wall_ahead_ms() == 7_200_000
+    await agree(keeper, [], voters=1)
+    assert (told, keeper.wall_ahead_ms()) == ([NOON + DAY], 7_200_000)
+    machine.ahead_ms = 0
+    assert keeper.wall_ahead_ms() == 0
 
 
 async def test_after_an_outage_of_all_the_time_counts_that_a_majority_of_clocks_agrees_on(tmp_path):
