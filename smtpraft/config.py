@@ -358,6 +358,9 @@ class DeliverySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     delay_notice_s: Annotated[float, between(0, 31_536_000), SHARED] = 14_400.0
     """The sender gets one notice when a message has waited this long ([Notifications](queue.md#notifications)). 0:
     never."""
+    quarantine_expire_s: Annotated[float, between(0, 315_360_000), RELOADABLE, SHARED] = 0.0
+    """A message that a filter has [quarantined](queue.md#quarantine) is deleted after this time, without a
+    notification. 0: never."""
     double_bounces: Annotated[str, one_of("drop", "postmaster"), SHARED] = "drop"
     """`"postmaster"`: a notification that cannot be delivered is reported to `smtp.postmaster` ([Double
     bounces](queue.md#double-bounces)). It is logged either way."""

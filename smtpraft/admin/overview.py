@@ -133,7 +133,7 @@ class QueueSummaryView(Struct):
     recipients: Annotated[int, doc("Recipients that wait for delivery.")]
     bytes: int
     poison: Annotated[int, doc("Held messages whose processing fails.")]
-    oldest_age_s: Annotated[float | None, doc("null if the disk did not respond in time.")]
+    oldest_age_s: Annotated[float | None, doc("Held mail does not count. null if the disk did not respond in time.")]
 
 
 class DestinationView(Struct):
@@ -403,7 +403,7 @@ class Overview(Handlers):
         )
 
     async def _ages(self) -> tuple[float | None, AgedMail]:
-        """Return the age of the oldest message, and the mail that has waited too long."""
+        """Return the age of the oldest message that is not held, and the mail that has waited too long."""
         try:
             async with asyncio.timeout(ASK_S):
                 age_s = await self._oldest_age_s()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
+from collections import Counter
 from collections.abc import AsyncIterator
 from typing import Annotated, Final, Literal
 
@@ -32,6 +33,7 @@ from smtpraft.history.scanning import NEWEST, Position
 from smtpraft.history.search import RESULTS_MAX, MailSearch
 from smtpraft.spool import commands
 from smtpraft.spool.client import RECIPIENTS_WHOLE, SpoolClient
+from smtpraft.spool.holds import stays_held
 from smtpraft.spool.listing import Listing
 from smtpraft.spool.selection import STATES_IN_QUEUE, MailQuery
 from smtpraft.spool.types import NUMBER_END, MessageId, MessageNotFound, id_of_number, number_of, parse_message_id
@@ -48,7 +50,9 @@ def _optional_number(text: str) -> int | UnsetType | None:
     return decimal(text, 9) if text else UNSET
 
 
-_AS_TEXT: Final = FieldRule(before=lambda value: None if value is None else str(value))
+_SAY_WHAT: Final = f'send {{"ids": [1 to {IDS_MAX} queue ids]}} or {{"all": true}}'
+_FLAG: Final = FieldRule("$name must be true or false")
+_POSITION: Final = FieldRule("$name must be a queue id from the previous response")
 
 
 class QueueQuery(FilterView, kw_only=True):
@@ -83,17 +87,19 @@ class QueueQuery(FilterView, kw_only=True):
 class QueueChangeRequest(Struct):
     """The messages to change: those in `ids`, those that `filter` matches, or all that are in the queue now.
 
+    Only one of the three may be given.
+
     A change with `filter` or `all` takes as long as it needs, and continues if the client disconnects. With `piece`,
     the response comes after about two seconds: repeat the request with `after` and `through` until `next` is null.
     """
 
-    ids: Annotated[list[str], Meta(min_length=1, max_length=IDS_MAX), IGNORE_INVALID] | UnsetType = UNSET
-    all: Annotated[bool, IGNORE_INVALID] = False
+    ids: Annotated[list[str], Meta(min_length=1, max_length=IDS_MAX), FieldRule(_SAY_WHAT)] | UnsetType = UNSET
+    all: Annotated[bool, FieldRule(_SAY_WHAT)] = False
     filter: Annotated[FilterView, doc("At least one condition, and no empty value.")] | UnsetType = UNSET
-    dry_run: Annotated[bool, doc("Only count the messages. Releases before 0.2.0 ignore this field.")] = False
-    piece: Annotated[bool, IGNORE_INVALID] = False
-    after: Annotated[str | None, doc("`next` of the previous response."), _AS_TEXT] = None
-    through: Annotated[str | None, doc("`through` of the previous response."), _AS_TEXT] = None
+    dry_run: Annotated[bool, doc("Only count the messages. Releases before 0.2.0 ignore this field."), _FLAG] = False
+    piece: Annotated[bool, _FLAG] = False
+    after: Annotated[str | None, doc("`next` of the previous response."), _POSITION] = None
+    through: Annotated[str | None, doc("`through` of the previous response."), _POSITION] = None
 
 
 _Selection = Annotated[QueueChangeRequest, needs_one_of("ids", "all", "filter")]
@@ -108,6 +114,8 @@ class QueueChangeView(Struct):
     next: Annotated[str | None, doc("With `piece`: where to continue; null when all is done.")] | UnsetType = UNSET
     through: Annotated[str, doc("With `piece`: the last id to change. Newer messages stay.")] | UnsetType = UNSET
     matched: Annotated[int, doc("With `filter` or `dry_run`: the messages that were selected.")] | UnsetType = UNSET
+    skipped: Annotated[int, doc("A release with `filter`: the matched messages that stay held.")] | UnsetType = UNSET
+    skipped_as: Annotated[dict[str, int], doc("Their numbers by `held_as`.")] | UnsetType = UNSET
 
 
 class MessagePageView(Struct):
@@ -232,7 +240,11 @@ class QueueHandlers(Handlers):
 
     @post("/v1/queue/release", errors=(409,), timeout_s=None)
     async def release_messages(self, body: _Selection) -> QueueChangeView:
-        """Release held messages."""
+        """Release held messages.
+
+        A `filter` skips quarantined and poison messages unless its `state` names them, and those of a disabled login
+        unless it has `user`. `ids` and `all` release any.
+        """
         return await self._change("release", commands.RELEASE, body)
 
     @post("/v1/queue/delete", errors=(409,), timeout_s=None)
@@ -250,15 +262,16 @@ class QueueHandlers(Handlers):
         return await self._change("flush", commands.FLUSH, body)
 
     async def _change(self, action: str, op: int, body: QueueChangeRequest) -> QueueChangeView:
+        _check_consistent(body)
         if body.filter is not UNSET:
-            wanted = self._client.in_cluster_time(_filter_of(body, body.filter))
+            wanted = self._client.in_cluster_time(_filter_of(body.filter))
             return await self._change_matching(action, op, body, wanted)
         if body.all and body.dry_run:
             return await self._change_matching(action, op, body, _ALL)
         if body.all:
             return await self._change_all(action, op, body)
         if body.ids is UNSET:
-            raise ApiError(400, f'send {{"ids": [1 to {IDS_MAX} queue ids]}} or {{"all": true}}')
+            raise ApiError(400, _SAY_WHAT)
         async with asyncio.timeout(ANSWER_S):
             ids, unknown = await self._split_known(body.ids)
             if body.dry_run:
@@ -293,11 +306,13 @@ class QueueHandlers(Handlers):
             wanted = await self._only_to_domain(wanted, before, is_continued=after is not None)
         view = QueueChangeView(action, 0, unknown=[])
         matched, following = 0, None
+        skipped: Counter[str] | None = Counter() if op == commands.RELEASE and body.filter is not UNSET else None
         async for numbers, following in self._select(wanted, number_of(after) if after else 0, before):  # noqa: B007
             matched += len(numbers)
-            if numbers and not body.dry_run:
-                async with asyncio.timeout(ANSWER_S):
-                    view.changed += await self._client.change(op, [id_of_number(number) for number in numbers])
+            async with asyncio.timeout(ANSWER_S):
+                chosen = numbers if skipped is None else await self._to_release(numbers, wanted, skipped)
+                if chosen and not body.dry_run:
+                    view.changed += await self._client.change(op, [id_of_number(number) for number in chosen])
             if body.piece and asyncio.get_running_loop().time() >= end:
                 break
         if not body.dry_run:
@@ -305,9 +320,21 @@ class QueueHandlers(Handlers):
                 "queue %s ids=filter matched=%d changed=%d next=%s", action, matched, view.changed, following or "-"
             )
         view.matched = matched
+        if skipped is not None:
+            view.skipped, view.skipped_as = skipped.total(), dict(skipped)
         if body.piece:
             view.next, view.through = following, id_of_number(before - 1)
         return view
+
+    async def _to_release(self, numbers: list[int], wanted: MailQuery, skipped: Counter[str]) -> list[int]:
+        """Return those of the matched `numbers` that the filter may release, and count the rest in `skipped`."""
+        chosen = []
+        for number, reason in (await self._client.hold_reasons(numbers)).items():
+            if stays_held(reason, state=wanted.state, user=wanted.user):
+                skipped[str(reason)] += 1
+            elif reason is not None:
+                chosen.append(number)
+        return chosen
 
     async def _only_to_domain(self, wanted: MailQuery, before: int, *, is_continued: bool) -> MailQuery:
         """Return the filter of a deletion with `recipient` in place of `domain`: it must not match by the sender alone.
@@ -339,15 +366,26 @@ class QueueHandlers(Handlers):
         return queued, [text for text, message in parsed.items() if message not in known]
 
 
-def _filter_of(body: QueueChangeRequest, given: FilterView) -> MailQuery:
-    """Return the filter of a change. An empty value is refused: an unset variable in a script must not widen it."""
-    if body.all or body.ids is not UNSET:
+def _check_consistent(body: QueueChangeRequest) -> None:
+    """Raise ApiError if fields of a change contradict each other: to ignore one could change more than was meant."""
+    if (body.ids is not UNSET) + body.all + (body.filter is not UNSET) > 1:
         raise ApiError(400, "send one of ids, all and filter")
+    after, through = _position("after", body.after), _position("through", body.through)
+    if body.ids is not UNSET and (body.piece or after or through):
+        raise ApiError(400, "piece, after and through go with all or filter, not with ids")
+    if after and through and after > through:
+        raise ApiError(400, "after is beyond through: send `next` and `through` of the previous response")
+
+
+def _filter_of(given: FilterView) -> MailQuery:
+    """Return the filter of a change. An empty value is refused: an unset variable in a script must not widen it."""
     if empty := [name for name, value in asdict(given).items() if value == ""]:
         raise ApiError(400, f"filter: {empty[0]} is empty")
     wanted = given.mail_query(STATES_IN_QUEUE)
     if wanted == _ALL:
         raise ApiError(400, 'the filter has no condition; send {"all": true} to change every message')
+    if wanted.since_ms >= wanted.until_ms:
+        raise ApiError(400, "filter: since must be earlier than until")
     return wanted
 
 

@@ -76,6 +76,7 @@ class MessageView(Struct):
     index: Annotated[int, doc("The index of the log entry that created the message.")]
     state: Annotated[str, choices(*QUEUE_STATES)]
     is_poison: Annotated[bool, doc("True if the message is held because processing it fails; see `last_reply`.")]
+    held_as: Annotated[str | None, doc("Why it is held: `operator`, `quarantined`, `poison`, or a `disabled` login.")]
     owner: Annotated[str, doc("The node that delivers the message.")]
     epoch: Annotated[int, doc("The log index at which that node became the owner.")]
     sender: str
@@ -84,6 +85,7 @@ class MessageView(Struct):
     accepted_by: str
     client: str
     helo: str
+    user: Annotated[str | None, doc("The login with which it was sent.")]
     is_bounce: bool
     attempts: int
     next_attempt: Time | None

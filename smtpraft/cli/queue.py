@@ -7,10 +7,13 @@ import re
 import sys
 import time
 from argparse import Namespace
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from datetime import datetime
 from functools import cache
-from typing import Final
+from typing import Final, TextIO
+from urllib.parse import urlencode
 
 from smtpraft.client.api import ApiClient, Json, JsonValue, warn_stale
 from smtpraft.client.exits import CommandError, Exit
@@ -27,7 +30,13 @@ _DONE: Final = {
 }
 _TEXT_FILTERS: Final = ("message_id", "sender", "recipient", "domain", "user", "client", "state")
 _TIME_FILTERS: Final = ("since", "until")
-_NEWER_FILTERS: Final = ("user", "client")  # release 0.2.0 ignores them in a query
+_PROBE: Final = {"limit": "1", "recipients": "0"}  # of the list, whose answer has `time` after release 0.2.0
+_SKIPPED: Final = {  # by `held_as`: the words for such messages, and the option that releases them
+    "quarantined": ("in quarantine", "--state quarantined"),
+    "poison": ("held as poison", "--state poison"),
+    "disabled": ("of a disabled login", "--user LOGIN"),
+}
+_OF_OLDER_NODE: Final = ('send {"ids"', "filter: Object contains unknown field", "state must be one of")
 _AGE: Final = re.compile(r"([0-9]{1,9}(?:\.[0-9]{1,9})?) ?(s|m|min|h|d|w)")
 _UNIT_S: Final = {"s": 1, "m": 60, "min": 60, "h": 3600, "d": 86_400, "w": 604_800}
 
@@ -47,18 +56,11 @@ def filters_of(arguments: Namespace, client: ApiClient | None = None) -> dict[st
     return filters
 
 
-def check_applied(endpoint: str, content: Json, filters: Mapping[str, str]) -> None:
-    """Raise CommandError if `content`, a node's answer to a query with `filters`, shows that it has ignored one."""
-    for name in _NEWER_FILTERS:
-        if name in filters and name not in _list(content, "filters"):
-            raise CommandError(Exit.UNAVAILABLE, f"{endpoint} cannot filter by --{name}: upgrade that node")
-
-
 def _node_time(client: ApiClient) -> float:
     """Return a node's clock: if ours differed from it, `delete --until 1h` could delete new mail."""
-    answer = client.request("GET", "/v1/queue?limit=1&recipients=0&linearizable=0")
+    answer = client.request("GET", f"/v1/queue?{urlencode(_PROBE)}&linearizable=0")
     clock = answer.json().get("time") if answer.status == 200 else None
-    return clock if isinstance(clock, float) else time.time()  # releases up to 0.2.0 do not tell it
+    return clock if isinstance(clock, float) else time.time()
 
 
 def checked_text(name: str, text: str) -> str:
@@ -162,6 +164,8 @@ def _postqueue_json(message: Json) -> Json:
     recipients: list[JsonValue] = []
     for recipient in _list(message, "recipients"):
         assert isinstance(recipient, dict)
+        if recipient["state"] not in _OPEN:
+            continue
         entry: Json = {"address": recipient["address"], "state": recipient["state"]}
         if recipient["last_reply"]:
             entry["delay_reason"] = recipient["last_reply"]
@@ -187,7 +191,7 @@ def show(client: ApiClient, arguments: Namespace) -> int:
     if answer.status == 404:
         raise CommandError(Exit.NO_SUCH, f"{arguments.id}: no such message in the queue")
     if answer.status != 200:
-        raise CommandError(Exit.UNAVAILABLE, f"{answer.endpoint}: {answer.error()}")
+        raise answer.failure()
     message = answer.json()
     if arguments.write_out == "json":
         # A body is bytes, which need not be UTF-8: in JSON it goes as base64.
@@ -218,7 +222,7 @@ def _body(client: ApiClient, message_id: str) -> bytes:
     if answer.status == 404:
         raise CommandError(Exit.NO_SUCH, f"{message_id}: no such message in the queue")
     if answer.status != 200:
-        raise CommandError(Exit.UNAVAILABLE, f"{answer.endpoint}: {answer.error()}")
+        raise answer.failure()
     return answer.body
 
 
@@ -239,12 +243,16 @@ def change(client: ApiClient, arguments: Namespace) -> int:
         ids = sys.stdin.read().split()
         if not ids:
             return Exit.OK
+        if "ALL" in ids:
+            raise CommandError(Exit.USAGE, "stdin may hold only queue ids; for every message, write ALL in place of -")
     if "ALL" in ids and len(ids) > 1:
         raise CommandError(Exit.USAGE, "ALL cannot be combined with queue ids")
     if "domain" in filters and action != "delete":
         domain = printable(filters["domain"])
         print(f"smtpraft: --domain selects mail from {domain} as well as mail to it", file=sys.stderr)
     by_id = ids not in ([], ["ALL"])
+    if action == "release" and filters:
+        client = _keeping_quarantine(client, filters)
     if arguments.dry_run:
         return _dry_run(client, arguments, filters, ids if by_id else None)
     facts = _change_these(client, action, ids) if by_id else _change_all(client, action, filters)
@@ -253,7 +261,40 @@ def change(client: ApiClient, arguments: Namespace) -> int:
     else:
         changed = facts.get("changed")
         print(f"{_DONE[action]}: {changed} message{'' if changed == 1 else 's'}")
+        _report_skipped(_skipped_as(facts), sys.stdout)
     return _report_unknown(_list(facts, "unknown"))
+
+
+def _keeping_quarantine(client: ApiClient, filters: dict[str, str]) -> ApiClient:
+    """Return a client of one node at which a release by `filters` frees no quarantined or poison message unasked.
+
+    Raises:
+        CommandError: the node runs a release up to 0.2.0, which skips nothing, and such a message matches.
+    """
+    answer, _ = client.read("/v1/queue", _PROBE)
+    if answer.status != 200:
+        raise answer.failure()
+    client = replace(client, endpoints=[answer.endpoint])
+    if "time" not in answer.json() and any(
+        each.get("is_poison") or (each["state"] == "held" and each["last_reply"] and not each["attempts"])
+        for each in client.queue(None, filters)
+    ):
+        text = f"nothing was released: {answer.endpoint} would also release quarantined or poison messages"
+        raise CommandError(Exit.UNAVAILABLE, text, "upgrade that node, or release by queue ids")
+    return client
+
+
+def _skipped_as(facts: Json) -> dict[str, int]:
+    counts = facts.get("skipped_as")
+    return {name: n for name, n in counts.items() if isinstance(n, int)} if isinstance(counts, dict) else {}
+
+
+def _report_skipped(counts: Mapping[str, int], file: TextIO) -> None:
+    for reason, count in sorted(counts.items()):
+        words, option = _SKIPPED.get(reason, (printable(reason), "ALL"))
+        print(
+            f"Skipped: {count} message{'' if count == 1 else 's'} {words}; release by id, or with {option}", file=file
+        )
 
 
 def _report_unknown(unknown: Sequence[JsonValue]) -> int:
@@ -275,15 +316,32 @@ def _dry_run(client: ApiClient, arguments: Namespace, filters: dict[str, str], i
             if answer.status == 404:
                 unknown.append(text)
             elif answer.status != 200:
-                raise CommandError(Exit.UNAVAILABLE, f"{answer.endpoint}: {answer.error()}")
+                raise answer.failure()
             else:
                 yield answer.json()
 
     messages = client.queue(None, filters) if ids is None else with_ids(dict.fromkeys(map(_checked_id, ids)))
+    skipped: Counter[str] = Counter()
+    if arguments.action == "release" and filters:
+        messages = _releasable(messages, filters, skipped)
     count = _print_messages(messages, arguments, is_filtered=bool(filters or ids))
     text = f"Dry run: {arguments.action} would apply to {count} message{'' if count == 1 else 's'}"
-    print(text, file=sys.stderr if arguments.write_out == "json" else sys.stdout)
+    file = sys.stderr if arguments.write_out == "json" else sys.stdout
+    print(text, file=file)
+    _report_skipped(skipped, file)
     return _report_unknown(unknown)
+
+
+def _releasable(messages: Iterable[Json], filters: dict[str, str], skipped: Counter[str]) -> Iterator[Json]:
+    """Yield the messages that a release by `filters` does not skip, and count the others."""
+    from smtpraft.spool.holds import stays_held  # not at the top: it loads SQLite
+
+    for message in messages:
+        reason = message.get("held_as")
+        if isinstance(reason, str) and stays_held(reason, state=filters.get("state", ""), user=filters.get("user", "")):
+            skipped[reason] += 1
+        else:
+            yield message
 
 
 def _change_these(client: ApiClient, action: str, ids: Sequence[str]) -> Json:
@@ -300,12 +358,15 @@ def _change_these(client: ApiClient, action: str, ids: Sequence[str]) -> Json:
 def _change_all(client: ApiClient, action: str, filters: dict[str, str]) -> Json:
     """Apply `action` to all messages that match, one batch per request. Progress is printed if stderr is a terminal."""
     changed = 0
+    skipped: Counter[str] = Counter()
     asked: Json = {"filter": _conditions(filters), "piece": True} if filters else {"all": True, "piece": True}
     while True:
         facts = _request_change(client, action, asked, changed)
         changed += _count(facts)
+        skipped.update(_skipped_as(facts))
         if not facts.get("next"):
-            return {"action": action, "changed": changed, "unknown": []}
+            result: Json = {"action": action, "changed": changed, "unknown": []}
+            return result | ({"skipped": skipped.total(), "skipped_as": {**skipped}} if "skipped" in facts else {})
         asked |= {"after": facts["next"], "through": facts["through"]}
         if sys.stderr is not None and sys.stderr.isatty():
             print(f"{_DONE[action]} so far: {changed}", file=sys.stderr)
@@ -330,11 +391,11 @@ def _request_change(client: ApiClient, action: str, body: Json, before: int) -> 
                 "nothing was deleted: --domain can mean mail from a domain as well as mail to it",
                 f"say which: --sender {domain} or --recipient {domain}",
             )
-        if answer.error().startswith('send {"ids"'):
-            raise CommandError(Exit.UNAVAILABLE, f"{answer.endpoint} cannot filter the queue: upgrade that node")
-        raise CommandError(Exit.USAGE, f"{answer.endpoint}: {answer.error()}")
+        if answer.error().startswith(_OF_OLDER_NODE):
+            text = f"{answer.endpoint} cannot filter the queue in this way: upgrade that node"
+            raise CommandError(Exit.UNAVAILABLE, text)
     if answer.status != 200:
-        raise CommandError(Exit.UNAVAILABLE, f"{answer.endpoint}: {answer.error()}")
+        raise answer.failure()
     return answer.json()
 
 

@@ -23,16 +23,17 @@ an offset into the command, and applying a command does not parse it.
     RECORD          space, key, whether there is a value,          the value
                     revision it must be at (nil: any)
     HOLD_POISON     id, the epoch of its owner, the reason         -
+    EXPIRE_QUARANTINE   ids; deletes those that are quarantined    -
 
 The proposer enforces the limits. Applying checks only for what would break the state machine: a malformed command is
 refused, identically on every node. A command from a newer release (an unknown op, or a higher version) stops the node
 until it is upgraded.
 
-KEY_PUT and KEY_DELETE have version 2, RECORD has 3, HOLD_POISON has 4, and all others 1. ACCEPT also exists in version
-3, for a message whose sender asked for notifications or that an alias forwards. ACCEPT and OUTCOMES also exist in
-version 4, which has all fields, and which a cluster at level 3 uses for all mail.
+KEY_PUT and KEY_DELETE have version 2, RECORD has 3, HOLD_POISON has 4, EXPIRE_QUARANTINE has 5, and all others 1.
+ACCEPT also exists in version 3, for a message whose sender asked for notifications or that an alias forwards. ACCEPT
+and OUTCOMES also exist in version 4, which has all fields, and which a cluster at level 3 uses for all mail.
 A new command gets the version of the next release, and is proposed only once the cluster has reached that release's
-level (`cluster/base/level.py`): version 3 from level 2, version 4 from level 3.
+level (`cluster/base/level.py`): version 3 from level 2, version 4 from level 3, version 5 from level 4.
 
 The compiled fast path also writes and reads versions 1 and 4 of ACCEPT, and reads those of OUTCOMES: see
 `_formats.pxd`.
@@ -73,6 +74,7 @@ KEY_PUT: Final = 9
 KEY_DELETE: Final = 10
 RECORD: Final = 11
 HOLD_POISON: Final = 12
+EXPIRE_QUARANTINE: Final = 13
 OPERATOR_OPS: Final = (HOLD, RELEASE, DELETE, FLUSH)
 OF_NAMED_MESSAGES: Final = frozenset(
     bytes((op,)) for op in (ACCEPT, CHUNK, FORGET_UPLOAD, OUTCOMES, KEY_PUT, KEY_DELETE)
@@ -244,8 +246,15 @@ _decoders: Final[dict[int, msgspec.msgpack.Decoder[Header]]] = {
     KEY_DELETE: msgspec.msgpack.Decoder(KeyHeader),
     RECORD: msgspec.msgpack.Decoder(RecordHeader),
     HOLD_POISON: msgspec.msgpack.Decoder(PoisonHeader),
+    EXPIRE_QUARANTINE: msgspec.msgpack.Decoder(OperatorHeader),
 }
-_VERSIONS: Final = dict.fromkeys(_decoders, 1) | {KEY_PUT: 2, KEY_DELETE: 2, RECORD: 3, HOLD_POISON: 4}
+_VERSIONS: Final = dict.fromkeys(_decoders, 1) | {
+    KEY_PUT: 2,
+    KEY_DELETE: 2,
+    RECORD: 3,
+    HOLD_POISON: 4,
+    EXPIRE_QUARANTINE: 5,
+}
 _MORE_VERSION: Final = 3
 _FULL_VERSION: Final = 4
 _ACCEPT_VERSIONS: Final = {AcceptHeader: 1, AcceptMoreHeader: _MORE_VERSION, FullAcceptHeader: _FULL_VERSION}
@@ -434,7 +443,7 @@ def encode_outcomes(headers: Sequence[OutcomeHeader], bounces: Sequence[bytes]) 
 
 def encode_operator(op: int, numbers: Sequence[int] | None, after: int = 0, to: int = 0, limit: int = 0) -> bytes:
     """Return an operator's command: for the messages in `numbers`, or for up to `limit` of those in (after, to]."""
-    assert op in OPERATOR_OPS, f"op {op}"
+    assert op in (*OPERATOR_OPS, EXPIRE_QUARANTINE), f"op {op}"
     return _encode(op, OperatorHeader(None if numbers is None else list(numbers), after, to, limit))
 
 

@@ -2,21 +2,23 @@
 """Lists queued messages as JSON objects, for the admin API and the command line.
 
 SQLite builds the recipients' JSON on the reader's thread without the GIL, so messages with a thousand recipients do not
-stall the event loop. Times are cluster time in seconds since the epoch; null means "due now" or "never tried".
+stall the event loop. Times are wall-clock time in seconds since the epoch; null means "due now" or "never tried".
 """
 
 from __future__ import annotations
 
 import json
 import re
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Final, NamedTuple
 
 import apsw
 import msgspec
 
 from smtpraft.spool.commands import FLAG_BOUNCE, STATES
+from smtpraft.spool.holds import IS_QUARANTINED, hold_reason
 from smtpraft.spool.message import HELD_AS_POISON
+from smtpraft.spool.records import disabled_logins
 from smtpraft.spool.types import ORDINAL_BITS, MessageId, id_of_number
 
 _OPEN_BELOW: Final = next(number for number, state in enumerate(STATES) if state.final)
@@ -25,22 +27,23 @@ assert all(state.final == (number >= _OPEN_BELOW) for number, state in enumerate
 _STATE_NAMES: Final = " ".join(f"WHEN {number} THEN '{state.value}'" for number, state in enumerate(STATES))
 _RECIPIENT: Final = (
     f"json_object('address', address, 'state', CASE state {_STATE_NAMES} END, 'attempts', attempts,"
-    f" 'next_attempt', CASE WHEN state < {_OPEN_BELOW} THEN nullif(next_attempt_ms, 0) / 1000.0 END,"
-    " 'last_attempt', nullif(last_attempt_ms, 0) / 1000.0,"
+    f" 'next_attempt', CASE WHEN state < {_OPEN_BELOW} THEN (nullif(next_attempt_ms, 0) + :ahead) / 1000.0 END,"
+    " 'last_attempt', (nullif(last_attempt_ms, 0) + :ahead) / 1000.0,"
     " 'last_status', nullif(last_status, ''), 'last_reply', nullif(last_reply, ''))"
 )
 _ITS_RECIPIENTS: Final = "FROM recipients WHERE message = id"
 _MESSAGES: Final = (
-    "SELECT id, held, due_ms, owner, epoch, sender, size_bytes, accepted_ms, accepted_by, client_host, helo, flags,"
+    f"SELECT id, held, {IS_QUARANTINED}, auth, nullif(due_ms, 0) + :ahead, owner, epoch, sender, size_bytes,"
+    " accepted_ms + :ahead, accepted_by, client_host, helo, flags,"
     f" (SELECT max(attempts) {_ITS_RECIPIENTS}),"
     f" (SELECT last_reply {_ITS_RECIPIENTS} AND last_attempt_ms > 0 ORDER BY last_attempt_ms DESC, ordinal LIMIT 1),"
     f" (SELECT count(*) {_ITS_RECIPIENTS}),"
     # The primary key already yields the order of `ordinal`. An ORDER BY would cost more than the rest of the query.
-    f" (SELECT json_group_array({_RECIPIENT}) {_ITS_RECIPIENTS} AND ordinal < ?)"
-    " FROM messages WHERE {} id > ? AND id <= ? ORDER BY id LIMIT ?"
+    f" (SELECT json_group_array({_RECIPIENT}) {_ITS_RECIPIENTS} AND ordinal < :recipients)"
+    " FROM messages WHERE {} id > :after AND id <= :to ORDER BY id LIMIT :limit"
 )
 _ALL: Final = _MESSAGES.format("")
-_NUMBERED: Final = _MESSAGES.format("id IN (SELECT value FROM json_each(?)) AND")
+_NUMBERED: Final = _MESSAGES.format("id IN (SELECT value FROM json_each(:only)) AND")
 
 _NOT_ASCII: Final = re.compile("[^\0-\x7f]+")
 
@@ -61,18 +64,21 @@ def read_listing(
     recipients_max: int,
     bytes_max: int,
     numbers: Sequence[int] | None = None,
+    wall_ahead_ms: int = 0,
 ) -> tuple[list[bytes], int | None]:
     """Return up to `limit` messages with numbers in (after, to], and the number to resume after if more may follow.
 
     Each lists at most `recipients_max` recipients. The page ends early once it has `bytes_max` bytes. If `numbers`
-    is given, other messages are skipped.
+    is given, other messages are skipped. `wall_ahead_ms` is added to every cluster time.
     """
-    only = () if numbers is None else (msgspec.json.encode(numbers).decode(),)
+    values = {"after": after, "to": to, "limit": limit, "recipients": recipients_max, "ahead": wall_ahead_ms}
+    only = msgspec.json.encode(numbers).decode()
     found: list[bytes] = []
     size_bytes = last = 0
     with connection:
-        for row in connection.execute(_NUMBERED if only else _ALL, (recipients_max, *only, after, to, limit)):
-            text = _message(*row)
+        disabled = disabled_logins(connection.cursor())
+        for row in connection.execute(_ALL if numbers is None else _NUMBERED, {**values, "only": only}):
+            text = _message(disabled, *row)
             found.append(text)
             size_bytes += len(text)
             last = row[0]
@@ -82,9 +88,12 @@ def read_listing(
 
 
 def _message(
+    disabled: Collection[str],
     number: int,
     held: int,
-    due_ms: int,
+    is_quarantined: bool,
+    user: str,
+    due_ms: int | None,
     owner: str,
     epoch: int,
     sender: str,
@@ -105,6 +114,7 @@ def _message(
             "index": number >> ORDINAL_BITS,
             "state": "held" if held else "deferred" if due_ms else "queued",
             "is_poison": held == HELD_AS_POISON,
+            "held_as": hold_reason(held, is_quarantined, user, disabled),
             "owner": owner,
             "epoch": epoch,
             "sender": sender,
@@ -113,6 +123,7 @@ def _message(
             "accepted_by": accepted_by,
             "client": client_host,
             "helo": helo,
+            "user": user or None,
             "is_bounce": flags & FLAG_BOUNCE != 0,
             "attempts": attempts or 0,
             "next_attempt": due_ms / 1000 if due_ms else None,

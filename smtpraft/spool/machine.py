@@ -71,6 +71,8 @@ class SpoolMachine:
         """Called on the reading thread when a read finds corrupt data."""
         self.reader = Reader(path, self._report_damage)
         """Runs queries against the committed state, on its own thread."""
+        self.release_generation = 0
+        """Changes after a held message may have become a waiting one. Any thread may read it."""
         self._path = path
         self._monotonic = monotonic
         self._store = Store(path)
@@ -137,6 +139,7 @@ class SpoolMachine:
         self._digest = RollingDigest(meta.applied_index, meta.digest, meta.point_index, meta.point)
         counters = decode_counters(self._counters_json)
         self._queue = Queue(self._store, self.node_id, counters, meta.copied_index)
+        self.release_generation += 1
 
     def apply(self, items: Sequence[Item | Run], notes: bytes) -> Sequence[object]:
         """Apply the next `items` of the log in one transaction, and return one result per item.
@@ -193,6 +196,9 @@ class SpoolMachine:
         self._digest.advance(applied_index, digest, points)
         self._counters_json = counters_json
         self._clock = (stamp_ms, self._monotonic())
+        if self._queue.has_released:
+            self._queue.has_released = False
+            self.release_generation += 1
         changes = self._queue.take_changes(applied_index)
         on_changes = self.on_changes
         if changes is not None and on_changes is not None:

@@ -172,6 +172,11 @@ class QueuedMessage(msgspec.Struct, gc=False):
         """The index of the log entry that queued the message. It contains the body, or the body's last part."""
         return self.number >> ORDINAL_BITS
 
+    @property
+    def is_quarantined(self) -> bool:
+        """True if the message is held because a filter said so at its acceptance."""
+        return self.held != 0 and self.recipients[0].has_quarantine_mark
+
     def counts_for(self, outcome: OutcomeHeader) -> bool:
         """True if `outcome` has results, and each is the next attempt for a different recipient that is still open."""
         recipients = self.recipients

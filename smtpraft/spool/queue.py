@@ -22,6 +22,7 @@ from smtpraft.spool.changes import CHANGES_MAX, ChangeSet
 from smtpraft.spool.commands import (
     ACCEPT,
     DELETE,
+    EXPIRE_QUARANTINE,
     FLAG_8BITMIME,
     FLAG_BOUNCE,
     FLAG_CHUNKED,
@@ -82,6 +83,8 @@ QUARANTINE: Final = 3
 """From this cluster level on, a message may be accepted as held: see `Envelope.held`."""
 DETAILS: Final = 3
 """From this cluster level on, commands carry what only the history needs, such as the Message-ID."""
+QUARANTINE_ENDS: Final = 4
+"""From this cluster level on, a quarantine may expire, and does not return if a released message is held again."""
 POISON_STATUS: Final = "4.3.0"
 HISTORY_RECIPIENTS: Final = 20  # recipients kept per message in the history, failures first
 
@@ -113,6 +116,8 @@ class Queue:
         """Cluster time. The caller sets it from each item's stamp."""
         self.disabled_logins = disabled_logins(store.cursor())
         """Mail that is accepted with one of these logins is held: it was in flight when the login was disabled."""
+        self.has_released = False
+        """Set when a message is released. The caller resets it."""
         self._store = store
         self._node = node
         self._nodes = store.nodes()
@@ -338,6 +343,8 @@ class Queue:
         else:
             numbers = list(dict.fromkeys(header.numbers))
         self._fetch(numbers)
+        if op == EXPIRE_QUARANTINE:  # an operator may have released a message since it was selected
+            op, numbers = DELETE, [n for n in numbers if n in self._messages and self._messages[n].is_quarantined]
         changed = []
         for number in numbers:
             message = self._messages.get(number)
@@ -376,7 +383,9 @@ class Queue:
                 return False
             self.counters.add(message, -1)
             message.held = held
-            self._change(message, ())
+            self.has_released |= not held
+            was_quarantined = item.level >= QUARANTINE_ENDS and message.is_quarantined
+            self._change(message, message.note("", "", 0) if was_quarantined else ())
             if ours:
                 (changes.held if held else changes.released)[number] = None
                 (changes.released if held else changes.held).pop(number, None)

@@ -24,17 +24,12 @@ from smtpraft.mail.mailbox import (
     split,
 )
 from smtpraft.spool.commands import STATES
+from smtpraft.spool.holds import IS_QUARANTINED
 from smtpraft.spool.message import HELD_AS_POISON
-from smtpraft.spool.types import QUARANTINE_STATUS, TIME_MAX_MS, DsnRequest, Forwarded
+from smtpraft.spool.types import TIME_MAX_MS, DsnRequest, Forwarded
 
 NULL_SENDER: Final = "<>"
 SCANNED_MESSAGES: Final = 10_000  # in one transaction: some milliseconds
-
-IS_QUARANTINED: Final = (
-    "(held = 1 AND EXISTS (SELECT 1 FROM recipients WHERE message = id AND ordinal = 0 AND state = 0"
-    f" AND last_status = '{QUARANTINE_STATUS}'))"
-)
-"""`MessageInfo.is_quarantined`, for a row of `messages`."""
 
 _STATE_CONDITIONS: Final = {
     "waiting": "held = 0",

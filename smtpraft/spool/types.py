@@ -198,6 +198,11 @@ class Recipient(msgspec.Struct, frozen=True, gc=False):
     """The enhanced status code of the last reply, `4.4.1`; "" = none."""
     last_reply: str = ""
 
+    @property
+    def has_quarantine_mark(self) -> bool:
+        """True if its last reply is the reason for a quarantine, and not the result of an attempt."""
+        return self.state is RecipientState.QUEUED and self.last_status == QUARANTINE_STATUS
+
 
 class BodyPart(msgspec.Struct, frozen=True, gc=False):
     """The location of one part of a body: `length` bytes at `offset` of the command in log entry `number >> 12`.
@@ -272,8 +277,7 @@ class MessageInfo(msgspec.Struct, frozen=True, gc=False):
     @property
     def is_quarantined(self) -> bool:
         """True if the message is held because a filter said so at its acceptance."""
-        first = self.recipients[0]
-        return self.held and first.state is RecipientState.QUEUED and first.last_status == QUARANTINE_STATUS
+        return self.held and self.recipients[0].has_quarantine_mark
 
     def has_state(self, state: str) -> bool:
         """True if the filter `state` matches; see `selection.STATES_IN_QUEUE`."""

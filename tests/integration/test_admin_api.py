@@ -26,7 +26,7 @@ from smtpraft.cluster.snapshot.snapshots import SnapshotUnavailable
 from smtpraft.config import AdminSettings, ConfigError
 from smtpraft.errors import NotReplicated, OutcomeUnknown, SmtpRaftError
 from smtpraft.spool.bulk import BulkProgress
-from smtpraft.spool.client import RECIPIENTS_WHOLE
+from smtpraft.spool.client import RECIPIENTS_WHOLE, SpoolClient
 from smtpraft.spool.commands import DELETE, FLAG_BOUNCE, FLUSH, HOLD
 from smtpraft.spool.database.store import Store, recipient_row
 from smtpraft.spool.listing import Listing, read_listing
@@ -245,13 +245,13 @@ class FakeQueue:
 class Bench:
     """An API with its fakes, and ways to ask it."""
 
-    def __init__(self, token: bytes = b"") -> None:
+    def __init__(self, token: bytes = b"", queue: SpoolClient | None = None) -> None:
         self.node = FakeNode()
         self.queue = FakeQueue()
         self.admin = Admin(
             AdminSettings(listen="127.0.0.1:0", socket=""),
             self.node,
-            self.queue,  # type: ignore[arg-type]
+            queue or self.queue,  # type: ignore[arg-type]
             None,  # type: ignore[arg-type]  # the map has tests of its own
             ready=lambda: self.node.quorum,
             digest=lambda: ("abcd", 64),

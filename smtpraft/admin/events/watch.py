@@ -52,9 +52,14 @@ class Watch:
     """Publishes the events of one node. `leader_since` is when the node learned of its current leader."""
 
     def __init__(
-        self, feed: Feed, status: Callable[[], NodeStatus], wait_changed: Callable[[NodeStatus], Awaitable[None]]
+        self,
+        feed: Feed,
+        status: Callable[[], NodeStatus],
+        wait_changed: Callable[[NodeStatus], Awaitable[None]],
+        to_wall_ms: Callable[[int], int] = lambda cluster_ms: cluster_ms,
     ) -> None:
-        """`status` and `wait_changed` are those of `Node`."""
+        """`status` and `wait_changed` are those of `Node`, and `to_wall_ms` is that of `SpoolClient`."""
+        self._to_wall_ms = to_wall_ms
         self._feed = feed
         self._status = status
         self._wait_changed = wait_changed
@@ -166,7 +171,7 @@ class Watch:
                 f"{info.id} deferred: {reply or 'no reply'}",
                 message=info.id,
                 reply=reply,
-                next_attempt=info.next_attempt_ms / 1000,
+                next_attempt=self._to_wall_ms(info.next_attempt_ms) / 1000,
             )
         for info in changes.moved_here:
             left -= 1

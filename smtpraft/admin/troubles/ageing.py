@@ -14,6 +14,7 @@ import msgspec
 from smtpraft.admin.views import MessageView
 from smtpraft.errors import SmtpRaftError
 from smtpraft.spool.client import SpoolClient
+from smtpraft.spool.selection import MailQuery
 
 AGED_S: Final = 3600.0  # greylisting is over by then
 AGED_MIN: Final = 5  # a few mistyped addresses are normal
@@ -82,20 +83,21 @@ class QueueAgeing:
         self._found_at = time.monotonic()
 
     async def _old_messages(self) -> list[OldMessage]:
-        before_s = self._client.now_ms() / 1000 - AGED_S
+        """Return the oldest messages that wait. Held ones take no place among them, however many there are."""
+        before = await self._client.first_after(self._client.now_ms() - round(AGED_S * 1000))
+        numbers: list[int] = []
+        async for part, _ in self._client.matching(MailQuery(state="waiting"), 0, before):
+            numbers += part[: EXAMINED_MAX - len(numbers)]
+            if len(numbers) == EXAMINED_MAX:
+                break
         found: list[OldMessage] = []
-        after = None
-        for _ in range(EXAMINED_MAX // PAGE):
-            page, after = await self._client.listing(
-                limit=PAGE, after=after, recipients_max=RECIPIENTS_MAX, linearizable=False
+        for at in range(0, len(numbers), PAGE):
+            page, _ = await self._client.listing(
+                limit=PAGE, recipients_max=RECIPIENTS_MAX, linearizable=False, numbers=numbers[at : at + PAGE]
             )
             for message in map(_MESSAGE.decode, page):
-                if message.arrival_time > before_s:
-                    return found
                 waiting = (each.address for each in message.recipients if each.state in ("queued", "deferred"))
-                if message.state != "held" and (address := next(waiting, None)) is not None:
+                if (address := next(waiting, None)) is not None:
                     domain = "" if self._is_ours(address) else address.rpartition("@")[2].lower()
                     found.append(OldMessage(domain, message.last_reply or ""))
-            if after is None:
-                break
         return found

@@ -11,6 +11,10 @@ _QUEUE_STATES: Final = ("waiting", "queued", "deferred", "held", "quarantined", 
 _ID: Final = "00000000N000"
 _DOMAIN: Final = "mail from this domain, and also mail to it"
 _DOMAIN_TO_DELETE: Final = "mail to this domain; refused if mail from it matches too"
+_RELEASE: Final = (
+    "A domain or filter skips quarantined and poison messages, unless --state names them. A deferred message then "
+    "waits for its next retry; `smtpraft queue flush` tries it now."
+)
 
 
 def trace(commands: Commands) -> None:
@@ -84,7 +88,7 @@ def _add_changes(actions: Commands) -> None:
         (
             "release",
             "release held messages, like postsuper -H",
-            "A deferred message then waits for its next retry; `smtpraft queue flush` tries it now.",
+            _RELEASE,
             [f"smtpraft queue release {_ID}", "smtpraft queue release ALL"],
         ),
         (

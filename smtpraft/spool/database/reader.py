@@ -6,6 +6,7 @@ Each query is one short read transaction, so that it never blocks a checkpoint f
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import os
 import threading
@@ -21,9 +22,10 @@ from smtpraft.spool.database.scrub import Place, check_piece
 from smtpraft.spool.database.store import DAMAGE, CorruptRow, read_bodies, read_messages
 from smtpraft.spool.database.sums import row_sum
 from smtpraft.spool.errors import SpoolDamaged
+from smtpraft.spool.holds import IS_QUARANTINED, hold_reason
 from smtpraft.spool.keyvalues import KeyInfo, KeyValue
 from smtpraft.spool.listing import read_listing
-from smtpraft.spool.records import read_records
+from smtpraft.spool.records import disabled_logins, read_records
 from smtpraft.spool.selection import MailQuery, Selected, register_functions, select
 from smtpraft.spool.types import (
     NUMBER_END,
@@ -159,11 +161,18 @@ class Reader:
 
     @_verified
     def listing(
-        self, after: int, to: int, limit: int, recipients_max: int, bytes_max: int, numbers: Sequence[int] | None = None
+        self,
+        after: int,
+        to: int,
+        limit: int,
+        recipients_max: int,
+        bytes_max: int,
+        numbers: Sequence[int] | None = None,
+        wall_ahead_ms: int = 0,
     ) -> tuple[list[bytes], int | None]:
         """Return messages as JSON; see `read_listing`."""
         assert self._connection is not None, "the reader is open"
-        return read_listing(self._connection, after, to, limit, recipients_max, bytes_max, numbers)
+        return read_listing(self._connection, after, to, limit, recipients_max, bytes_max, numbers, wall_ahead_ms)
 
     @_verified
     def select(self, wanted: MailQuery, after: int, before: int, limit: int, is_search: bool) -> Selected:
@@ -267,13 +276,33 @@ class Reader:
         return [message.info() for message in messages], messages[-1].number if messages else 0
 
     @_verified
-    def oldest_ms(self) -> int | None:
-        """Return the cluster time at which the oldest queued message was accepted, or None if the queue is empty."""
+    def hold_reasons(self, numbers: Sequence[int]) -> dict[int, str | None]:
+        """Return `holds.hold_reason` of each of the given messages that exists."""
         assert self._connection is not None, "the reader is open"
-        rows: list[tuple[Any, ...]] = self._connection.execute(
-            "SELECT accepted_ms FROM messages ORDER BY id LIMIT 1"
-        ).fetchall()
-        return rows[0][0] if rows else None
+        with self._connection:
+            disabled = disabled_logins(self._connection.cursor())
+            rows: list[tuple[Any, ...]] = self._connection.execute(
+                f"SELECT id, held, {IS_QUARANTINED}, auth FROM messages WHERE id IN (SELECT value FROM json_each(?))",
+                (msgspec.json.encode(numbers).decode(),),
+            ).fetchall()
+        return {number: hold_reason(held, quarantined, user, disabled) for number, held, quarantined, user in rows}
+
+    @_verified
+    def oldest_waiting(self, after: int) -> tuple[int | None, int | None]:
+        """Scan the next messages above `after` for one that is not held.
+
+        Return its time of acceptance, or None; and the number up to which all are held, or None at the queue's end.
+        """
+        assert self._connection is not None, "the reader is open"
+        following = "SELECT id, held, accepted_ms FROM messages WHERE id > ? ORDER BY id LIMIT ?"
+        values = (after, LOOK_MESSAGES)
+        with self._connection:
+            found = _pairs(
+                self._connection.execute(f"SELECT id, accepted_ms FROM ({following}) WHERE held = 0 LIMIT 1", values)
+            )
+            if found:
+                return found[0][1], found[0][0] - 1
+            return None, self._connection.execute(f"SELECT max(id) FROM ({following})", values).get
 
     @_verified
     def bodies(self, parts: Sequence[BodyPart]) -> dict[int, bytes]:
@@ -322,10 +351,7 @@ class Reader:
         ).fetchall()
         if not rows:
             return None
-        value, revision, found = rows[0]
-        if found not in {None, row_sum((key, value, revision))}:
-            raise CorruptRow(f"key {key!r} is not what was written")
-        return KeyValue(key, value, revision)
+        return _checked_key(key, *rows[0])
 
     @_verified
     def records(self) -> list[Record]:
@@ -337,12 +363,22 @@ class Reader:
     def keys(self, prefix: str, after: str, limit: int) -> list[KeyInfo]:
         """Return up to `limit` keys that begin with `prefix` and are above `after`, in order."""
         assert self._connection is not None, "the reader is open"
-        rows: list[tuple[Any, ...]] = self._connection.execute(
-            "SELECT key, revision, length(value) FROM keys WHERE key >= ? AND key > ? ORDER BY key LIMIT ?",
-            (prefix, after, limit),
-        ).fetchall()
-        # Keys with the same prefix are contiguous, and the first of them is not below the prefix itself.
-        return [KeyInfo(*row) for row in rows if row[0].startswith(prefix)]
+        statement = "SELECT key, value, revision, sum FROM keys WHERE key >= ? AND key > ? ORDER BY key LIMIT ?"
+        found = []
+        with contextlib.closing(self._connection.cursor()) as cursor:
+            for row in cursor.execute(statement, (prefix, after, limit)):
+                entry = _checked_key(*row)
+                # Keys with the same prefix are contiguous, and the first of them is not below the prefix itself.
+                if not entry.key.startswith(prefix):
+                    break
+                found.append(KeyInfo(entry.key, entry.revision, len(entry.value)))
+        return found
+
+
+def _checked_key(key: str, value: bytes, revision: int, stored_sum: int | None) -> KeyValue:
+    if stored_sum not in {None, row_sum((key, value, revision))}:
+        raise CorruptRow(f"key {key!r} is not what was written")
+    return KeyValue(key, value, revision)
 
 
 def _pairs(rows: Iterable[Any]) -> list[tuple[int, int]]:

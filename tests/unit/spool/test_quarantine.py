@@ -9,8 +9,10 @@ from collections.abc import AsyncIterator
 import pytest
 from msgspec.structs import replace
 
-from smtpraft.spool import commands
+from smtpraft.cluster.base.level import LEVEL
+from smtpraft.spool import commands, quarantine
 from smtpraft.spool.client import SpoolClient, SubmissionCall, encode_message
+from smtpraft.spool.queue import QUARANTINE_ENDS
 from smtpraft.spool.types import CHUNK_BYTES, Changes, DsnRequest, MessageId, MessageInfo, number_of
 from tests.waiting import until
 
@@ -19,6 +21,7 @@ from .journal import ENVELOPE, TWO, A, B, Bench, Single
 pytestmark = pytest.mark.virtual_time
 
 HELD = replace(TWO, held="quarantined by clamav: a virus")
+DAY_S = 86_400
 BODY = b"Subject: x\r\n\r\nhello\r\n"
 
 
@@ -80,6 +83,60 @@ def test_it_stays_held_with_its_reason_after_a_takeover_and_a_restart(bench: Ben
     assert bench.there(message).dsn == dsn
     assert bench.do(commands.encode_operator(commands.DELETE, [number_of(message)]))[0] == 1
     assert bench.machine.counts()["held"] == 0
+
+
+async def test_a_quarantine_expires_at_its_owner_and_no_other_hold_does(bench: Bench) -> None:
+    bench.raise_level()
+    client = SpoolClient(Single(bench), bench.machine, level=lambda: LEVEL)
+    old, others, released, held = bench.accept(HELD), bench.accept(HELD, node=B), bench.accept(HELD), bench.accept()
+    await client.release([released])
+    await client.hold([released, held])
+    assert bench.there(released).recipients[0].last_reply == ""
+    bench.journal.stamp += DAY_S * 1000
+    young = bench.accept(HELD)
+    assert await client.expire_quarantined(2 * DAY_S * 1000) == 0
+    below_level = SpoolClient(Single(bench), bench.machine, level=lambda: QUARANTINE_ENDS - 1)
+    assert await below_level.expire_quarantined(DAY_S * 1000) == 0
+    assert await client.expire_quarantined(DAY_S * 1000) == 1
+    assert [info.id for info in bench.queue()] == [others, released, held, young]
+    assert (bench.machine.reader.ended(number_of(old)).how, bench.machine.counts()["bounces"]) == ("deleted", 0)
+
+
+async def test_an_outage_does_not_count_towards_the_expiry(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    bench.accept(HELD)
+    bench.journal.stamp += 2 * DAY_S * 1000
+    bench.raise_level()
+    monkeypatch.setattr(Single, "jumped_since", lambda *_: 2 * DAY_S * 1000)
+    assert await SpoolClient(Single(bench), bench.machine, level=lambda: LEVEL).expire_quarantined(DAY_S * 1000) == 0
+
+
+def test_a_release_that_commits_before_the_expiry_saves_the_message(bench: Bench) -> None:
+    numbers = [number_of(bench.accept(HELD))]
+    bench.do(commands.encode_operator(commands.RELEASE, numbers))
+    assert bench.do(commands.encode_operator(commands.EXPIRE_QUARANTINE, numbers)) == (0, 0)
+
+
+def test_below_its_level_a_second_hold_changes_no_recipient(bench: Bench) -> None:
+    """Release 0.2.0 applies the same log."""
+    message = bench.accept(HELD)
+    for op in (commands.RELEASE, commands.HOLD):
+        bench.do(commands.encode_operator(op, [number_of(message)]))
+    assert bench.there(message).recipients[0].last_reply == HELD.held
+
+
+async def test_the_expiry_is_off_until_it_is_set_and_outlasts_a_lost_majority(bench: Bench) -> None:
+    message = bench.accept(HELD)
+    bench.journal.stamp += 2 * DAY_S * 1000
+    bench.raise_level()
+    node, expire_s = Single(bench), [0]
+    client = SpoolClient(node, bench.machine, level=lambda: LEVEL)
+    task = asyncio.create_task(quarantine.expire_quarantine(client, lambda: expire_s[0]))
+    await asyncio.sleep(3 * quarantine.CHECK_S)
+    assert bench.get(message) is not None
+    node.refuse, expire_s[0] = 1, DAY_S
+    await asyncio.sleep(3 * quarantine.CHECK_S)
+    task.cancel()
+    assert (node.refuse, bench.get(message)) == (0, None)
 
 
 def test_any_reason_can_be_stored(bench: Bench) -> None:
