@@ -223,12 +223,14 @@ def is_same_mailbox(wanted: str, address: str) -> bool:
 
 
 def original_address(orcpt: str) -> str:
-    """Return the address in an ORCPT value (RFC 3461 §4.2). It is not checked."""
+    """Return the address in an ORCPT value (RFC 3461 §4.2, RFC 6533 §3). It is not checked."""
     kind, _, address = orcpt.partition(";")
     if kind.lower() == "rfc822" and "+" in address:
         from urllib.parse import unquote  # not at the top: `sendmail` loads this module
 
         return unquote(address.replace("%", "%25").replace("+", "%"))  # xtext is percent-encoding with `+`
+    if kind.lower() == "utf-8":
+        return re.sub(r"\\x\{([0-7][0-9A-F])\}", lambda found: chr(int(found[1], 16)), address)
     return address
 
 

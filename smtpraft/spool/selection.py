@@ -20,7 +20,6 @@ from smtpraft.mail.mailbox import (
     canonical_domain,
     is_same_mailbox,
     mailbox_names,
-    original_address,
     split,
 )
 from smtpraft.spool.commands import STATES
@@ -180,7 +179,7 @@ def select(
     One call scans `SCANNED_MESSAGES` at most. A search goes from the newest message backwards, and looks at all
     recipients. Otherwise the oldest comes first, and only recipients that still wait count.
 
-    A recipient also matches by the alias that led to it, which is its ORCPT. Only a search goes by the alias's domain:
+    A recipient also matches by the alias that led to it. Only a search goes by the alias's domain:
     a change of the mail to a domain must spare what that domain forwards elsewhere.
     """
     assert wanted.message_id == wanted.trace == "", "the queue does not store these"
@@ -215,14 +214,13 @@ def register_functions(connection: apsw.Connection) -> None:
 
 
 def _aliased(key: str, extras: bytes) -> list[int]:
-    """Return the ordinals of the recipients whose ORCPT `key` covers."""
+    """Return the ordinals of the recipients that were named by an address that `key` covers."""
     try:
         dsn, _ = _decode_extras(extras)
     except msgspec.DecodeError as error:
         raise apsw.CorruptError(f"extras: {error}") from None
-    originals = [] if dsn is None else [orcpt for _, orcpt in dsn.recipients]
-    covered = {orcpt for orcpt in set(originals) if orcpt and covers(key, original_address(orcpt))}
-    return [ordinal for ordinal, orcpt in enumerate(originals) if orcpt in covered]
+    given = {} if dsn is None else dsn.given_addresses()
+    return [ordinal for address, ordinals in given.items() if covers(key, address) for ordinal in ordinals]
 
 
 def _condition(wanted: MailQuery, is_search: bool, *, has_extras: bool) -> str:

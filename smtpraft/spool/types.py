@@ -13,6 +13,7 @@ from typing import Final, NamedTuple, NewType
 import msgspec
 
 from smtpraft.errors import SmtpRaftError
+from smtpraft.mail.mailbox import original_address
 from smtpraft.types import NodeId
 
 MessageId = NewType("MessageId", str)
@@ -117,7 +118,8 @@ class DsnRequest(msgspec.Struct, frozen=True, gc=False, array_like=True):
     envelope_id: str = ""
     """ENVID."""
     recipients: tuple[tuple[str, str], ...] = ()
-    """(NOTIFY in upper case, ORCPT) for each recipient, in envelope order."""
+    """(NOTIFY in upper case, ORCPT) for each recipient, in envelope order. After them: (ordinals as in `0,2`, an alias in
+    the form of ORCPT) for each alias that is not in the ORCPT of those recipients. Only filters read these."""
 
     def notify(self, ordinal: int) -> str:
         """Return NOTIFY of a recipient; "" = not given."""
@@ -126,6 +128,16 @@ class DsnRequest(msgspec.Struct, frozen=True, gc=False, array_like=True):
     def original(self, ordinal: int) -> str:
         """Return ORCPT of a recipient; "" = not given."""
         return self.recipients[ordinal][1] if ordinal < len(self.recipients) else ""
+
+    def given_addresses(self) -> dict[str, list[int]]:
+        """Return the other addresses by which the client named recipients, such as aliases, each with its ordinals."""
+        by_orcpt: dict[str, list[int]] = {}
+        for ordinal, (notify, orcpt) in enumerate(self.recipients):
+            by_orcpt.setdefault(orcpt, []).extend(map(int, notify.split(",")) if notify[:1].isdigit() else (ordinal,))
+        given: dict[str, list[int]] = {}
+        for orcpt in filter(None, by_orcpt):
+            given.setdefault(original_address(orcpt), []).extend(by_orcpt[orcpt])
+        return given
 
 
 class Forwarded(msgspec.Struct, frozen=True, gc=False, array_like=True):
