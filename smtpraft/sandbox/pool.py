@@ -2,7 +2,8 @@
 
 A step is a module-level function `step(argument, blocks) -> blocks`. It has failed if it raised an exception, exceeded
 its limits (see `child`) or ended its process, twice in a row. One failure proves nothing: an operator or the kernel may
-have killed the child. If no child can be started the caller waits, for that says nothing about the step.
+have killed the child. If no child can be started the caller waits, for that says nothing about the step. Nor does a
+process that stands still, such as a stopped one: no limit of its own can end it, so this side replaces it.
 """
 
 from __future__ import annotations
@@ -16,12 +17,13 @@ import signal
 import socket
 import sys
 import threading
-from collections.abc import Callable, Iterable, Sequence
+import time
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from typing import Final, Protocol, TypeVar
 
 from smtpraft._version import __version__
 from smtpraft.errors import SmtpRaftError
-from smtpraft.sandbox.child import BLOCK_BYTES_MAX, LENGTH, serve_forks
+from smtpraft.sandbox.child import BLOCK_BYTES_MAX, CPU_S_PER_MIB, LENGTH, MIB, STALL_S, serve_forks
 
 log = logging.getLogger(__name__)
 
@@ -30,6 +32,14 @@ QUICK_CHILDREN: Final = 2
 SLOW_S: Final = 0.05
 """`QUICK_CHILDREN` steps run at a time. One that takes longer than this no longer counts, so it delays no other."""
 START_AGAIN_S: Final = 1.0
+FORK_S: Final = 3.0
+"""How long the fork server has for a child or an exit status. A new interpreter normally needs under a second."""
+CALL_S: Final = 3 * STALL_S
+"""How long a child has for a step, besides the time for its input: longer than its own limits allow on an idle machine.
+
+This limit and `FORK_S` double each time that they end a wait, because the machine may only be slow."""
+END_S: Final = 1.0  # for the fork server to end its children
+_TICKS: Final = 4
 
 _T = TypeVar("_T")
 Step = Callable[[_T, Sequence[bytes]], Iterable[bytes]]
@@ -76,6 +86,12 @@ class ForkServer:
     def __init__(self) -> None:
         self._control: socket.socket | None = None
         self._pid = 0
+        self._killed: list[int] = []
+
+    @property
+    def pid(self) -> int:
+        """The process id, or 0 if it is not running."""
+        return 0 if self._control is None else self._pid
 
     def fork_early(self) -> None:
         """Start it as a copy of this process, which is much quicker than a new interpreter.
@@ -126,13 +142,31 @@ class ForkServer:
         return ours
 
     def close(self) -> None:
-        """End the process and its children."""
+        """End the process and its children. It is killed if it takes longer than `END_S`."""
         if self._control is not None:
             self._control.close()
             self._control = None
-            with contextlib.suppress(ChildProcessError, ProcessLookupError):
+            with contextlib.suppress(ProcessLookupError):
                 os.kill(self._pid, signal.SIGCONT)
-                os.waitpid(self._pid, 0)
+            deadline = time.monotonic() + END_S
+            while not _is_reaped(self._pid):
+                if time.monotonic() > deadline:
+                    self._kill()
+                    break
+                time.sleep(0.001)
+        self._killed = [pid for pid in self._killed if not _is_reaped(pid)]
+
+    def kill(self) -> None:
+        """End the process without waiting. Its children go on until their connections close."""
+        if self._control is not None:
+            self._control.close()
+            self._control = None
+            self._kill()
+
+    def _kill(self) -> None:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(self._pid, signal.SIGKILL)
+        self._killed = [*(pid for pid in self._killed if not _is_reaped(pid)), self._pid]
 
 
 class ProcessSandbox:
@@ -145,6 +179,7 @@ class ProcessSandbox:
         self._idle: list[_Child] = []
         self._quick = asyncio.Semaphore(QUICK_CHILDREN)
         self._all = asyncio.Semaphore(CHILDREN_MAX)
+        self._fork_s = FORK_S
 
     async def run(self, step: Step[_T], argument: _T, blocks: Sequence[bytes]) -> list[bytes]:
         request = [pickle.dumps((step, argument)), *blocks]
@@ -161,11 +196,19 @@ class ProcessSandbox:
                     raise StepFailed(f"{step.__name__} {error}", error.details) from None
 
     async def _run_in(self, child: _Child, request: list[bytes]) -> list[bytes]:
-        try:
-            result = await child.call(request)
-        except BaseException:
-            child.close()
-            raise
+        limit_s = CALL_S + 2 * CPU_S_PER_MIB * sum(map(len, request)) / MIB
+        while True:
+            try:
+                async with _timeout(limit_s):
+                    result = await child.call(request)
+                break
+            except TimeoutError:
+                log.warning("a child process has not answered for %.0f s: its step runs again in another", limit_s)
+                child.close()
+            except BaseException:
+                child.close()
+                raise
+            child, limit_s = await self._new_child(), 2 * limit_s
         if len(self._idle) < QUICK_CHILDREN:
             self._idle.append(child)
         else:
@@ -174,11 +217,21 @@ class ProcessSandbox:
 
     async def _new_child(self) -> _Child:
         while True:
+            asked = self._server.pid
             try:
-                return await _Child.start(self._server)
+                async with _timeout(self._fork_s):
+                    child = await _Child.start(self._server)
+            except TimeoutError:
+                if asked in (0, self._server.pid):  # otherwise another step has replaced it
+                    log.warning("the fork server has not answered for %.0f s: another is started", self._fork_s)
+                    self._server.kill()
+                    self._fork_s *= 2
             except (OSError, EOFError) as error:
                 log.error("no child process can be started, so some mail waits error=%r", error)
                 await asyncio.sleep(START_AGAIN_S)
+            else:
+                self._fork_s = FORK_S
+                return child
 
     def close(self) -> None:
         """End all processes. No step may be running."""
@@ -223,11 +276,19 @@ class _Child:
                 await writer.drain()
             failure, *result = await self._read_frame()
         except (OSError, EOFError):
-            raise StepFailed(_ending(await asyncio.get_running_loop().sock_recv(self._status, 16))) from None
+            raise StepFailed(await self._wait_ending()) from None
         if failure:
             details = failure.decode(errors="replace")
             raise StepFailed("ran out of memory" if details.endswith("MemoryError\n") else "raised an error", details)
         return result
+
+    async def _wait_ending(self) -> str:
+        """Describe how the child has ended, from the exit status that the fork server reports."""
+        status = b""
+        with contextlib.suppress(TimeoutError):
+            async with _timeout(FORK_S):
+                status = await asyncio.get_running_loop().sock_recv(self._status, 16)
+        return _ending(int(status)) if status else "ended its process"
 
     async def _read_frame(self) -> list[bytes]:
         return [await self._reader.readexactly(await self._read_length()) for _ in range(await self._read_length())]
@@ -241,9 +302,36 @@ class _Child:
         self._status.close()
 
 
-def _ending(status: bytes) -> str:
-    """Describe how a child ended, from the exit status that the fork server reported."""
-    code = int(status or 0)
+@contextlib.asynccontextmanager
+async def _timeout(seconds: float) -> AsyncIterator[None]:
+    """Like `asyncio.timeout`, but counted in ticks, so that a pause of this process is not blamed on another."""
+    loop = asyncio.get_running_loop()
+
+    def tick(left: int) -> None:
+        nonlocal timer
+        if left:
+            timer = loop.call_later(seconds / _TICKS, tick, left - 1)
+        else:
+            limit.reschedule(loop.time())
+
+    async with asyncio.timeout(None) as limit:
+        timer = loop.call_later(seconds / _TICKS, tick, _TICKS - 1)
+        try:
+            yield
+        finally:
+            timer.cancel()
+
+
+def _is_reaped(pid: int) -> bool:
+    """True if this child of ours has ended. Its exit status is then collected."""
+    try:
+        return os.waitpid(pid, os.WNOHANG)[0] != 0
+    except ChildProcessError:
+        return True
+
+
+def _ending(code: int) -> str:
+    """Describe an exit code, which is negative for a signal."""
     if -code in (signal.SIGPROF, signal.SIGALRM):
         return "exceeded its time limit"
     return f"ended its process with {f'signal {-code}' if code < 0 else f'status {code}'}"

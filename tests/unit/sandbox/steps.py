@@ -38,6 +38,13 @@ def is_killed_once(mark, _):
     return [b"done"]
 
 
+def stops_once(mark, _):
+    if not mark.exists():
+        mark.touch()
+        os.kill(os.getpid(), signal.SIGSTOP)
+    return [b"done"]
+
+
 def raises(_, __):
     return [bytes(1 // 0)]
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from smtpraft.sandbox import ForkServer, InProcess, ProcessSandbox, StepFailed, child
+from smtpraft.sandbox import ForkServer, InProcess, ProcessSandbox, StepFailed, child, pool
 from smtpraft.sandbox.pool import CHILDREN_MAX
 from tests.unit.sandbox import steps
 from tests.waiting import until, until_blocking
@@ -98,6 +98,27 @@ async def test_idle_processes_that_are_killed_are_replaced(sandbox, count) -> No
         os.kill(pid, signal.SIGKILL)
     await until(lambda: not any(map(is_running, before)))
     assert not set(before) & set(await family(sandbox))
+
+
+async def test_a_child_that_stands_still_is_replaced(sandbox, tmp_path, monkeypatch, caplog) -> None:
+    await family(sandbox)
+    monkeypatch.setattr(pool, "CALL_S", 0.05)
+    assert await sandbox.run(steps.stops_once, tmp_path / "stopped", ()) == [b"done"]
+    assert "its step runs again in another" in caplog.text
+
+
+async def test_a_fork_server_that_stands_still_is_replaced(forks, monkeypatch, caplog) -> None:
+    first = ProcessSandbox(forks)
+    idle, server = await family(first)
+    os.kill(server, signal.SIGSTOP)
+    os.kill(idle, signal.SIGKILL)  # the server does not report this, and forks no other
+    monkeypatch.setattr(pool, "FORK_S", 0.2)
+    first._fork_s = pool.FORK_S
+    assert server not in await family(first)
+    assert "the fork server has not answered" in caplog.text
+    await until(lambda: not is_running(server))
+    monkeypatch.setattr(forks, "close", lambda: None)
+    first.close()
 
 
 async def test_slow_steps_do_not_hold_up_a_quick_one(sandbox, tmp_path) -> None:
