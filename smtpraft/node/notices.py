@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from smtpraft.mail.mailbox import canonical_address, split
-from smtpraft.recipients.expansion import without_tag
+from smtpraft.mail.mailbox import canonical_address, split, without_tag
 from smtpraft.recipients.lookup import ROLE_ADDRESSES, AddressBook
 from smtpraft.recipients.result import RecipientAnswer, Recipients
 from smtpraft.spool.queue import ADDRESSED_NOTICES, DOUBLE_BOUNCES

@@ -15,7 +15,7 @@ from collections.abc import Callable, Sequence
 from functools import cache
 from typing import Final
 
-from smtpraft.mail.mailbox import canonical_address, canonical_domain, split
+from smtpraft.mail.mailbox import canonical_address, canonical_domain, split, without_tag
 from smtpraft.recipients import srs
 
 DEPTH_MAX: Final = 10
@@ -25,13 +25,6 @@ ADDRESS_BYTES_MAX: Final = 320  # with REACHED_MAX, it ensures that any one alia
 
 class ExpansionError(Exception):
     """An alias reaches no address, too many addresses, or is nested too deeply. The operator must fix it."""
-
-
-def without_tag(key: str) -> str:
-    """Return a canonical address without its `+tag`: the first `+` of the local part and what follows it."""
-    local_part, at, domain = key.rpartition("@")
-    name, plus, _ = local_part.partition("+")
-    return f"{name}{at}{domain}" if plus and name else key
 
 
 def with_tag_of(given: str, target: str) -> str:

@@ -17,6 +17,8 @@ How a domain's recipients are known (`smtp.recipients`) depends on its route:
     SMTP                       with "known" and no catch-all, by asking the server; else the next server checks them
     a relay for `*`            the same, but the node's own name has only aliases: the relay would send its mail back
 
+Whatever the row, a recipient is refused if its mail needs SMTPUTF8, and goes only to LMTP servers that lack it.
+
 This module does not decide who may relay.
 """
 
@@ -30,11 +32,11 @@ from functools import partial
 from typing import Final
 
 from smtpraft.config import Config
-from smtpraft.mail.mailbox import canonical_address, canonical_domain, split
+from smtpraft.mail.mailbox import canonical_address, canonical_domain, split, without_tag
 from smtpraft.mail.mailboxstate import MailboxState
 from smtpraft.recipients import srs
 from smtpraft.recipients.aliases import Aliases
-from smtpraft.recipients.expansion import ExpansionError, with_tag_of, without_tag
+from smtpraft.recipients.expansion import ExpansionError, with_tag_of
 from smtpraft.recipients.grants import Grants
 from smtpraft.recipients.mailstore import Answered, KnownMailboxes, MailStore, ask_all
 from smtpraft.recipients.result import RecipientAnswer
@@ -52,6 +54,9 @@ BAD_ALIAS: Final = RecipientAnswer("451 4.3.5 Error: the alias leads nowhere, tr
 NO_ROUTE: Final = "451 4.3.5 Error: mail for this domain cannot be delivered yet, try again later"
 NOT_REWRITTEN: Final = RecipientAnswer("451 4.3.0 Error: the mail cannot be forwarded now, try again later")
 TOO_LATE: Final = RecipientAnswer("550 5.1.1 Error: this address is not in use any more")
+NEEDS_SMTPUTF8: Final = RecipientAnswer(  # RFC 6531 §3.5
+    "553 5.6.7 Error: the mail store takes only ASCII in the addresses of sender and recipient"
+)
 STORE_REFUSALS: Final = {
     MailboxState.MISSING: UNKNOWN.refusal,
     MailboxState.FULL: "552 5.2.2 Error: the mailbox is full",
@@ -144,6 +149,8 @@ class AddressBook:
         key = canonical_address(address)
         domain = key.rpartition("@")[2]
         name = self._named(key)
+        if domain not in self._domains:
+            return False  # a reload has removed it during the client's session
         if "@" not in address or (self._is_alias_domain(domain) if name is None else name in self.aliases):
             return False
         if self._srs_answer(split(address)[0]) is not None or self._is_relayed_hostname(domain):
@@ -156,6 +163,18 @@ class AddressBook:
 
     def find(self, address: str, sender: str, found: Callable[[RecipientAnswer], None]) -> None:
         """Look up a recipient as `result.Recipients.find` does. A bare `postmaster` is valid too."""
+
+        def on_found(answer: RecipientAnswer) -> None:
+            if not answer.addresses or (sender.isascii() and all(map(str.isascii, answer.addresses))):
+                found(answer)
+            else:
+                self._store.ask_lacks_smtputf8(
+                    sender, answer.addresses, lambda lacks: found(NEEDS_SMTPUTF8 if lacks else answer)
+                )
+
+        self._find(address, sender, on_found)
+
+    def _find(self, address: str, sender: str, found: Callable[[RecipientAnswer], None]) -> None:
         local_part, domain = split(address)
         if not domain:
             self._to_postmaster("postmaster", sender, found)
@@ -177,7 +196,7 @@ class AddressBook:
             if (target := self._target_address(address)) is None:
                 found(BAD_ALIAS)
             else:
-                self.find(target, sender, found)
+                self._find(target, sender, found)
         elif self._is_verified_by_server(domain):
             self._ask_store(key, address, sender, found, is_user=name is not None)
         elif self._is_relayed_hostname(domain):
@@ -317,7 +336,7 @@ class AddressBook:
                     self._log_once("postmaster", "nobody reads mail for %s: make it an alias", postmaster)
                     found(RecipientAnswer(NO_POSTMASTER, (address,)))
                 else:
-                    self.find(postmaster, sender, found)
+                    self._find(postmaster, sender, found)
                 return
         name = self._named(canonical_address(postmaster)) if self.serves(split(postmaster)[1]) else None
         if name is not None and name in self.aliases:
@@ -381,7 +400,7 @@ class AddressBook:
                 done(tuple(dict.fromkeys(each for target in targets for each in resolved.get(target) or (target,))))
 
         for role in roles:
-            self.find(role, "", partial(on_answer, role))
+            self._find(role, "", partial(on_answer, role))
 
     def _to_targets(
         self,

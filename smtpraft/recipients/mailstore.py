@@ -35,6 +35,9 @@ class MailStore(Protocol):
         `answered` is called once, on the loop, possibly before this returns.
         """
 
+    def ask_lacks_smtputf8(self, sender: str, addresses: Sequence[str], answered: Callable[[bool], None]) -> None:
+        """Ask whether mail from `sender` needs SMTPUTF8 for all `addresses`, and their LMTP servers do not offer it."""
+
 
 class KnownMailboxes:
     """A cache of which addresses the routes' servers have a mailbox for."""

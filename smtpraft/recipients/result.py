@@ -47,7 +47,7 @@ class Recipients(Protocol):
         """True if `find` must be called; False if every address is accepted unchanged."""
 
     def is_plain_mailbox(self, address: str) -> bool:
-        """True if `find` would answer at once with this very address, for any sender. False also if in doubt.
+        """True if `find` would answer at once with this very address, for any ASCII sender. False if in doubt.
 
         It does no I/O and has no side effects.
         """

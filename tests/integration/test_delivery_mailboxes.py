@@ -48,6 +48,33 @@ async def known(found: Mailboxes, *addresses: str) -> list[MailboxState]:
     return [await future for future in futures]
 
 
+@pytest.mark.parametrize(
+    ("sender", "addresses", "offered", "lacks"),
+    [
+        ("jörg@example.net", [ANNA], (), True),
+        ("jörg@example.net", [ANNA], ("SMTPUTF8",), False),
+        ("jörg@example.net", [ANNA, "anna@example.com"], (), False),
+        ("joerg@bücher.example", [ANNA], (), False),
+        ("", ["zoë@example.org"], (), True),
+        ("", ["zoë@example.org", ANNA], (), False),
+    ],
+)
+async def test_a_store_is_found_to_lack_smtputf8_only_if_no_recipient_could_get_the_mail(
+    sender: str, addresses: list[str], offered: tuple[str, ...], lacks: bool
+) -> None:
+    async with Sink(lmtp=True, extensions=offered) as sink, asking(sink.url) as found:
+        answer = asyncio.get_running_loop().create_future()
+        found.ask_lacks_smtputf8(sender, addresses, answer.set_result)
+        assert await answer is lacks
+
+
+async def test_a_store_that_never_answered_is_not_known_to_lack_smtputf8() -> None:
+    async with Sink(lambda stage, said: DISCONNECT, lmtp=True, extensions=()) as sink, asking(sink.url) as found:
+        answer = asyncio.get_running_loop().create_future()
+        found.ask_lacks_smtputf8("jörg@example.net", [ANNA], answer.set_result)
+        assert await answer is False
+
+
 @pytest.mark.parametrize("extensions", [("PIPELINING", "ENHANCEDSTATUSCODES"), ()])
 async def test_many_ask_at_once_and_the_server_is_asked_once(extensions: tuple[str, ...]) -> None:
     async with Sink(knows_anna, lmtp=True, extensions=extensions) as sink, asking(sink.url) as found:

@@ -11,11 +11,12 @@ import asyncio
 import logging
 import sys
 from collections.abc import Callable, Collection, Iterable, Sequence
+from functools import partial
 from itertools import islice
 from typing import Final, NamedTuple
 
 from smtpraft.config import DeliverySettings
-from smtpraft.delivery.addresses import canonical_domain
+from smtpraft.delivery.addresses import canonical_domain, downgraded
 from smtpraft.delivery.attempt import RCPT, Answer, Concern, DestinationFailed, Verdict
 from smtpraft.delivery.routes import Destination, RouteKind, Routes
 from smtpraft.delivery.smtp.client import RECIPIENTS_PER_TRANSACTION, SmtpConnection
@@ -106,10 +107,38 @@ class Mailboxes:
         if destination is None or destination.mx or destination.transport not in (RouteKind.LMTP, RouteKind.SMTP):
             answered(MailboxState.UNKNOWN)  # the route has changed during the lookup
             return
+        self._server_of(destination).ask(address, answered)
+
+    def ask_lacks_smtputf8(self, sender: str, addresses: Sequence[str], answered: Callable[[bool], None]) -> None:
+        """Ask whether mail from `sender` needs SMTPUTF8 for all `addresses`, and their LMTP servers do not offer it.
+
+        A server that cannot be asked counts as it was last seen. `answered` is called as by `ask`.
+        """
+        is_sender_utf8 = downgraded(sender) is None
+        pending: dict[_Server, str] = {}
+        for address in addresses:
+            store = self._routes.find(address, sender) if is_sender_utf8 or downgraded(address) is None else None
+            if store is None or store.transport is not RouteKind.LMTP:
+                answered(False)
+                return
+            pending[self._server_of(store)] = address
+        servers = list(pending)
+
+        def on_answer(server: _Server, _: MailboxState) -> None:
+            del pending[server]
+            if not pending:
+                answered(all(each.lacks_smtputf8 for each in servers))
+
+        if not servers:
+            answered(False)
+        for server in servers:
+            server.ask(pending[server], partial(on_answer, server))
+
+    def _server_of(self, destination: Destination) -> _Server:
         server = self._servers.get(destination)
         if server is None:
             server = self._servers[destination] = _Server(destination, self._hostname, self._settings)
-        server.ask(address, answered)
+        return server
 
     def unavailable(self, within_s: float) -> dict[Destination, str]:
         """Return the destinations whose last lookup failed, at most `within_s` ago, each with the reason."""
@@ -127,6 +156,8 @@ class _Server:
     def __init__(self, destination: Destination, hostname: str, settings: DeliverySettings) -> None:
         self._destination = destination
         self.hostname = hostname
+        self.lacks_smtputf8 = False
+        """True if the server that greeted last did not offer SMTPUTF8."""
         self._idle_s = settings.idle_timeout_s
         self._timeouts = Timeouts(min(settings.connect_timeout_s, ANSWER_S), settings.command_timeout_s)
         self._rules = _rules(destination.transport)
@@ -236,6 +267,7 @@ class _Server:
                 connection = self._connection = await self._servers.connect(
                     hostname=self.hostname, timeouts=self._timeouts, tls=self._tls, avoided=avoided
                 )
+                self.lacks_smtputf8 = not connection.extensions.smtputf8
             answers = await connection.verify(addresses)
             if connection.usable or not was_used:
                 return answers

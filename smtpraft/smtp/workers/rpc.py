@@ -291,7 +291,7 @@ class NodePeople:
 
     def find(self, address: str, sender: str, found: Callable[[RecipientAnswer], None]) -> None:
         """Call `Recipients.find` in the node."""
-        if self.is_plain_mailbox(address):
+        if self.is_plain_mailbox(address) and sender.isascii() and address.isascii():
             found(_unchanged(address))
         else:
             self.ask(Find(address, sender), _decode_found, found, GONE_FOUND)
@@ -346,7 +346,7 @@ class NodePeople:
         """
         number, may_cache = _RESPONSE.unpack_from(body)
         request, decode, done, _, generation = self._waiting.pop(number)
-        if may_cache:  # a mailbox is plain for every sender
+        if may_cache:  # a mailbox is plain for every ASCII sender
             self._verdicts.add(request.address if isinstance(request, Find) else request, generation)
         done(decode(body[_RESPONSE.size :]))
 

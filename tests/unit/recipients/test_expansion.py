@@ -8,7 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smtpraft.recipients.expansion import ExpansionError, expanded, without_tag
+from smtpraft.mail.mailbox import without_tag
+from smtpraft.recipients.expansion import ExpansionError, expanded
 
 
 def reached(name: str, aliases: Mapping[str, Sequence[str]]) -> list[str]:

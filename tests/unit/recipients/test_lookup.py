@@ -31,6 +31,9 @@ class Store:
         self.refused: dict[str, MailboxState] = {}
         self.asked: list[str] = []
 
+    def ask_lacks_smtputf8(self, sender: str, addresses: object, answered: Callable[[bool], None]) -> None:
+        answered(False)
+
     def route_kind(self, domain: str) -> str:
         return self.kept
 
