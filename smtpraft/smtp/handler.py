@@ -27,7 +27,7 @@ from smtpraft.smtp.completion import Completion, completion_of, inserted
 from smtpraft.smtp.filters import INTERNAL_ERROR, FilterChain
 from smtpraft.smtp.grant import DomainVerdict, Grant
 from smtpraft.smtp.hooks import HookFilter
-from smtpraft.smtp.policy import RelayPolicy, Rights
+from smtpraft.smtp.policy import ACCEPTED_ELSEWHERE, RelayPolicy, Rights, Terms, client_address
 from smtpraft.smtp.services import Services
 from smtpraft.smtp.signing import Signing
 from smtpraft.smtp.state import COMMIT_BYTES_PER_S, Client, Transaction
@@ -131,6 +131,7 @@ class MailHandler:
             postmaster=settings.postmaster,
         )
         self._settings = settings
+        self._terms = Terms.of(settings)
         self._services = services
         self._recipients = services.people.recipients
         self._statistics = statistics
@@ -166,6 +167,21 @@ class MailHandler:
             check_domain=partial(self._domain_verdict, rights),
             message_checks=[self._has_no_key] if self._may_sign(rights) else [],
         )
+
+    def forget_verdicts(self) -> None:
+        """Make the fast path ask again about each domain, also in open sessions: the cluster's domains have changed."""
+        for chain in self._chains.values():
+            if chain.grant is not None:
+                chain.grant.domains.clear()
+
+    def refusal_in_cluster(self, client: Client, reply: str, rule: str, size_bytes: int = 0) -> str:
+        """Return the refusal `reply`, or a deferral in its place if the settings of another node allow the mail."""
+        if not reply.startswith("5"):
+            return reply
+        is_stranger = not (client.rights.relay or client.needs_login)
+        stranger = client_address(client.client_host.removeprefix("IPv6:")) if is_stranger else None
+        is_deferred = self.policy.is_accepted_elsewhere(self._terms, stranger, rule, size_bytes)
+        return ACCEPTED_ELSEWHERE if is_deferred else reply
 
     def mail_refusal(self) -> str:
         """Return the reply to MAIL if the node cannot accept any message now, else "". The fast path asks too."""
@@ -220,10 +236,17 @@ class MailHandler:
             DISCARDED if self._services.discards_bench() else LEVEL_TOO_LOW
         )
 
-    def needs_lookup(self, domain: str) -> bool:
-        """True if addresses in `domain` must go through `find_recipient`. A bare `postmaster` has the domain ""."""
+    def needs_lookup(self, domain: str, is_utf8: bool = False) -> bool:
+        """True if an address in `domain` must go through `find_recipient`. A bare `postmaster` has the domain "".
+
+        `is_utf8` is true if the address or its sender is not ASCII, which the mail store may not take.
+        """
         recipients = self._recipients
-        return recipients is not None and recipients.is_needed and (not domain or self.policy.is_local(domain))
+        if recipients is None:
+            return False
+        if recipients.is_needed:
+            return not domain or self.policy.is_local(domain)
+        return is_utf8 and self.policy.is_local(domain)
 
     def find_recipient(
         self, client: Client, envelope: Transaction, address: str, done: Callable[[RecipientAnswer], None]

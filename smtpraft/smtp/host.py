@@ -7,6 +7,7 @@ import logging
 from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, cast
+from weakref import WeakSet
 
 from smtpraft.cluster.network.turns import LoopBudget
 from smtpraft.config import ListenerRole, SmtpSettings, configured_filters, parse_listener
@@ -14,7 +15,7 @@ from smtpraft.dkim.keys import DkimKey
 from smtpraft.smtp.admission import ConnectionAdmission, Counts, OpenSession
 from smtpraft.smtp.handler import MailHandler
 from smtpraft.smtp.memory import MemoryBudget
-from smtpraft.smtp.policy import STRANGER, ClusterDomains, MemberDomains, client_address
+from smtpraft.smtp.policy import STRANGER, ClusterDomains, MemberDomains, Terms, client_address
 from smtpraft.smtp.services import Services
 from smtpraft.smtp.signing import Signing
 from smtpraft.smtp.state import Client
@@ -48,6 +49,7 @@ class SessionHost:
         self.tls: TlsServer | None = None
         self._listeners = listeners
         self._domains = ClusterDomains()
+        self._handlers: WeakSet[MailHandler] = WeakSet()  # the current one, and those of older open sessions
         self._next_trace = transaction_ids(services.instance)
         self._certificates: Certificates | None = None
         self._keys: list[DkimKey] = []
@@ -65,23 +67,27 @@ class SessionHost:
             self._signing = Signing(self.services.signer_of(keys), self.statistics) if keys else None
         self._renew_filter_process()
         self._renew_handler()
+        self._follow_cluster()
         self.greeting = f"220 {settings.hostname} ESMTP smtpraft\r\n".encode()
         self.helo_reply = f"250 {settings.hostname}\r\n".encode()
-        self._ehlo_replies: dict[tuple[bool, bool], bytes] = {}
 
-    def use_member_domains(self, members: MemberDomains) -> bool:
-        """Apply a change of the other members' domains. Return whether `handler` has been replaced."""
-        before, self._domains.members = self._domains.members, members
-        if (before.domains ^ members.domains) <= self._domains.own:
-            return False
-        self._renew_handler()  # its grants have cached verdicts on domains
-        return True
+    def use_member_domains(self, members: MemberDomains) -> None:
+        """Apply a change of the other members' domains and terms, also in open sessions."""
+        self._domains.members = members
+        self._follow_cluster()
+
+    def _follow_cluster(self) -> None:
+        self._domains.use_terms(Terms.of(self.settings) | self._domains.members.terms)
+        self._ehlo_replies: dict[tuple[bool, bool], bytes] = {}
+        for handler in self._handlers:
+            handler.forget_verdicts()
 
     def _renew_handler(self) -> None:
         self.handler = MailHandler(
             self.settings, self.services, self.statistics, self._signing, self._next_trace, self._filter_process
         )
         self.handler.policy.join(self._domains)
+        self._handlers.add(self.handler)
 
     def start_filters(self) -> None:
         """Start the filter process, if the settings need one, so that the first message does not wait for it."""
@@ -132,7 +138,8 @@ class SessionHost:
         reply = self._ehlo_replies.get((is_secure, takes_dsn))
         if reply is None:
             settings = self.settings
-            lines = [settings.hostname, "PIPELINING", f"SIZE {settings.max_message_bytes}", "8BITMIME", "SMTPUTF8"]
+            size_bytes = self._domains.terms.max_message_bytes  # a sender returns mail above SIZE without offering it
+            lines = [settings.hostname, "PIPELINING", f"SIZE {size_bytes}", "8BITMIME", "SMTPUTF8"]
             lines += ["ENHANCEDSTATUSCODES", "CHUNKING", f"LIMITS RCPTMAX={settings.max_recipients}"]  # RFC 3030, 9422
             if self.tls is not None and not is_secure:
                 lines.append("STARTTLS")

@@ -7,18 +7,21 @@ own name, and to a bare `postmaster` (RFC 5321 §4.5.1).
 at the client's address.
 
 A domain that only other members of the cluster serve is deferred, never refused: the sender then tries another node.
+So is other mail that only another member's settings allow (`RelayPolicy.is_accepted_elsewhere`). Those settings never
+make this node accept anything.
 """
 
 from __future__ import annotations
 
 import ipaddress
 import unicodedata
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from functools import lru_cache
 from typing import Final, NamedTuple
 
 import msgspec
 
+from smtpraft.config import SmtpSettings
 from smtpraft.mail.benchdomain import BENCH_DOMAIN
 from smtpraft.mail.hostdomain import host_domain
 from smtpraft.mail.mailbox import canonical_domain, unquoted
@@ -28,6 +31,7 @@ IpAddress = ipaddress.IPv4Address | ipaddress.IPv6Address
 RELAYING_DENIED: Final = "550 5.7.1 Error: relaying denied"
 SERVED_ELSEWHERE: Final = "451 4.3.5 Error: this node is not set up for the domain yet, try again later"
 MEMBERS_UNKNOWN: Final = "451 4.3.0 Error: this node does not know all domains of its cluster yet, try again later"
+ACCEPTED_ELSEWHERE: Final = "451 4.3.5 Error: this node's settings differ from those of its cluster, try again later"
 
 _IPV6_CLIENT_BITS: Final = 64  # a customer gets a whole /64, and can use any address in it
 _CLIENTS_CACHED: Final = 1024  # recent clients; most of them return, with a connection for each message
@@ -79,20 +83,59 @@ class Rights(NamedTuple):
 STRANGER: Final = Rights()
 
 
+class Terms(msgspec.Struct, array_like=True, frozen=True):
+    """The settings of `[smtp]` by which a node refuses mail for good. The defaults allow least."""
+
+    relay_networks: frozenset[str] = frozenset()
+    max_message_bytes: int = 0
+    max_received_headers: int = 0
+    recipients: str = "known"
+    foreign_from: str = "refuse"
+
+    @classmethod
+    def of(cls, settings: SmtpSettings) -> Terms:
+        """Return the terms of a node with these settings."""
+        return cls(
+            frozenset(settings.relay_networks),
+            settings.max_message_bytes,
+            settings.max_received_headers,
+            settings.recipients,
+            settings.foreign_from,
+        )
+
+    def __or__(self, other: Terms) -> Terms:
+        """Return the terms that allow whatever either of the two allows."""
+        return Terms(
+            self.relay_networks | other.relay_networks,
+            max(self.max_message_bytes, other.max_message_bytes),
+            max(self.max_received_headers, other.max_received_headers),
+            min(self.recipients, other.recipients, key=_strictness),
+            other.foreign_from if self.foreign_from == "refuse" else self.foreign_from,
+        )
+
+
 class MemberDomains(msgspec.Struct, array_like=True, frozen=True):
-    """The local domains of the other members, as each of them last reported."""
+    """The local domains of the other members and their terms, as each of them last reported."""
 
     domains: frozenset[str] = frozenset()
     is_complete: bool = True
     """False until a node that has started, or was cut off, has asked the others."""
+    terms: Terms = Terms()
+    """What at least one of them allows."""
 
 
 class ClusterDomains:
-    """The domains of the cluster as of now. All policies of a server share it, also those of older sessions."""
+    """The cluster's domains and terms as of now. All policies of a server share it, also those of older sessions."""
 
     def __init__(self) -> None:
         self.own: frozenset[str] = frozenset()
         self.members = MemberDomains()
+        self.use_terms(Terms())
+
+    def use_terms(self, terms: Terms) -> None:
+        """Set what at least one node allows, this one included."""
+        self.terms = terms
+        self.in_relay_networks = _matcher(terms.relay_networks)
 
 
 class RelayPolicy:
@@ -101,13 +144,7 @@ class RelayPolicy:
     def __init__(
         self, *, hostname: str, relay_networks: Iterable[str], local_domains: Iterable[str], postmaster: str
     ) -> None:
-        networks = [ipaddress.ip_network(network) for network in relay_networks]
-
-        @lru_cache(_CLIENTS_CACHED)
-        def in_networks(client: IpAddress) -> bool:
-            return any(client in network for network in networks)
-
-        self._in_networks = in_networks
+        self._in_networks = _matcher(relay_networks)
         self.rights_of_users = Rights(
             relay=True, name_routes=True, loose_syntax=True, home_domain=_home_domain(hostname)
         )
@@ -142,8 +179,44 @@ class RelayPolicy:
         return ""
 
     def is_local(self, domain: str) -> bool:
-        """True if the domain is served here, so that any client may send to it."""
-        return canonical_domain(domain) in self._local_domains
+        """True if the domain is served here, or was when the session began."""
+        name = canonical_domain(domain)
+        return name in self._local_domains or name in self._cluster.own
+
+    def is_accepted_elsewhere(self, own: Terms, stranger: IpAddress | None, rule: str, size_bytes: int) -> bool:
+        """True if a session with the terms `own` refuses mail that another node, or a new session here, might accept.
+
+        `stranger` is the client's address, unless it may relay here or must log in. `rule` is the history's name for
+        the refusal, and `size_bytes` the message's size as far as it is known.
+        """
+        widest = self._cluster.terms
+        match rule:
+            case "size":
+                return size_bytes <= widest.max_message_bytes
+            case "hop-limit":
+                return own.max_received_headers < widest.max_received_headers
+            case "author-check":
+                return widest.foreign_from != "refuse"
+            case "recipient" if _strictness(widest.recipients) < _strictness(own.recipients):
+                return True
+            case _:  # relaying, loose syntax, and the filters for strangers
+                return stranger is not None and self._cluster.in_relay_networks(stranger)
+
+
+def _strictness(recipients: str) -> int:
+    """Rank a value of `smtp.recipients`."""
+    return {"any": 0, "auto": 1}.get(recipients, 2)
+
+
+def _matcher(texts: Iterable[str]) -> Callable[[IpAddress], bool]:
+    """Return a function that is true for the addresses in these networks."""
+    networks = [ipaddress.ip_network(text) for text in texts]
+
+    @lru_cache(_CLIENTS_CACHED)
+    def in_networks(client: IpAddress) -> bool:
+        return any(client in network for network in networks)
+
+    return in_networks
 
 
 def names_route(local_part: str) -> bool:

@@ -90,9 +90,8 @@ class SmtpServer:
             self.host.start_filters()
 
     def use_member_domains(self, domains: MemberDomains) -> None:
-        """Defer recipients in these domains, unless they are local here too."""
-        if self.host.use_member_domains(domains):
-            self._renew_front()
+        """Defer the mail that only the domains or terms of other members allow."""
+        self.host.use_member_domains(domains)
 
     def use_lane(self, lane: Lane, queue: SpoolClient) -> None:
         """Let the fast path propose messages through `lane` and announce their commits to `queue`.

@@ -220,17 +220,31 @@ class SmtpSession(ClientConnection):
     # Refusals.
 
     def _refuse(
-        self, stage: str, reply: str, *, last: bool = False, sender: str = "", recipient: str = "", rule: str = ""
+        self,
+        stage: str,
+        reply: str,
+        *,
+        last: bool = False,
+        sender: str = "",
+        recipient: str = "",
+        rule: str = "",
+        size_bytes: int = 0,
     ) -> None:
         """Send a refusal, count it, and log it with the refused address. Refused mail is added to the history.
 
-        `rule` names the reason, unless a check has refused, or the reply is in `_RULES`.
+        `rule` names the reason, unless a check has refused, or the reply is in `_RULES`. `size_bytes` is the size of a
+        message that is too large.
 
         Raises:
             SessionOver: `last` is true, or the reply is a 421.
         """
-        self._statistics.messages_rejected[stage, int(reply[:3])] += 1
         client = self.session
+        refused_by, client.refused_by = client.refused_by, ""
+        if stage in ("mail", "rcpt", "data"):
+            rule = refused_by or _RULES.get(reply, rule)
+            reply = self._handler.refusal_in_cluster(client, reply, rule, size_bytes)
+            self._handler.record_refusal(client, self.envelope, stage, reply, rule, sender or recipient)
+        self._statistics.messages_rejected[stage, int(reply[:3])] += 1
         command_log.info(
             "refused stage=%s reply=%r client=%s helo=%r sender=%r%s",
             stage,
@@ -240,18 +254,16 @@ class SmtpSession(ClientConnection):
             sender or self.envelope.mail_from or "",
             f" recipient={recipient!r}" if recipient else "",
         )
-        refused_by, client.refused_by = client.refused_by, ""
-        if stage in ("mail", "rcpt", "data"):
-            rule = refused_by or _RULES.get(reply, rule)
-            self._handler.record_refusal(client, self.envelope, stage, reply, rule, sender or recipient)
         self._reply(reply)
         if last or reply.startswith("421"):
             raise SessionOver(reason=reply)
 
-    def _record_invalid(self, stage: str, reply: str, rule: str, argument: str) -> None:
-        """Add a MAIL or RCPT command to the history that is refused before its `argument` has been understood."""
+    def _invalid(self, stage: str, reply: str, rule: str, argument: str) -> CommandRefused:
+        """Record a MAIL or RCPT command that is refused before its `argument` is understood; return what to raise."""
+        reply = self._handler.refusal_in_cluster(self.session, reply, rule)
         address = argument.partition(":")[2].strip().removeprefix("<").partition(">")[0][:_ADDRESS_CHARS_RECORDED]
         self._handler.record_refusal(self.session, self.envelope, stage, reply, rule, address)
+        return CommandRefused(reply)
 
     def _error(self, reply: str) -> None:
         """Reply to a protocol error. Too many errors end the session."""
@@ -357,16 +369,16 @@ class SmtpSession(ClientConnection):
         if self.envelope.mail_from is not None:
             raise CommandRefused("503 5.5.1 Error: nested MAIL command")
         if client.needs_login and not client.user:
-            self._record_invalid("mail", _LOG_IN_FIRST, "login", argument)
-            raise CommandRefused(_LOG_IN_FIRST)
+            raise self._invalid("mail", _LOG_IN_FIRST, "login", argument)
         try:
             arguments = parse_mail(argument, client.rights, self._takes_dsn)
         except CommandRefused as refused:
-            self._record_invalid("mail", refused.reply, "syntax", argument)
-            raise
+            raise self._invalid("mail", refused.reply, "syntax", argument) from None
         is_too_large = arguments.size_bytes > self._settings.max_message_bytes
         if refusal := _TOO_LARGE if is_too_large else self._handler.mail_refusal():
-            self._refuse("mail", refusal, sender=arguments.path.address, rule="cluster")
+            self._refuse(
+                "mail", refusal, sender=arguments.path.address, rule="cluster", size_bytes=arguments.size_bytes
+            )
             self._count_junk()
         elif checks := self._chain.mail:
             self._check(b"MAIL", checks, (client, self.envelope, arguments), partial(self._mail_checked, arguments))
@@ -410,8 +422,7 @@ class SmtpSession(ClientConnection):
         try:
             path, dsn = parse_rcpt(argument, envelope.smtp_utf8, client.rights, self._takes_dsn)
         except CommandRefused as refused:
-            self._record_invalid("rcpt", refused.reply, "syntax", argument)
-            raise
+            raise self._invalid("rcpt", refused.reply, "syntax", argument) from None
         if path.domain.startswith("[") and self.transport is not None:
             path = without_own_literal(path, self.transport.get_extra_info("sockname"))
         address = path.address
@@ -422,7 +433,7 @@ class SmtpSession(ClientConnection):
             self._refuse_recipient(TOO_MANY_RECIPIENTS, address)
         elif refusal := handler.relay_refusal(client, address):
             self._refuse_recipient(refusal, address, "relay")
-        elif handler.needs_lookup(path.domain):
+        elif handler.needs_lookup(path.domain, envelope.smtp_utf8 and not (envelope.mail_from + address).isascii()):
             lookup = partial(handler.find_recipient, client, envelope, address)
             self._ask(lookup, partial(self._rcpt_resolved, (address, key, dsn)), b"RCPT")
         else:
@@ -614,7 +625,8 @@ class SmtpSession(ClientConnection):
             if isinstance(content, Chunks) and content.has_nul:
                 self._refuse("data", "554 5.5.2 Error: NUL in the message", rule="syntax")
             else:
-                self._refuse("data", _TOO_LARGE if content.size_bytes > content.size_max_bytes else _NO_MEMORY)
+                reply = _TOO_LARGE if content.size_bytes > content.size_max_bytes else _NO_MEMORY
+                self._refuse("data", reply, size_bytes=content.size_bytes)
             self.envelope = Transaction()
             return
         envelope = self.envelope

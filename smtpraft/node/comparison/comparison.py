@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable
+from functools import reduce
+from operator import or_
 from pathlib import Path
 
 from prometheus_client import Metric
@@ -16,7 +18,7 @@ from smtpraft.mail.benchdomain import BENCH_DOMAIN
 from smtpraft.node.comparison.differences import differences
 from smtpraft.node.comparison.exchange import ExchangeNode, ProfileExchange
 from smtpraft.node.comparison.profile import ROUTES, Profile
-from smtpraft.smtp.policy import MemberDomains
+from smtpraft.smtp.policy import MemberDomains, Terms
 from smtpraft.types import node_order
 
 log = logging.getLogger(__name__)
@@ -35,9 +37,10 @@ class Comparison:
         self.differences: list[DifferenceView] = []
 
     def member_domains(self) -> MemberDomains:
-        """Return the local domains of the other members."""
+        """Return the local domains of the other members, and their terms."""
         domains = frozenset(domain for profile in self._others for domain in profile.domains)
-        return MemberDomains(domains - {BENCH_DOMAIN}, self.exchange.is_complete)
+        terms = reduce(or_, (profile.terms for profile in self._others), Terms())
+        return MemberDomains(domains - {BENCH_DOMAIN}, self.exchange.is_complete, terms)
 
     def member_routes(self, own: Profile) -> MemberRoutes:
         """Return the domains and routes that other members have, and the node with the profile `own` lacks."""

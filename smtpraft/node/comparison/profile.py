@@ -8,6 +8,7 @@ Packed: the MessagePack of `Profile`, compressed with zlib. Its digest is the SH
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import ipaddress
 import json
@@ -22,6 +23,7 @@ from smtpraft.delivery.routes import Routes, described
 from smtpraft.dkim.keys import DkimKey
 from smtpraft.mail.mailbox import canonical_address, canonical_domain
 from smtpraft.node.signing import public_records
+from smtpraft.smtp.policy import Terms
 
 BYTES_MAX: Final = 64 * 1024 * 1024  # unpacked; 100,000 domains with a route and a key each take 15 MB
 DOMAINS: Final = "smtp.local_domains"
@@ -42,6 +44,17 @@ class Profile(msgspec.Struct, frozen=True):
     def domains(self) -> Sequence[str]:
         """The canonical names of `smtp.local_domains`."""
         return self.settings.get(DOMAINS, [])
+
+    @property
+    def terms(self) -> Terms:
+        """The node's terms. If this release cannot read them, they allow nothing."""
+        with contextlib.suppress(KeyError, ValueError):
+            values = [self.settings[f"smtp.{name}"] for name in Terms.__struct_fields__]
+            terms = msgspec.convert([json.loads(each) if isinstance(each, str) else each for each in values], Terms)
+            for network in terms.relay_networks:
+                ipaddress.ip_network(network)
+            return terms
+        return Terms()
 
 
 class Packed(NamedTuple):

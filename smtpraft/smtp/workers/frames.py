@@ -38,7 +38,7 @@ from smtpraft import __version__
 from smtpraft.config import SmtpSettings
 from smtpraft.dkim.keys import DkimKey
 from smtpraft.errors import NotReplicated, OutcomeUnknown, Stopped
-from smtpraft.smtp.policy import MemberDomains
+from smtpraft.smtp.policy import MemberDomains, Terms
 from smtpraft.smtp.statistics import SmtpStatistics
 from smtpraft.spool.types import Envelope
 from smtpraft.tls.certificates import Certificates, ServerCertificate
@@ -150,7 +150,7 @@ OTHER_RELEASE: Final = 76
 
 _STRUCTS: Final = (NodeState, SmtpSettings, DkimKey, ServerCertificate, Certificates, Configuration, Begin, Envelope)
 _FIELDS: Final = [
-    *(each.__struct_fields__ for each in _STRUCTS),
+    *(each.__struct_fields__ for each in (*_STRUCTS, MemberDomains, Terms)),
     [each.name for each in dataclasses.fields(SmtpStatistics)],
 ]
 RELEASE: Final = f"{__version__}-{zlib.crc32(repr(_FIELDS).encode()):08x}"

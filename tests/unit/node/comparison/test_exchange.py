@@ -20,6 +20,7 @@ from smtpraft.errors import NotReplicated, OutcomeUnknown
 from smtpraft.node.comparison.comparison import Comparison
 from smtpraft.node.comparison.exchange import FILE_NAME, PAGE, RETRY_SILENT_MAX_S
 from smtpraft.node.comparison.profile import Packed
+from smtpraft.smtp.policy import Terms
 from smtpraft.types import NodeId
 from tests.waiting import until
 
@@ -222,3 +223,11 @@ async def test_a_file_that_cannot_be_read_or_written_holds_up_nothing(network: N
     await network.start(B, serving("b.example"))
     assert network.nodes[A].member_domains().is_complete
     assert network.domains(A) == {"b.example"}
+
+
+async def test_a_node_knows_the_most_that_any_other_member_allows(network: Network) -> None:
+    await network.start(A, packed('smtp.relay_networks = ["10.0.0.0/8"]'))
+    await network.start(B, packed('smtp.relay_networks = ["192.0.2.0/24"]\nsmtp.max_message_bytes = 99000000'))
+    await network.start(C, packed('smtp.relay_networks = ["2001:db8::/32"]\nsmtp.recipients = "any"'))
+    networks = frozenset({"192.0.2.0/24", "2001:db8::/32"})
+    assert network.nodes[A].member_domains().terms == Terms(networks, 99_000_000, 100, "any", "unsigned")
