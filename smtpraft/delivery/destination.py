@@ -374,7 +374,7 @@ class Job:
         self.recipients: tuple[Recipient, ...] = ()
         """While BUSY: the recipients of the running attempt."""
         self.reported: dict[int, int] = {}
-        """While REPORTED: the reported attempt number of each recipient, by ordinal."""
+        """The reported attempt number of each recipient, by ordinal. While BUSY: of the deliveries reported so far."""
         self.outcome: Outcome | None = None
         """The last reported outcome, until the cluster answers. It may be applied, and the job retried, before that."""
 

@@ -53,6 +53,7 @@ class Dispatcher:
         self._paced: dict[DestinationQueue, asyncio.TimerHandle] = {}
         self._lease_timer: asyncio.TimerHandle | None = None
         self._growth = ConnectionGrowth(self.kick)
+        self._sessions: set[SmtpWorker] = set()
         self.workers: set[asyncio.Task[None]] = set()
         self.turns = Turns(self._begin)
 
@@ -68,6 +69,16 @@ class Dispatcher:
                 timer.cancel()
         self._growth.close()
         self.turns.close()
+
+    def hang_up(self) -> None:
+        """Drop all connections to servers; see `SmtpWorker.hang_up`."""
+        for session in list(self._sessions):
+            session.hang_up()
+
+    async def wait_workers(self, timeout_s: float) -> None:
+        """Wait up to `timeout_s` until the workers have ended."""
+        if self.workers:
+            await asyncio.wait(self.workers, timeout=timeout_s)
 
     def close(self) -> None:
         """Release the Maildir threads. Call it after the workers have ended."""
@@ -150,7 +161,11 @@ class Dispatcher:
         try:
             match queue.destination.transport:
                 case RouteKind.SMTP | RouteKind.LMTP:
-                    await self._smtp_worker(self._source, queue, self._timeouts).run()
+                    self._sessions.add(session := self._smtp_worker(self._source, queue, self._timeouts))
+                    try:
+                        await session.run()
+                    finally:
+                        self._sessions.remove(session)
                 case RouteKind.MAILDIR:
                     assert self._threads is not None
                     await MaildirWorker(self._source, queue, self._maildir, self._threads).run()

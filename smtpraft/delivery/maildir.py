@@ -69,10 +69,12 @@ class MaildirWriter:
 
         An answer is None if the message was not delivered because `may_send` or `in_contact` returned False.
         """
+        # All are written first: a message that is visible must not wait for a slow mailbox to be recorded.
+        written = [self._written(deposit) for deposit in deposits]
         answers: list[Answer | None] = []
         placed: dict[str, list[int]] = {}
-        for i, deposit in enumerate(deposits):
-            answer = self._deposit(deposit)
+        for i, (deposit, name) in enumerate(zip(deposits, written, strict=True)):
+            answer = _published(deposit, name) if isinstance(name, str) else name
             answers.append(answer)
             if answer is not None and answer.verdict is Verdict.DELIVERED:
                 placed.setdefault(deposit.maildir, []).append(i)
@@ -84,7 +86,8 @@ class MaildirWriter:
                     answers[i] = _deferral(error)
         return answers
 
-    def _deposit(self, deposit: Deposit) -> Answer | None:
+    def _written(self, deposit: Deposit) -> str | Answer:
+        """Write and sync the file in tmp/. Return its name, or the failure."""
         try:
             trace = _trace(deposit)
         except addresses.BadAddress as error:
@@ -104,16 +107,13 @@ class MaildirWriter:
                     os.fsync(descriptor)
                 finally:
                     os.close(descriptor)
-                if not _place(tmp, deposit, name):
-                    os.unlink(tmp)
-                    return None
             except BaseException:
                 with contextlib.suppress(OSError):
                     os.unlink(tmp)
                 raise
         except OSError as error:
             return _deferral(error)
-        return Answer(Verdict.DELIVERED, 0, "2.0.0", "delivered to Maildir", COMMAND)
+        return name
 
     def _unique_name(self, message: str) -> str:
         now = time.time_ns() // 1000
@@ -138,6 +138,19 @@ def _make_directory(path: str) -> None:
         with contextlib.suppress(FileExistsError):
             os.mkdir(path, 0o700)
     _sync_directory(parent)
+
+
+def _published(deposit: Deposit, name: str) -> Answer | None:
+    """Move a file from tmp/ into new/, or else delete it. Return None if this node may not deliver it now."""
+    tmp, answer = os.path.join(deposit.maildir, "tmp", name), None
+    try:
+        if _place(tmp, deposit, name):
+            return Answer(Verdict.DELIVERED, 0, "2.0.0", "delivered to Maildir", COMMAND)
+    except OSError as error:
+        answer = _deferral(error)
+    with contextlib.suppress(OSError):
+        os.unlink(tmp)
+    return answer
 
 
 def _place(tmp: str, deposit: Deposit, name: str) -> bool:

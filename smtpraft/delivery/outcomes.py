@@ -18,7 +18,7 @@ import asyncio
 import logging
 import random
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import repeat
 from typing import Final, NamedTuple
@@ -87,6 +87,8 @@ class Notice(NamedTuple):
     recipients: Sequence[bounce.ReportedRecipient]
     hostname: str
     now_ms: int
+    """Cluster time. `date_ms` and the times in `returned` are wall-clock time, because people read them."""
+    date_ms: int
     token: str
 
 
@@ -95,8 +97,8 @@ def notification(notice: Notice, _: Sequence[bytes]) -> Sequence[bytes]:
 
     The result is empty if the sender's address is not usable.
     """
-    returned, recipients, hostname, now_ms, token = notice
-    made = bounce.notification(returned, recipients, hostname=hostname, now_ms=now_ms, token=token)
+    returned, recipients, hostname, _now_ms, date_ms, token = notice
+    made = bounce.notification(returned, recipients, hostname=hostname, now_ms=date_ms, token=token)
     return () if made is None else (bytes([made.smtputf8]), made.content)
 
 
@@ -113,6 +115,7 @@ class Concluder:
         metrics: DeliveryMetrics,
         rng: random.Random,
         jumped_since: Callable[[int], int] = lambda _: 0,
+        to_wall_ms: Callable[[int], int] = lambda cluster_ms: cluster_ms,
         delay_notice_s: float = 0.0,
         notifies_all: Callable[[], bool] = lambda: False,
     ) -> None:
@@ -129,6 +132,7 @@ class Concluder:
         self._metrics = metrics
         self._rng = rng
         self._jumped_since = jumped_since
+        self._to_wall_ms = to_wall_ms
         self._delay_notice_ms = round(delay_notice_s * 1000)
         self._notifies_all = notifies_all
 
@@ -161,11 +165,12 @@ class Concluder:
         content: Sequence[bytes],
         now_ms: int,
         double_bounces: bool = False,
+        reported: Collection[int] = (),
     ) -> tuple[Outcome, Notice | None]:
         """Return the outcome of an attempt, and the notice for its sender if one is due; see `with_notification`.
 
         `content` is the message's content. With `double_bounces`, a failed notification gives a notice too, which is
-        for the postmaster.
+        for the postmaster. `reported` are the ordinals whose delivery in this attempt has been reported already.
         """
         if len(answered) == 1 and answered[0][1].verdict is Verdict.DELIVERED and info.dsn is None:  # nearly all mail
             return Outcome(info.id, epoch, (self._delivered(info, *answered[0], destination, peer),)), None
@@ -179,7 +184,7 @@ class Concluder:
             site = server.host or destination.site
             if answer.verdict is Verdict.DELIVERED:
                 results.append(self._delivered(info, recipient, answer, destination, server))
-                if info.dsn is not None and not answer.reports and "SUCCESS" in info.dsn.notify(recipient.ordinal):
+                if asks_for_notice(info, recipient, answer):
                     action = Action.RELAYED if destination.transport is RouteKind.SMTP else Action.DELIVERED
                     told.append(_report_entry(info, recipient, answer, answer.status, site, action))
                 continue
@@ -206,7 +211,8 @@ class Concluder:
             recipients += told
         warns = not recipients and bool(late) and self._is_late(info, now_ms)
         if warns:
-            recipients = [one for one in (*late, *_late_elsewhere(info, answered)) if _wants(info, one, "DELAY")]
+            late += _late_elsewhere(info, {*reported, *(recipient.ordinal for recipient, _ in answered)})
+            recipients = [one for one in late if _wants(info, one, "DELAY")]
         recipients = [one for one in recipients if not is_bench_address(one.address)]
         notice = None
         if not info.sender and not (double_bounces and info.is_bounce and not info.is_double_bounce):
@@ -300,14 +306,14 @@ class Concluder:
         returned = bounce.OriginalMessage(
             info.id,
             info.sender,
-            info.accepted_ms,
+            self._to_wall_ms(info.accepted_ms),
             content,
             envelope_id=dsn.envelope_id,
             only_header=dsn.returned == "HDRS",
-            expires_ms=self._retry.expires_at_ms(self._counts_from_ms(info)),
+            expires_ms=self._to_wall_ms(self._retry.expires_at_ms(self._counts_from_ms(info))),
             is_notification=not info.sender,
         )
-        return Notice(returned, recipients, self.hostname, now_ms, token)
+        return Notice(returned, recipients, self.hostname, now_ms, self._to_wall_ms(now_ms), token)
 
     def _dead_letter(self, info: MessageInfo, recipients: Sequence[bounce.ReportedRecipient]) -> None:
         """Count and log the failures of a message whose sender cannot be notified."""
@@ -362,11 +368,13 @@ def _wants(info: MessageInfo, told: bounce.ReportedRecipient, what: str) -> bool
     return not notify or what in notify
 
 
-def _late_elsewhere(
-    info: MessageInfo, answered: Sequence[tuple[Recipient, Answer]]
-) -> Iterator[bounce.ReportedRecipient]:
+def asks_for_notice(info: MessageInfo, recipient: Recipient, answer: Answer) -> bool:
+    """True if the sender wants this delivery reported, and the next server will not do that (RFC 3461 §5.2)."""
+    return info.dsn is not None and not answer.reports and "SUCCESS" in info.dsn.notify(recipient.ordinal)
+
+
+def _late_elsewhere(info: MessageInfo, here: Collection[int]) -> Iterator[bounce.ReportedRecipient]:
     """Yield the deferred recipients outside this attempt: a message's only delay notification must list all."""
-    here = {recipient.ordinal for recipient, _ in answered}
     for recipient in info.open_recipients:
         if recipient.state is RecipientState.DEFERRED and recipient.ordinal not in here:
             answer = deferred(recipient.last_status, recipient.last_reply)

@@ -1,7 +1,10 @@
 """Concludes attempts: turns their answers into outcomes, adds any notification, and reports them to the cluster.
 
 A worker does not wait for either step. Each notification has a task of its own, which looks up its recipients, writes
-it in the sandbox and signs it. It is then proposed in the same command as its outcome.
+it in the sandbox and signs it. It is then proposed in the same command as the results that it reports.
+
+A delivery that is not recorded may be repeated, so it waits neither for the rest of its attempt nor for a notification
+about other recipients. It waits for its own notification, but not beyond the node's stop.
 """
 
 from __future__ import annotations
@@ -17,13 +20,13 @@ from msgspec.structs import replace
 from smtpraft.delivery.attempt import NO_HOST, Answer, RemoteHost, Verdict
 from smtpraft.delivery.destination import Job
 from smtpraft.delivery.interfaces import FindRecipients, MailQueue, QueueSigner
-from smtpraft.delivery.outcomes import UNREPORTED_MAX, Concluder, Notice, Outbox, notification
+from smtpraft.delivery.outcomes import UNREPORTED_MAX, Concluder, Notice, Outbox, asks_for_notice, notification
 from smtpraft.delivery.routes import RouteKind
 from smtpraft.delivery.schedule import Schedule
 from smtpraft.delivery.workers import Answered, WorkSource
 from smtpraft.sandbox import StepFailed
 from smtpraft.spool.reports import fits_one_command
-from smtpraft.spool.types import MessageId, MessageNotFound, Outcome, RecipientState
+from smtpraft.spool.types import MessageId, MessageNotFound, Outcome, RecipientState, Result
 
 log = logging.getLogger("smtpraft.delivery.delivery")
 
@@ -67,7 +70,8 @@ class Reporter:
         self._signer = signer
         self._double_bounces = source.settings.double_bounces == "postmaster"
         self._slow_weight = 0
-        self._notices: set[asyncio.Task[None]] = set()
+        self._notices: dict[asyncio.Task[None], tuple[Job, Outcome]] = {}
+        self._is_closed = False
         self.outbox = Outbox(client.report, answered=self._on_answered, room=on_room)
         self.notices_weight = 0
         """How many unreported results the notifications that are being written count as."""
@@ -76,6 +80,27 @@ class Reporter:
         """Wait up to `timeout_s` for the notifications that are being written."""
         if self._notices:
             await asyncio.wait(self._notices, timeout=timeout_s)
+
+    def close(self) -> None:
+        """Give up the notifications, and report the deliveries that wait for one. Failures will be tried again."""
+        self._is_closed = True
+        for task, (job, outcome) in self._notices.items():
+            if task.cancel():
+                self._report_unnotified(job, outcome, "the node stops")
+
+    def report_deliveries(self, job: Job, answered: Answered, peer: RemoteHost) -> None:
+        """Report the deliveries of an attempt that goes on, and remove them from `answered`."""
+        info = job.item.info
+        done = [x for x in answered if x[1].verdict is Verdict.DELIVERED and not asks_for_notice(info, *x)]
+        if done:
+            destination, now_ms = job.queue.destination, self._client.now_ms()
+            outcome, _ = self._concluder.outcome(
+                info, job.epoch, done, destination=destination, peer=peer, content=(), now_ms=now_ms
+            )
+            self._report_part(job, outcome.results)
+            answered[:] = [
+                (recipient, answer) for recipient, answer in answered if recipient.ordinal not in job.reported
+            ]
 
     def conclude(
         self, job: Job, answered: Answered, content: Sequence[bytes], peer: RemoteHost, seconds: float
@@ -92,6 +117,7 @@ class Reporter:
                 content=content,
                 now_ms=self._client.now_ms(),
                 double_bounces=self._double_bounces,
+                reported=job.reported,
             )
         except Exception:
             failure = StepFailed("recording an attempt raised an error", traceback.format_exc())
@@ -104,11 +130,17 @@ class Reporter:
         if notice is None:
             self._report(job, outcome)
             return
+        named = {one.ordinal for one in notice.recipients}
+        self._report_part(job, [result for result in _deliveries(outcome) if result.ordinal not in named])
+        outcome = replace(outcome, results=tuple(x for x in outcome.results if x.ordinal not in job.reported))
+        if self._is_closed:
+            self._report_unnotified(job, outcome, "the node stops")
+            return
         weight = 1 + sum(map(len, notice.returned.content)) // NOTICE_WEIGHT_BYTES
         self.notices_weight += weight
         task = self._start_task(self._notify(job, outcome, notice, weight), "delivery-notify")
-        self._notices.add(task)
-        task.add_done_callback(self._notices.discard)
+        self._notices[task] = (job, outcome)
+        task.add_done_callback(self._notices.pop)
 
     async def defer(self, job: Job, answer: Answer) -> None:
         """Conclude a job without an attempt. This may expire the message, or warn its sender of a delay."""
@@ -127,6 +159,18 @@ class Reporter:
     def _report(self, job: Job, outcome: Outcome) -> None:
         self._schedule.reported(job, outcome)
         self.outbox.put(job, outcome)
+
+    def _report_part(self, job: Job, results: Sequence[Result]) -> None:
+        if results:
+            outcome = Outcome(job.item.info.id, job.epoch, tuple(results))
+            self._schedule.reported_part(job, outcome)
+            self.outbox.put(job, outcome)
+
+    def _report_unnotified(self, job: Job, outcome: Outcome, reason: str) -> None:
+        """Report the deliveries in `outcome`. A failure is never recorded without its notification."""
+        if delivered := [result for result in _deliveries(outcome) if result.ordinal not in job.reported]:
+            log.error("the sender is not notified of a delivery id=%s reason=%r", outcome.message, reason)
+            self._report_part(job, delivered)
 
     async def _hold_and_put_back(self, job: Job, error: StepFailed) -> None:
         await self._source.hold(job, error)
@@ -179,20 +223,14 @@ class Reporter:
         try:
             written = b"".join(await self._source.sandbox.run(notification, notice, ()))
         except StepFailed as error:
-            # Record deliveries, so that they are not repeated. A failure is never recorded without its notification.
-            delivered = tuple(result for result in outcome.results if result.state is RecipientState.DELIVERED)
-            if len(delivered) < len(outcome.results):
+            self._report_unnotified(job, outcome, str(error))
+            if len(_deliveries(outcome)) < len(outcome.results):
                 await self._source.hold(job, error)
-            else:
-                log.error("the sender is not notified of a delivery id=%s reason=%r", outcome.message, str(error))
-            if delivered:
-                self._report(job, replace(outcome, results=delivered, warns=False))
-            else:
-                self._source.put_back(job)
+            self._source.put_back(job)
             return
         outcome = self._concluder.with_notification(job.item.info, outcome, notice, written)
         if outcome.bounce and self._signer is not None:
-            signed = replace(outcome, bounce=await self._signer.signed(outcome.bounce, notice.now_ms / 1000))
+            signed = replace(outcome, bounce=await self._signer.signed(outcome.bounce, notice.date_ms / 1000))
             if fits_one_command(signed):
                 outcome = signed
         self._report(job, _addressed(outcome, recipients) if outcome.bounce else outcome)
@@ -203,6 +241,10 @@ class Reporter:
             log.info("result did not count id=%s epoch=%d", outcome.message, outcome.epoch)
         if self._schedule.answered(job, outcome, counted):
             self._reread(outcome.message)
+
+
+def _deliveries(outcome: Outcome) -> list[Result]:
+    return [result for result in outcome.results if result.state is RecipientState.DELIVERED]
 
 
 def _addressed(outcome: Outcome, recipients: Sequence[str]) -> Outcome:

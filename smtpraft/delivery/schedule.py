@@ -326,6 +326,8 @@ class Schedule:
             else:
                 job.state = JobState.BUSY
                 job.epoch = job.item.info.epoch
+                if job.reported:
+                    job.reported = {}
                 found = job
         if self.backlog.noted:
             self._request_refill(queue)
@@ -334,6 +336,7 @@ class Schedule:
     def put_back(self, job: Job, now_ms: int, *, first: bool = False) -> None:
         """Take back a job whose attempt has no result; with `first`, at the front of its queue."""
         assert job.state is JobState.BUSY
+        assert not job.reported, "see `end_after_parts`"
         job.recipients = ()
         if first and job.current and self._fits_routes(job.item):
             job.state = JobState.READY
@@ -374,6 +377,28 @@ class Schedule:
         job.recipients = ()
         job.reported = {result.ordinal: result.attempt for result in outcome.results}
         job.outcome = outcome
+
+    def reported_part(self, job: Job, outcome: Outcome) -> None:
+        """Record that some results are being reported while the attempt goes on.
+
+        Outcomes are applied in order, so the attempt's last one stands for all.
+        """
+        assert job.state is JobState.BUSY
+        job.reported |= {result.ordinal: result.attempt for result in outcome.results}
+        job.outcome = outcome
+
+    def end_after_parts(self, job: Job, now_ms: int) -> bool:
+        """Take back a job that has no result beyond its parts. Return whether the message must be read again."""
+        assert job.state is JobState.BUSY
+        job.recipients = ()
+        if job.outcome is None:  # answered, but the message may not show it yet
+            job.state = JobState.VOID
+            self._mark_unsure(job.item)
+            return True
+        job.state = JobState.REPORTED
+        if not job.item.gone:
+            self._arrange(job.item, now_ms)  # the message may show it already
+        return False
 
     def answered(self, job: Job | None, outcome: Outcome, counted: bool) -> bool:
         """Record the cluster's answer to a report. Return whether the message must be read again (`end_rereading`)."""

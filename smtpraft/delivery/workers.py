@@ -72,7 +72,7 @@ class WorkSource(Protocol):
         """True if a result could be recorded now. Thread-safe."""
 
     def put_back(self, job: Job, *, first: bool = False) -> None:
-        """Return a job to the schedule without a result; with `first`, to the front of its queue."""
+        """Return a job to the schedule without a further result; with `first`, to the front of its queue."""
 
     def doubt(self, job: Job) -> None:
         """Give back a job whose message was not found, and have the message read again."""
@@ -81,6 +81,9 @@ class WorkSource(Protocol):
         self, job: Job, answered: Answered, content: Sequence[bytes], peer: RemoteHost, seconds: float
     ) -> None:
         """End an attempt, and report its result to the cluster."""
+
+    def report_deliveries(self, job: Job, answered: Answered, peer: RemoteHost) -> None:
+        """Report the deliveries of an attempt that goes on, and remove them from `answered`."""
 
     async def hold(self, job: Job, error: StepFailed) -> None:
         """Hold the job's message as poison. The caller then concludes the job or puts it back."""

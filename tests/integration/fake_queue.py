@@ -69,6 +69,7 @@ class FakeQueue:
         self.poison: dict[MessageId, str] = {}
         self.offset_ms = 0
         self.jumped_ms = 0
+        self.wall_ahead_ms = 0
         self.commit_s = commit_s
         self.in_memory = True
         """Are the messages read without a wait?"""
@@ -95,6 +96,9 @@ class FakeQueue:
 
     def jumped_since(self, moment_ms: int) -> int:
         return self.jumped_ms
+
+    def to_wall_ms(self, cluster_ms: int) -> int:
+        return cluster_ms + self.wall_ahead_ms
 
     def subscribe(self, callback: Callable[[Changes], None]) -> None:
         self._callbacks.append(callback)

@@ -6,6 +6,7 @@ import email
 import smtplib
 from collections.abc import Callable, Sequence
 from email.message import Message
+from email.utils import parsedate_to_datetime
 from pathlib import Path
 
 import pytest
@@ -69,6 +70,18 @@ async def test_of_another_server_the_sender_hears_that_it_has_the_message(house:
     assert about["Original-Envelope-Id"] == "QQ+1"
     assert recipient["Original-Recipient"] == "rfc822; Old+A@example.org"
     assert (recipient["Final-Recipient"], recipient["Action"]) == (f"rfc822; {A}", "relayed")
+
+
+async def test_the_dates_of_a_notification_are_wall_clock_time(house: House) -> None:
+    house.queue.wall_ahead_ms = 7_200_000
+    async with Sink(refuses("451 4.3.0 later")) as sink, house.deliver(("*", sink.url), delay_notice_s=0.1) as delivery:
+        accepted_s = (house.queue.accept([A]).accepted_ms + house.queue.wall_ahead_ms) // 1000
+        await house.queue.wait(lambda: bool(house.queue.bounces))
+    message, [about, recipient] = told(house.queue.bounces[0][1])
+    dates = (about["Arrival-Date"], message["Date"], recipient["Will-Retry-Until"])
+    arrival_s, date_s, until_s = (parsedate_to_datetime(date).timestamp() for date in dates)
+    assert (arrival_s, until_s) == (accepted_s, accepted_s + delivery.settings.expire_s)
+    assert date_s >= accepted_s
 
 
 async def test_a_mailbox_of_ours_is_a_delivery(house: House) -> None:
@@ -159,8 +172,9 @@ async def test_a_failure_is_recorded_only_once_the_sender_can_be_looked_up(house
     async with Sink(refuses_a) as sink, house.deliver(("*", sink.url)):
         house.queue.accept([A, B])
         await house.queue.wait_empty()
-    first, second = house.queue.outcomes
-    assert [result.state for result in first.results] == [RecipientState.DEFERRED, RecipientState.DELIVERED]
+    delivery, first, second = house.queue.outcomes
+    assert [result.state for result in delivery.results] == [RecipientState.DELIVERED]
+    assert [result.state for result in first.results] == [RecipientState.DEFERRED]
     assert (first.results[0].status, first.bounce) == ("4.4.3", b"")
     assert [result.state for result in second.results] == [RecipientState.FAILED]
     assert second.bounce_recipients == ("ann@example.net", "ben@example.net")

@@ -21,8 +21,9 @@ async def delivered(house: House, url: str) -> list[RecipientState]:
     """Return what became of each recipient in the first attempt."""
     async with house.deliver(("*", url), retry_s=[3600]):
         house.queue.accept(PEOPLE, MAIL, smtputf8=True)
-        await house.queue.wait(lambda: bool(house.queue.outcomes))
-    return [result.state for result in sorted(house.queue.outcomes[0].results, key=lambda result: result.ordinal)]
+        await house.queue.wait(lambda: sum(len(outcome.results) for outcome in house.queue.outcomes) >= len(PEOPLE))
+    results = [result for outcome in house.queue.outcomes for result in outcome.results]
+    return [result.state for result in sorted(results, key=lambda result: result.ordinal)]
 
 
 async def test_a_refusal_that_is_about_a_mailbox_converts_nothing(house: House) -> None:

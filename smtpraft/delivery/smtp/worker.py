@@ -20,6 +20,7 @@ from smtpraft.delivery.attempt import (
     OutgoingMail,
     RemoteHost,
     Undeliverable,
+    Verdict,
 )
 from smtpraft.delivery.content.text import MailText, examined
 from smtpraft.delivery.destination import DestinationQueue, FailureEffect
@@ -49,6 +50,13 @@ class SmtpWorker:
         self._loop = asyncio.get_running_loop()
         self._connection: SmtpConnection | None = None
         self._peer = NO_HOST
+        self._has_hung_up = False
+
+    def hang_up(self) -> None:
+        """Stop waiting for the server. Of the running attempt, only the deliveries are reported."""
+        self._has_hung_up = True
+        if self._connection is not None:
+            self._connection.abort()
 
     async def run(self) -> None:
         """Work until there is nothing to do."""
@@ -136,12 +144,16 @@ class SmtpWorker:
         crowded = False
         try:
             await self._transactions(job, info, content, pending, answered, begun)
+        except asyncio.CancelledError:
+            if delivered := _deliveries(answered):
+                self._source.conclude(job, delivered, content, self._peer, self._loop.time() - started)
+            raise
         except Abandoned:
             self._source.metrics.abandoned += 1
             log.info("abandoned id=%s destination=%s", info.id, self._queue.destination)
         except DestinationFailed as error:
             crowded = self._source.session_failed(self._queue, error.answer) is FailureEffect.CROWDED
-            if answered or not crowded:
+            if answered or job.reported or not crowded:
                 answered += [(recipient, error.answer) for recipient in pending]
         except SiteFull as full:
             self._queue.blocked = crowded = True
@@ -156,6 +168,8 @@ class SmtpWorker:
             log.exception("attempt failed id=%s destination=%s", info.id, self._queue.destination)
             answered += [(recipient, INTERNAL_ERROR) for recipient in pending]
             self._leave(politely=False)
+        if self._has_hung_up:
+            answered = _deliveries(answered)
         if answered:
             self._source.conclude(job, answered, content, self._peer, self._loop.time() - started)
         else:
@@ -206,9 +220,13 @@ class SmtpWorker:
         may_send, in_contact = self._source.may_send(job), self._source.in_contact
         server = None
         while course.pending:
+            if course.answered:
+                self._source.report_deliveries(job, course.answered, self._peer)
             if begun is not None:
                 assert self._connection is not None
                 connection, is_reused = self._connection, True
+            elif self._has_hung_up:
+                raise Abandoned
             else:
                 connection = await self._ready_connection(course.asked)
                 is_reused = connection.messages > 0
@@ -236,6 +254,8 @@ class SmtpWorker:
                 server, answers, is_reused=is_reused, is_usable=connection.usable, preferred=connection.preferred
             ):
                 self._leave()
+            if self._has_hung_up:
+                raise Abandoned  # the server is not to blame for the missing replies
         return server
 
     def _has_other_than(self, server: Server) -> bool:
@@ -332,6 +352,10 @@ class SmtpWorker:
             connection.quit()
         else:
             connection.abort()
+
+
+def _deliveries(answered: Answered) -> Answered:
+    return [(recipient, answer) for recipient, answer in answered if answer.verdict is Verdict.DELIVERED]
 
 
 def _first_batch(info: MessageInfo, pending: Sequence[Recipient]) -> Sequence[Recipient]:

@@ -129,7 +129,7 @@ def test_everything_is_synced_in_order(tmp_path: Path, monkeypatch: pytest.Monke
     assert events == ["sync .", "sync d", *["sync d/u"] * 3, "sync file", "rename", "sync d/u/new"]
     events.clear()
     writer.deliver([deposit(tmp_path / "d" / "u"), deposit(tmp_path / "d" / "u")])
-    assert events == ["sync file", "rename", "sync file", "rename", "sync d/u/new"]
+    assert events == ["sync file", "sync file", "rename", "rename", "sync d/u/new"]
 
 
 @pytest.mark.parametrize(
