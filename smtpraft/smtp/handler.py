@@ -30,7 +30,7 @@ from smtpraft.smtp.hooks import HookFilter
 from smtpraft.smtp.policy import ACCEPTED_ELSEWHERE, RelayPolicy, Rights, Terms, client_address
 from smtpraft.smtp.services import Services
 from smtpraft.smtp.signing import Signing
-from smtpraft.smtp.state import COMMIT_BYTES_PER_S, Client, Transaction
+from smtpraft.smtp.state import COMMIT_BYTES_PER_S, Client, Transaction, further_aliases, note_overlap
 from smtpraft.smtp.statistics import SmtpStatistics
 from smtpraft.smtp.trace import DateLine, message_id_of, protocol_of, received_line
 from smtpraft.spool.client import Submission
@@ -269,6 +269,8 @@ class MailHandler:
         """Add an accepted recipient to the envelope. `found` is the result of its lookup, if it needed one."""
         if found is not None:
             present = set(envelope.rcpt_tos)
+            if present:
+                note_overlap(envelope, address, found.addresses, present)
             for each in found.addresses:
                 if each not in present:
                     envelope.rcpt_tos.append(each)
@@ -434,7 +436,7 @@ class MailHandler:
 
     def _dsn_request(self, envelope: Transaction) -> DsnRequest | None:
         """Return the sender's DSN parameters, if any. For an alias, ORCPT defaults to the address given in RCPT."""
-        names_originals = envelope.originals and self._services.takes_dsn()
+        names_originals = (envelope.originals or envelope.overlapping) and self._services.takes_dsn()
         if not (envelope.dsn or envelope.envelope_id or envelope.returned or names_originals):
             return None
         recipients = []
@@ -449,7 +451,7 @@ class MailHandler:
                     notify = ",".join(word for word in notify.split(",") if word != "SUCCESS") or "NEVER"
                 reported.add(given)
             recipients.append((notify, original))
-        return DsnRequest(envelope.returned, envelope.envelope_id, tuple(recipients))
+        return DsnRequest(envelope.returned, envelope.envelope_id, (*recipients, *further_aliases(envelope)))
 
 
 def _sole_recipient(envelope: Transaction) -> str:
