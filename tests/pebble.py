@@ -22,7 +22,7 @@ _LISTEN = "0A"  # a socket's state in /proc/net/tcp
 
 
 class Pebble:
-    """`with Pebble(…) as pebble:` runs it. It rejects 5 % of nonces on purpose, and has a new root at each start."""
+    """`with Pebble(…) as pebble:` runs it. It rejects some nonces on purpose, and has a new root at each start."""
 
     def __init__(
         self,
@@ -33,6 +33,7 @@ class Pebble:
         http_port: int = 80,
         validity_s: int = 90 * 86_400,
         reuse_percent: int = 0,
+        bad_nonce_percent: int = 5,
         prefix: Sequence[str] = (),
     ) -> None:
         """`dns` is the `address:port` of its name server; it asks for challenges on `http_port`.
@@ -64,6 +65,7 @@ class Pebble:
         (folder / "pebble.json").write_text(json.dumps({"pebble": settings}))
         self._command = [*prefix, program, "-config", str(folder / "pebble.json"), "-dnsserver", dns]
         self._environ = {"PATH": os.environ["PATH"], "PEBBLE_VA_NOSLEEP": "1", "PEBBLE_AUTHZREUSE": str(reuse_percent)}
+        self._environ["PEBBLE_WFE_NONCEREJECT"] = str(bad_nonce_percent)
 
     def __enter__(self) -> Self:
         with self.log.open("wb") as log:

@@ -1,199 +1,265 @@
-"""The child process that orders one certificate (RFC 8555 §7.4): `python -m smtpraft.acme.order DESCRIPTOR`.
+"""One attempt to get a certificate (RFC 8555 §7.4), in the child process.
 
-It talks to the authority through certbot's library, and to the node as `messages.py` describes. It reads and writes
-none of the node's files.
+Each step follows from the status that the authority reports for the order. So an attempt can resume an order at any
+point, and a certificate that was issued is fetched, however the attempt before it ended.
 """
 
 from __future__ import annotations
 
 import contextlib
-import resource
-import signal
-import socket
-import ssl
-import sys
-from collections.abc import Callable, Iterator
-from typing import Any, Final
+from collections.abc import Callable, Mapping
+from http import HTTPStatus
+from typing import Final
+from urllib.parse import urljoin
 
+import josepy
 import msgspec
 import requests
-from acme import challenges, client, errors, messages
-from josepy.jwa import ES256
-from josepy.jwk import JWK
+from acme import challenges, messages
+from cryptography import x509
 
-from smtpraft._version import __version__
+from smtpraft.acme.authority import Authority, ErrorResponse, asked_wait_s
+from smtpraft.acme.failures import STATUS_REMEDY, OrderEnded, challenge_problem, refusal
 from smtpraft.acme.messages import (
-    ORDER_S,
+    ChallengeProblem,
     FailureKind,
     IssuedChain,
     OrderFailure,
+    OrderPlaced,
+    OrderProgress,
     OrderRequest,
     PendingChallenges,
     quoted,
 )
-from smtpraft.keyfiles.pem import file_of
+from smtpraft.acme.renewal_info import certificate_id
+from smtpraft.acme.responses import Problem
 
-REQUEST_S: Final = 30
-NONCE_TRIES: Final = 10
-MEMORY_BYTES_MAX: Final = 512 * 1024 * 1024  # the library reads a response of any size
-_HTTP_REMEDY: Final = (
-    "each address of the name in DNS must lead to a running node with [acme], and port 80 must be open to the internet"
-)
-_ACCOUNT_REMEDY: Final = "if the account was closed, delete acme/account.key in the data directory"
-_CHALLENGE_REMEDIES: Final = {
-    "dns": "publish an A or AAAA record for the name; `smtpraft dns` lists the records",
-    "caa": "allow this authority in the domain's CAA record",
-}
-_REMEDIES: Final = {
-    "accountDoesNotExist": _ACCOUNT_REMEDY,
-    "badCSR": "use another kind of key in tls.key_file",
-    "badPublicKey": "use another key in tls.key_file",
-    "caa": _CHALLENGE_REMEDIES["caa"],
-    "externalAccountRequired": "choose an authority that needs no external account binding",
-    "invalidContact": "correct acme.contact",
-    "rateLimited": "wait: the node tries again when the authority allows it",
-    "rejectedIdentifier": "correct smtp.hostname or acme.names",
-    "unauthorized": _ACCOUNT_REMEDY,
-    "unsupportedContact": "correct acme.contact",
-}
+POLL_S: Final = 1
+VALIDATION_POLL_MAX_S: Final = 10  # whatever the authority asks for: members serve a challenge for minutes only
+REVALIDATION_S: Final = 5
+REVALIDATIONS: Final = 2
+NOT_FOUND_TRIES: Final = 3
+_NO_REASON: Final = Problem(detail="it gives no reason")
 
 
-class _Network(client.ClientNetwork):
-    """The library's HTTP client, which repeats a request with a bad nonce only once (RFC 8555 §6.5)."""
-
-    def post(self, *args: Any, **kwargs: Any) -> requests.Response:
-        for _ in range(NONCE_TRIES - 1):
-            try:
-                return super().post(*args, **kwargs)
-            except messages.Error as error:
-                if error.code != "badNonce":
-                    raise
-        return super().post(*args, **kwargs)
+class _Challenge(msgspec.Struct):
+    type: str
+    url: str = ""
+    status: str = "pending"
+    token: str = ""
+    error: Problem | None = None
 
 
-class _Order:
-    """One attempt to get a certificate."""
+class _Authorization(msgspec.Struct):
+    status: str
+    identifier: dict[str, object]
+    challenges: list[_Challenge] | None = None
 
-    def __init__(self, request: OrderRequest, roots: str, serve: Callable[[list[str]], None]) -> None:
+    @property
+    def name(self) -> str:
+        return str(self.identifier.get("value"))
+
+    @property
+    def error(self) -> Problem | None:
+        return next((each.error for each in self.challenges or () if each.error is not None), None)
+
+    @property
+    def is_stalled(self) -> bool:
+        """True if its validation has failed, and the authority will not repeat it unasked."""
+        return self.error is not None and self.http_challenge.status != "processing"
+
+    @property
+    def http_challenge(self) -> _Challenge:
+        for each in self.challenges or ():
+            if each.type == challenges.HTTP01.typ:
+                return each
+        problem = f"the authority offers no HTTP-01 challenge for {quoted(self.name)}; enable that kind there"
+        raise OrderEnded(OrderFailure(FailureKind.REFUSED, problem, is_final=True))
+
+
+class _OrderState(msgspec.Struct):
+    status: str
+    authorizations: list[str] | None = None
+    finalize: str | None = None
+    certificate: str | None = None
+    error: Problem | None = None
+
+
+class _NewOrder(messages.NewOrder):
+    replaces: str | None = josepy.field("replaces", omitempty=True)
+
+
+class Order:
+    """Resumes the order that the request names, or places a new one, and takes it to its certificate."""
+
+    def __init__(self, request: OrderRequest, roots: str, report: Callable[[OrderProgress], None]) -> None:
+        """`report` returns when the node has acted on the message."""
         self._request = request
-        self._serve = serve
-        self._key = JWK.load(request.account_key)
-        self._network = _Network(self._key, alg=ES256, user_agent=f"smtpraft/{__version__}", timeout=REQUEST_S)
-        if roots:
-            self._network.verify_ssl = roots  # type: ignore[assignment]  # passed to requests, which takes a path
-        self._network.session.hooks["response"].append(self._note_response)
-        self._retry_after_s = 0
-        self._is_counted = False  # against the authority's limits
+        self._report = report
+        self._key = josepy.JWK.load(request.account_key)
+        self._csr = x509.load_pem_x509_csr(request.csr)
+        self._authority = Authority(request.directory, roots, self._key)
+        self._url = request.resume
 
-    def run(self) -> IssuedChain | OrderFailure:
+    def run(self) -> IssuedChain:
+        """Return the certificate. Raises `OrderEnded`, and as `Authority` does."""
+        self._authority.log_in(self._request.contact)
+        response = self._resume() or self._place()
+        done: set[str] = set()  # the order's status may lag behind a step
+        while True:
+            order = _state_of(response)
+            if order.status == "valid" and order.certificate:
+                return self._download(order.certificate)
+            if order.status == "invalid":
+                raise OrderEnded(self._why_invalid(order))
+            if order.status == "pending" and order.status not in done:
+                self._validate(order)
+            elif order.status == "ready" and order.status not in done:
+                self._finalize(order)
+            elif not self._authority.pause(asked_wait_s(response) or POLL_S):
+                raise _unfinished(order.status, asked_wait_s(response))
+            done.add(order.status)
+            response = self._read(self._url)
+
+    def _resume(self) -> requests.Response | None:
+        if not self._url:
+            return None
         try:
-            return IssuedChain(self._order().encode())
-        except errors.ValidationError as error:
-            return OrderFailure(FailureKind.CHALLENGE, _challenge_problem(error.failed_authzrs[0].body))
-        except errors.IssuanceError as error:
-            return self._refusal(error.error)
-        except messages.Error as error:
-            return self._refusal(error)
-        except requests.exceptions.SSLError as error:
-            return self._outage(_first_cause(error), "for a private authority, set acme.ca_file; check the clock")
-        except Exception as error:  # the library reports a bad connection or response with errors of many types
-            remedy = "check acme.directory, and that this machine can resolve its name and connect to it"
-            return self._outage(_first_cause(error), remedy)
+            response = self._read(self._url)
+        except ErrorResponse as error:
+            if error.is_temporary:
+                raise
+            return None  # it has expired, or is of another account
+        return None if _state_of(response).status == "invalid" else response
 
-    def _order(self) -> str:
-        directory = client.ClientV2.get_directory(self._request.directory, self._network)
-        authority = client.ClientV2(directory, self._network)
-        self._log_in(authority)
-        order = authority.new_order(self._request.csr)
-        self._is_counted = True
-        pending = [_http_challenge(each.body) for each in order.authorizations if _is_pending(each.body)]
+    def _place(self) -> requests.Response:
+        names = self._csr.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+        identifiers = [messages.Identifier(typ=messages.IDENTIFIER_FQDN, value=name.value) for name in names]
+        url, response = self._authority.directory["newOrder"], None
+        if self._authority.renewal_info_url and (replaces := certificate_id(self._request.replaces)):
+            try:
+                response = self._authority.send(url, _NewOrder(identifiers=identifiers, replaces=replaces))
+            except ErrorResponse as error:
+                # The certificate may be of another account, or a failed order has claimed it (RFC 9773 §5).
+                if error.is_temporary and error.status != HTTPStatus.INTERNAL_SERVER_ERROR:
+                    raise
+        response = response or self._authority.send(url, _NewOrder(identifiers=identifiers))
+        self._url = urljoin(url, response.headers["Location"])
+        self._report(OrderPlaced(self._url))
+        return response
+
+    def _validate(self, order: _OrderState) -> None:
+        """Answer the challenges, and wait until all names are validated."""
+        found = {url: _authorization_of(self._read(url)) for url in order.authorizations or ()}
+        pending = {url: each.http_challenge for url, each in found.items() if each.status == "pending"}
         if pending:
-            self._serve([each.chall.validation(self._key) for each in pending])
-        for each in filter(_is_pending, pending):
-            authority.answer_challenge(each, each.chall.response(self._key))
-        return str(authority.poll_and_finalize(order).fullchain_pem)
+            self._report(PendingChallenges([self._key_authorization(each) for each in pending.values()]))
+        for challenge in pending.values():
+            if challenge.status == "pending" and self._authority.has_time():
+                self._answer(challenge)
+        self._wait_validated(found)
 
-    def _log_in(self, authority: client.ClientV2) -> None:
-        """Make the account, or find it and update its contact. The configuration has accepted the terms."""
-        wanted = messages.NewRegistration.from_data(email=self._request.contact or None, terms_of_service_agreed=True)
+    def _wait_validated(self, found: dict[str, _Authorization]) -> None:
+        """Poll the authorizations in `found`, by URL, until none is pending.
+
+        A challenge may have an error and yet not be invalid (RFC 8555 §8.2). If it is `processing`, the authority
+        tries again by itself. If it is `pending`, as step-ca and Caddy leave it, only a new answer makes it do so.
+        """
+        reported, revalidations = "", 0
+        while True:
+            wait_s = POLL_S
+            for url in [url for url, each in found.items() if each.status == "pending"]:
+                response = self._read(url)
+                found[url], wait_s = _authorization_of(response), max(wait_s, asked_wait_s(response))
+            pending, failed = [each for each in found.values() if each.status == "pending"], _failed(found)
+            if not pending and not failed:
+                return
+            problem = challenge_problem(failed) if failed else ""
+            stalled = [each.http_challenge for each in pending if each.is_stalled]
+            if not pending or (stalled and revalidations == REVALIDATIONS):
+                break
+            if problem and problem != reported:
+                self._report(ChallengeProblem(reported := problem))
+            if not self._authority.pause(REVALIDATION_S if stalled else min(wait_s, VALIDATION_POLL_MAX_S)):
+                break
+            revalidations += bool(stalled)
+            for challenge in stalled:
+                if self._authority.has_time():
+                    self._answer(challenge)
+        if not problem:
+            raise _unfinished("pending", wait_s)
+        raise OrderEnded(OrderFailure(FailureKind.CHALLENGE, problem, is_final=True))
+
+    def _key_authorization(self, challenge: _Challenge) -> str:
+        """RFC 8555 §8.1. The token is used as it stands: it need not decode to whole bytes."""
+        return f"{challenge.token}.{josepy.encode_b64jose(self._key.thumbprint())}"
+
+    def _answer(self, challenge: _Challenge) -> None:
         try:
-            authority.new_account(wanted)
-        except errors.ConflictError as existing:
-            known = messages.RegistrationResource(uri=existing.location, body=messages.Registration())
-            account = authority.query_registration(known)
-            if account.body.contact != wanted.contact:
-                authority.update_registration(account, messages.Registration(contact=wanted.contact))
+            self._authority.send(challenge.url, challenges.HTTP01Response())
+        except ErrorResponse as error:
+            # A repeated answer is refused if the first one has arrived, and some authorities validate at once.
+            if error.is_temporary:
+                raise
+            now = msgspec.json.decode(self._read(challenge.url).content, type=_Challenge)
+            if now.status == "pending" and now.error is None:
+                raise OrderEnded(refusal(error.problem, error.retry_after_s, is_final=True)) from None
 
-    def _note_response(self, response: requests.Response, **_: object) -> None:
-        asked = response.headers.get("Retry-After", "")
-        self._retry_after_s = int(asked[:9]) if not response.ok and asked.isdecimal() else 0
+    def _finalize(self, order: _OrderState) -> None:
+        try:
+            self._authority.send(order.finalize or "", messages.CertificateRequest(csr=self._csr))
+        except ErrorResponse as error:
+            # A repeated request is refused if the first one has arrived.
+            if error.is_temporary:
+                raise
+            now = _state_of(self._read(self._url))
+            if now.status in ("processing", "valid"):
+                return
+            if error.problem.code == "orderNotReady" and now.status != "invalid":
+                raise OrderEnded(refusal(error.problem, POLL_S)) from None
+            raise OrderEnded(refusal(now.error or error.problem, error.retry_after_s, is_final=True)) from None
 
-    def _refusal(self, error: messages.Error) -> OrderFailure:
-        if error.code == "serverInternal":
-            return self._outage(error.detail, "see the authority's status page")
-        remedy = _REMEDIES.get(error.code or "", "see the authority's documentation")
-        problem = f"the authority refused the order: {quoted(f'{error.code or error.typ}: {error.detail}')}; {remedy}"
-        return OrderFailure(FailureKind.REFUSED, problem, self._retry_after_s)
+    def _download(self, url: str) -> IssuedChain:
+        pem = self._read(url).content
+        if b"-----END CERTIFICATE-----" not in pem:  # such as a proxy's page: the next attempt fetches it again
+            raise ValueError("it sent something else in place of the certificate")
+        return IssuedChain(pem)
 
-    def _outage(self, reason: object, remedy: str) -> OrderFailure:
-        kind = FailureKind.REFUSED if self._is_counted else FailureKind.UNREACHABLE
-        problem = f"no usable answer from {self._request.directory}: {quoted(reason)}; {remedy}"
-        return OrderFailure(kind, problem, self._retry_after_s)
+    def _why_invalid(self, order: _OrderState) -> OrderFailure:
+        with contextlib.suppress(ErrorResponse):
+            if failed := _failed({url: _authorization_of(self._read(url)) for url in order.authorizations or ()}):
+                return OrderFailure(FailureKind.CHALLENGE, challenge_problem(failed), is_final=True)
+        return refusal(order.error or _NO_REASON, is_final=True)
 
-
-def _is_pending(body: messages.Authorization | messages.ChallengeBody) -> bool:
-    return bool(body.status == messages.STATUS_PENDING)
-
-
-def _http_challenge(authorization: messages.Authorization) -> messages.ChallengeBody:
-    for each in authorization.challenges:
-        if isinstance(each.chall, challenges.HTTP01):
-            return each
-    raise errors.Error(f"it offers no HTTP-01 challenge for {authorization.identifier.value}")
-
-
-def _challenge_problem(authorization: messages.Authorization) -> str:
-    error = next(each.error for each in authorization.challenges if each.error is not None)
-    remedy = _CHALLENGE_REMEDIES.get(error.code or "", _HTTP_REMEDY)
-    return f"the authority could not validate {quoted(f'{authorization.identifier.value}: {error.detail}')}; {remedy}"
-
-
-def _first_cause(error: BaseException) -> str:
-    """Return the error at the bottom of the chain: requests wraps "Connection refused" in three others."""
-    while (cause := error.__cause__ or error.__context__) is not None:
-        error = cause
-    return str(error) or type(error).__name__
+    def _read(self, url: str) -> requests.Response:
+        """Read a resource that the authority has named. Its replicas may take a moment to know a new one."""
+        for _ in range(NOT_FOUND_TRIES - 1):
+            try:
+                return self._authority.send(url)
+            except ErrorResponse as error:
+                if error.status != HTTPStatus.NOT_FOUND or not self._authority.pause(POLL_S):
+                    raise
+        return self._authority.send(url)
 
 
-@contextlib.contextmanager
-def _roots_path(authorities: str) -> Iterator[str]:
-    """Yield the path of the root certificates to trust, or "" for those of certifi if the system has none."""
-    if not authorities:
-        system = ssl.get_default_verify_paths()
-        yield system.cafile or system.capath or ""
-        return
-    with file_of(authorities.encode()) as path:
-        yield path
+def _unfinished(status: str, wait_s: int) -> OrderEnded:
+    """The child's time is up, and the authority is still at work. The next attempt resumes the order."""
+    problem = f"the authority did not complete the order, which is {quoted(status)}; {STATUS_REMEDY}"
+    return OrderEnded(OrderFailure(FailureKind.REFUSED, problem, wait_s or POLL_S))
 
 
-def main(descriptor: int) -> None:
-    """Carry out the order that the node sends over the socket `descriptor`."""
-    signal.alarm(int(2 * ORDER_S))  # the node kills this process sooner, unless the node has died
-    with contextlib.suppress(OSError, ValueError):
-        resource.setrlimit(resource.RLIMIT_DATA, (MEMORY_BYTES_MAX, MEMORY_BYTES_MAX))
-    with socket.socket(fileno=descriptor) as link, link.makefile("rb") as lines, contextlib.suppress(ConnectionError):
-
-        def serve(authorizations: list[str]) -> None:
-            link.sendall(msgspec.json.encode(PendingChallenges(authorizations)) + b"\n")
-            if not lines.readline():
-                raise SystemExit  # the node has ended
-
-        if line := lines.readline():
-            request = msgspec.json.decode(line, type=OrderRequest)
-            with _roots_path(request.authorities) as roots:
-                result = _Order(request, roots, serve).run()
-            link.sendall(msgspec.json.encode(result) + b"\n")
+def _failed(authorizations: Mapping[str, _Authorization]) -> dict[str, Problem]:
+    """Return the error of each name whose validation has failed, for now or for good."""
+    return {
+        each.name: each.error or Problem(detail=f"the authorization is {each.status}, and no reason is given")
+        for each in authorizations.values()
+        if each.status != "valid" and (each.error is not None or each.status != "pending")
+    }
 
 
-if __name__ == "__main__":
-    main(int(sys.argv[1]))
+def _state_of(response: requests.Response) -> _OrderState:
+    return msgspec.json.decode(response.content, type=_OrderState)
+
+
+def _authorization_of(response: requests.Response) -> _Authorization:
+    return msgspec.json.decode(response.content, type=_Authorization)

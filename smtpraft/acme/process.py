@@ -1,4 +1,4 @@
-"""Runs one order in a child process.
+"""Runs each order, and each request for renewal information, in a child process.
 
 The ACME library blocks, and importing it takes a quarter of a second and 11 MB. In a process of its own it cannot hold
 the node's interpreter lock, an order that hangs can be killed, and the memory is returned afterwards.
@@ -12,8 +12,8 @@ import os
 import socket
 import subprocess
 import sys
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Final
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Final, TypeVar
 
 import msgspec
 
@@ -23,17 +23,34 @@ from smtpraft.acme.messages import (
     FailureKind,
     IssuedChain,
     OrderFailure,
+    OrderProgress,
     OrderRequest,
-    PendingChallenges,
+    RenewalInfo,
+    WindowRequest,
 )
 
-_FROM_CHILD: Final = msgspec.json.Decoder(PendingChallenges | IssuedChain | OrderFailure)
+_FROM_CHILD: Final = msgspec.json.Decoder(OrderProgress | IssuedChain | RenewalInfo | OrderFailure)
+_Result = TypeVar("_Result", IssuedChain, RenewalInfo)
 
-Serve = Callable[[Sequence[str]], Awaitable[None]]
+Report = Callable[[OrderProgress], Awaitable[None]]
 
 
-async def run_order(environ: Mapping[str, str], request: OrderRequest, serve: Serve) -> IssuedChain | OrderFailure:
-    """Order a certificate. `serve` gets the key authorizations, and returns when the authority may ask for them."""
+async def run_order(environ: Mapping[str, str], request: OrderRequest, report: Report) -> IssuedChain | OrderFailure:
+    """Order a certificate. `report` gets each message on the way; the order goes on when it returns."""
+    return await _run(environ, request, IssuedChain, report)
+
+
+async def ask_window(environ: Mapping[str, str], request: WindowRequest) -> RenewalInfo | OrderFailure:
+    """Ask for the renewal information of a certificate."""
+    return await _run(environ, request, RenewalInfo)
+
+
+async def _run(
+    environ: Mapping[str, str],
+    request: OrderRequest | WindowRequest,
+    result: type[_Result],
+    report: Report | None = None,
+) -> _Result | OrderFailure:
     try:
         async with asyncio.timeout(ORDER_S), contextlib.AsyncExitStack() as stack:
             ours, theirs = socket.socketpair()
@@ -45,10 +62,11 @@ async def run_order(environ: Mapping[str, str], request: OrderRequest, serve: Se
             stack.callback(writer.transport.abort)
             writer.write(msgspec.json.encode(request) + b"\n")
             while line := await reader.readline():
-                message: PendingChallenges | IssuedChain | OrderFailure = _FROM_CHILD.decode(line)
-                if not isinstance(message, PendingChallenges):
+                message = _FROM_CHILD.decode(line)
+                if isinstance(message, (result, OrderFailure)):
                     return message
-                await serve(message.authorizations)
+                if report is not None:
+                    await report(message)
                 writer.write(b"\n")
             reason = "it ended without a result"
     except TimeoutError:
@@ -62,7 +80,7 @@ async def run_order(environ: Mapping[str, str], request: OrderRequest, serve: Se
 def _spawn(link: socket.socket, environ: Mapping[str, str]) -> subprocess.Popen[bytes]:
     """Blocks for about a millisecond. The event loops' own `subprocess_exec` may copy the node's page tables."""
     return subprocess.Popen(
-        [sys.executable, "-P", "-m", "smtpraft.acme.order", str(link.fileno())],
+        [sys.executable, "-P", "-m", "smtpraft.acme.child", str(link.fileno())],
         env={**environ, "PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
         stdin=subprocess.DEVNULL,
         pass_fds=[link.fileno()],

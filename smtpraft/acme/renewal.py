@@ -10,17 +10,32 @@ import asyncio
 import contextlib
 import datetime as dt
 import logging
+import math
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Sequence
-from typing import Final
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Final, assert_never
 
 from smtpraft.acme import schedule
 from smtpraft.acme.challenges import AskingNode, Challenges
 from smtpraft.acme.listener import ChallengeListener
-from smtpraft.acme.messages import FailureKind, IssuedChain, OrderFailure, OrderRequest, quoted
-from smtpraft.acme.process import Serve
-from smtpraft.acme.store import AcmeStore, OrderSettings
+from smtpraft.acme.messages import (
+    ChallengeProblem,
+    FailureKind,
+    IssuedChain,
+    OrderFailure,
+    OrderPlaced,
+    OrderProgress,
+    OrderRequest,
+    PendingChallenges,
+    RenewalInfo,
+    WindowRequest,
+    quoted,
+)
+from smtpraft.acme.process import Report
+from smtpraft.acme.store import AcmeStore, OpenOrder, OrderSettings
+from smtpraft.acme.window import RenewalWindow
 from smtpraft.config import Config, ConfigError
 from smtpraft.tls.certificates import ServerCertificate
 from smtpraft.types import NodeId
@@ -30,15 +45,22 @@ log = logging.getLogger(__name__)
 SLEEP_MAX_S: Final = 3600.0  # the clock may be set, or the machine suspended
 POLL_S: Final = 2.0  # while the node waits for its port, for its disk, or for members
 MEMBERS_NAMED_MAX: Final = 10
+_RENEW: Final = "run `smtpraft cert renew`"
 
-RunOrder = Callable[[OrderRequest, Serve], Awaitable[IssuedChain | OrderFailure]]
+RunOrder = Callable[[OrderRequest, Report], Awaitable[IssuedChain | OrderFailure]]
+AskWindow = Callable[[WindowRequest], Awaitable[RenewalInfo | OrderFailure]]
 
 
 class Renewal:
     """Orders the certificate of one node, and serves the challenges of all members."""
 
     def __init__(
-        self, config: Config, node: AskingNode, run_order: RunOrder, clock: Callable[[], float] = time.time
+        self,
+        config: Config,
+        node: AskingNode,
+        run_order: RunOrder,
+        ask_window: AskWindow,
+        clock: Callable[[], float] = time.time,
     ) -> None:
         """Read the key and the stored certificate. Blocks, so it must run before the node takes part in elections.
 
@@ -52,11 +74,17 @@ class Renewal:
         self._challenges: Challenges = Challenges(node, lambda: bool(self._listener.ports))
         self._listener = ChallengeListener(config.acme.listen, self._challenges.find)
         self._run_order = run_order
+        self._ask_window = ask_window
         self._clock = clock
-        self._reloaded = asyncio.Event()
+        self._window = RenewalWindow()
+        self._open_order = self._store.load_order()
+        self._woken = asyncio.Event()
+        self._is_reloaded = False
+        self._is_requested = False  # by the operator; it lasts until an order succeeds
+        self._order_ended = asyncio.Event()  # a new one for each order
         self._failure: OrderFailure | None = None
         self._retry_at = self._first_failure_at = 0.0  # by the loop's clock
-        self._listen_problem = self._save_problem = ""
+        self._listen_problem = self._challenge_problem = self._save_problem = ""
         self.failures = 0
         """The number of orders that have failed in a row."""
         self.not_serving: list[NodeId] = []
@@ -77,7 +105,8 @@ class Renewal:
     @property
     def problem(self) -> str:
         """What keeps the node from getting or keeping its certificate, with the remedy; "" if nothing does."""
-        return self._listen_problem or (self._failure.problem if self._failure else self._save_problem)
+        order_problem = self._challenge_problem or (self._failure.problem if self._failure else "")
+        return self._listen_problem or order_problem or self._save_problem
 
     @property
     def wait_s(self) -> float:
@@ -94,8 +123,20 @@ class Renewal:
 
     def configure(self, settings: OrderSettings) -> None:
         """Use `settings` after a reload. An issued certificate stays in use until it has been replaced."""
-        self._settings = settings
-        self._reloaded.set()
+        self._settings, self._is_reloaded = settings, True
+        self._woken.set()
+
+    async def renew_now(self) -> str:
+        """Order at once, or join the order that is running. Return its problem, or "" if it has succeeded.
+
+        The request outlives its caller: the node tries until it has a new certificate, or stops.
+        """
+        self._is_requested, self._retry_at = True, 0.0
+        self._woken.set()
+        if self._listen_problem and not self._listener.ports:
+            return self._listen_problem
+        await self._order_ended.wait()
+        return self._failure.problem if self._failure else ""
 
     async def run(self, changed: Callable[[], None]) -> None:
         """Serve challenges and renew until cancelled. Calls `changed` when `certificate` has changed."""
@@ -107,14 +148,39 @@ class Renewal:
                 elif self.wait_s == 0 and self._listener.ports:
                     await self._order(changed)
                 await self._save()
+                if self._ask_in_s() <= 0:
+                    await self._follow_window()
                 await self._sleep()
         finally:
             self._listener.close()
 
+    def _resumable(self, settings: OrderSettings) -> OpenOrder | None:
+        return self._open_order if self._open_order and self._open_order.subject == settings.subject else None
+
     def _due_in_s(self) -> float:
+        if self._is_requested or self._resumable(self._settings):
+            return 0.0
         if self._issued is None or not self._settings.is_met_by(self._issued):
             return 0.0
-        return schedule.renewal_time(self._issued.certificate) - self._clock()
+        return min(schedule.renewal_time(self._issued.certificate), self._window.renew_at) - self._clock()
+
+    def _ask_in_s(self) -> float:
+        """Return the time until the authority is asked for its window. A certificate that is due needs none."""
+        return self._window.ask_at - self._clock() if self._due_in_s() > 0 else math.inf
+
+    async def _follow_window(self) -> None:
+        assert self._issued is not None
+        settings, before = self._settings, self._window.renew_at
+        answer = await self._ask_window(WindowRequest(settings.directory, settings.authorities, self._issued.chain))
+        self._window.learn(answer, self.certificate, self._clock())
+        if isinstance(answer, OrderFailure):
+            next_attempt = _timestamp(self._window.ask_at)
+            log.warning("no renewal information next_attempt=%s problem=%r", next_attempt, answer.problem)
+        elif before != self._window.renew_at < schedule.renewal_time(self.certificate):
+            renewal = _timestamp(max(self._window.renew_at, self._clock()))
+            log.info(
+                "the authority asks for an earlier renewal renewal=%s explanation=%r", renewal, answer.explanation_url
+            )
 
     async def _listen(self) -> None:
         problem = await self._listener.open()
@@ -126,14 +192,15 @@ class Renewal:
         """Wait for the next step. End the wait after a failed order if its cause may be gone."""
         kind = self._failure.kind if self._failure is not None else None
         awaits_members = kind is FailureKind.CHALLENGE and bool(self.not_serving)
-        sleep_s = min(self.wait_s, SLEEP_MAX_S)
+        sleep_s = min(self.wait_s, self._ask_in_s(), SLEEP_MAX_S)
         if awaits_members or self._listen_problem or self._save_problem:
             sleep_s = min(sleep_s, POLL_S) if self._listener.ports else POLL_S
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(sleep_s):
-                await self._reloaded.wait()
-        if self._reloaded.is_set():
-            self._reloaded.clear()
+                await self._woken.wait()
+        self._woken.clear()
+        if self._is_reloaded:
+            self._is_reloaded, self._window.ask_at = False, 0.0
             if kind is not FailureKind.UNUSABLE:  # each such order counts against the weekly limit
                 self._retry_at = 0.0
         elif awaits_members and not await self._challenges.share([]):
@@ -151,6 +218,10 @@ class Renewal:
             log.exception("the order ended with an unexpected error")
             failure = OrderFailure(FailureKind.UNUSABLE, "an unexpected error; see the log, and please report it")
         self.orders["issued" if failure is None else failure.kind.value] += 1
+        self._challenge_problem = ""
+        if self.certificate is not before:
+            self._is_requested = False
+            self._window.note_replaced(self._clock())
         if failure is not None:
             self._fail(failure)
         else:
@@ -160,30 +231,63 @@ class Renewal:
             log.info("certificate issued fingerprint=%s until=%s renewal=%s", fingerprint, until, renewal)
         if self.certificate is not before:
             changed()
+        self._order_ended.set()
+        self._order_ended = asyncio.Event()
 
     async def _attempt(self, settings: OrderSettings) -> OrderFailure | None:
-        """Order a certificate, and make it current if it can be used."""
-        account_key, csr = await asyncio.to_thread(lambda: (self._store.account_key(), settings.csr()))
-        request = OrderRequest(settings.directory, settings.authorities, settings.contact, account_key, csr)
-        result = await self._run_order(request, self._serve)
+        """Get a certificate from the open order, or else from a new one. Make it current if it can be used."""
+        resumed = self._resumable(settings)
+        result = await self._run_order(await self._request(settings, resumed), partial(self._note_progress, settings))
         if isinstance(result, OrderFailure):
+            age_s = self._clock() - self._open_order.placed_at if self._open_order else 0.0
+            if result.is_final or age_s > schedule.resume_limit_s(self.certificate if self.is_issued else None):
+                await self._keep_order(None)
             return result
+        is_resumed, self._open_order = resumed is not None and self._open_order is resumed, None
         try:
             issued = await asyncio.to_thread(settings.issued, result.pem, settings.directory)
             if not settings.is_met_by(issued):
                 raise ValueError("it lacks some of the names")
         except ValueError as error:
-            problem = f"the new certificate cannot be used: {quoted(error)}; ask the authority, then restart the node"
+            await self._keep_order(None)
+            problem = f"the new certificate cannot be used: {quoted(error)}; ask the authority, then {_RENEW}"
             return OrderFailure(FailureKind.UNUSABLE, problem)
+        is_due = schedule.renewal_time(issued.certificate) <= self._clock()
+        if is_resumed and (is_due or issued.certificate == self.certificate):  # the order is from before a stop
+            await self._keep_order(None)
+            return await self._attempt(settings) if self._due_in_s() <= 0 else None
         self._issued = issued
-        if schedule.renewal_time(issued.certificate) <= self._clock():
+        if is_due:
             until = _timestamp(issued.certificate.until)
             problem = f"the new certificate is already due for renewal, as it ends at {until}; correct the clock"
             return OrderFailure(FailureKind.UNUSABLE, problem)
         return None
 
-    async def _serve(self, authorizations: Sequence[str]) -> None:
-        self.not_serving = (await self._challenges.share(authorizations))[:MEMBERS_NAMED_MAX]
+    async def _request(self, settings: OrderSettings, resumed: OpenOrder | None) -> OrderRequest:
+        account_key, csr = await asyncio.to_thread(lambda: (self._store.account_key(), settings.csr()))
+        replaces = self._issued.chain if self._issued and self._issued.directory == settings.directory else b""
+        resume = resumed.url if resumed else ""
+        return OrderRequest(
+            settings.directory, settings.authorities, settings.contact, account_key, csr, resume, replaces
+        )
+
+    async def _note_progress(self, settings: OrderSettings, progress: OrderProgress) -> None:
+        match progress:
+            case OrderPlaced():
+                await self._keep_order(OpenOrder(progress.url, self._clock(), settings.subject))
+            case PendingChallenges():
+                self.not_serving = (await self._challenges.share(progress.authorizations))[:MEMBERS_NAMED_MAX]
+            case ChallengeProblem():
+                self._challenge_problem = progress.problem
+                log.warning("validation failed, the order goes on problem=%r", progress.problem)
+            case _:
+                assert_never(progress)
+
+    async def _keep_order(self, order: OpenOrder | None) -> None:
+        """Remember `order` for the next attempt. A full disk must not stop the order: it is then kept in memory."""
+        self._open_order = order
+        with contextlib.suppress(OSError):
+            await asyncio.to_thread(self._store.save_order, order)
 
     def _fail(self, failure: OrderFailure) -> None:
         if failure.kind is FailureKind.CHALLENGE and self.not_serving:
@@ -223,6 +327,7 @@ class Renewal:
             self._save_problem = problem
         else:
             self._stored, self._save_problem = issued, ""
+            await self._keep_order(self._open_order)  # removes the file of the order that gave this certificate
 
 
 def _timestamp(time_s: float) -> str:

@@ -3,6 +3,7 @@
     account.key      the key of this node's account, for every authority
     tls.key          the certificate's key, unless `tls.key_file` names one
     certificate.pem  a line `Ordered from DIRECTORY_URL`, then the certificate and its chain
+    order.json       an `OpenOrder`, from the placing of an order until its certificate is stored
 
 A key is made once and never replaced, because a TLSA record may name it. Every function here blocks.
 """
@@ -20,6 +21,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+import msgspec
 from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
@@ -37,6 +39,7 @@ FOLDER: Final = "acme"
 ACCOUNT_KEY: Final = "account.key"
 TLS_KEY: Final = "tls.key"
 CERTIFICATE: Final = "certificate.pem"
+ORDER: Final = "order.json"
 RSA_BITS_MIN: Final = 2048
 SELF_SIGNED_DAYS: Final = 365
 _ORDERED_FROM: Final = b"Ordered from "
@@ -54,6 +57,16 @@ class IssuedCertificate:
     chain: bytes
 
 
+class OpenOrder(msgspec.Struct, frozen=True):
+    """An order whose certificate we do not have yet. The authority may have issued it."""
+
+    url: str
+    placed_at: float
+    """In POSIX time."""
+    subject: str
+    """`OrderSettings.subject` at that time."""
+
+
 @dataclass(frozen=True, slots=True)
 class OrderSettings:
     """What the node orders and where: the configuration, with the files that it names already read."""
@@ -65,6 +78,11 @@ class OrderSettings:
     key: PrivateKey
     self_signed: ServerCertificate
     """A certificate for `names` and `key`, which the node presents until it has one from the authority."""
+
+    @property
+    def subject(self) -> str:
+        """The authority, the key and the names. An order can be resumed only while they stay the same."""
+        return " ".join((self.directory, self.self_signed.key_hash, *sorted(self.names)))
 
     def csr(self) -> bytes:
         """Return the certificate signing request, in PEM."""
@@ -133,6 +151,24 @@ class AcmeStore:
             OSError: it cannot be written; the previous one is intact.
         """
         self._write(CERTIFICATE, _ORDERED_FROM + issued.directory.encode() + b"\n" + issued.chain, replace=True)
+
+    def load_order(self) -> OpenOrder | None:
+        """Return the stored order, or None if there is none that can be read."""
+        try:
+            return msgspec.json.decode(read_file(str(self._folder / ORDER)), type=OpenOrder)
+        except (ValueError, msgspec.DecodeError):
+            return None
+
+    def save_order(self, order: OpenOrder | None) -> None:
+        """Replace the stored order, or remove it.
+
+        Raises:
+            OSError: the folder cannot be written.
+        """
+        if order is None:
+            (self._folder / ORDER).unlink(missing_ok=True)
+        else:
+            self._write(ORDER, msgspec.json.encode(order), replace=True)
 
     def _own_key(self, name: str) -> PrivateKey:
         path = self._folder / name

@@ -1,4 +1,4 @@
-"""The route that lists the TLS certificates of every member's SMTP listeners.
+"""The routes that list the TLS certificates of every member's SMTP listeners, and renew this node's.
 
 Mail clients use one name that has an address for each node. If one node has an old certificate or none, users would
 otherwise notice before the operator does. Nodes of older releases do not answer the RPC.
@@ -6,20 +6,24 @@ otherwise notice before the operator does. Nodes of older releases do not answer
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import asyncio
+from collections.abc import Awaitable, Callable
 from typing import Annotated, Final, Protocol
 
+import msgspec
 from aiohttp import web
 from msgspec import Struct, structs
 
-from smtpraft.admin.routes import AccessRole, Handlers, get
-from smtpraft.admin.views import JsonObject, doc, from_member
+from smtpraft.admin.answers import ApiError
+from smtpraft.admin.routes import AccessRole, Handlers, get, post
+from smtpraft.admin.views import JsonObject, choices, doc, from_member
 from smtpraft.cluster.network.rpc import Arguments
 from smtpraft.errors import SmtpRaftError
 from smtpraft.types import NodeId, node_order
 
 OPERATION: Final = "certificates"
 ASK_S: Final = 2.0
+RENEW_S: Final = 25.0  # below the thirty seconds that `smtpraft cert renew` waits
 
 
 class AskingNode(Protocol):
@@ -74,13 +78,27 @@ class CertificatesView(Struct):
     nodes: list[MemberCertificatesView]
 
 
+class RenewalView(Struct):
+    """The result of a request to renew."""
+
+    result: Annotated[str, choices("issued", "failed", "ordering"), doc("ordering: the order has not ended yet.")]
+    problem: Annotated[str, doc("Why the order has failed or takes long, and the remedy; otherwise empty.")]
+    certificate: Annotated[CertificateView, doc("The certificate that the node presents now.")]
+
+
 class NodeCertificates(Handlers):
     """Collects the certificates of all members, and reports this node's to the others."""
 
     tag = "look"
 
-    def __init__(self, node: AskingNode, own: Callable[[], JsonObject]) -> None:
-        """`own` returns the fields of this node's `CertificateReport`."""
+    def __init__(
+        self, node: AskingNode, own: Callable[[], JsonObject], renew: Callable[[], Awaitable[str | None]] | None = None
+    ) -> None:
+        """`own` returns the fields of this node's `CertificateReport`.
+
+        `renew` orders a certificate. It returns the order's problem, "" if there is none, or None without `[acme]`.
+        """
+        self._renew = renew
         self._node = node
         self._own = own
 
@@ -95,6 +113,24 @@ class NodeCertificates(Handlers):
             return await member_certificates(self._node, ASK_S)
         except SmtpRaftError as error:
             raise web.HTTPServiceUnavailable(text=str(error)) from None
+
+    @post("/v1/certificates/renew", errors=(409,), timeout_s=None)
+    async def renew_certificate(self) -> RenewalView:
+        """Order a new certificate for this node by ACME now, with the same key.
+
+        The answer comes when the order has ended, or after 25 seconds. After a failure the node keeps its certificate,
+        and tries again until it has a new one or restarts. A node without `[acme]` answers 409.
+        """
+        try:
+            async with asyncio.timeout(RENEW_S):
+                problem = await self._renew() if self._renew is not None else None
+            result = "failed" if problem else "issued"
+        except TimeoutError:
+            problem, result = None, "ordering"
+        own = msgspec.convert(self._own(), CertificateReport)
+        if own.acme is None:
+            raise ApiError(409, "this node has no [acme]; replace the files of [tls], and run `smtpraft reload`")
+        return RenewalView(result, problem or own.acme.problem, own.certificates[0])
 
 
 async def member_certificates(node: AskingNode, timeout_s: float) -> CertificatesView:

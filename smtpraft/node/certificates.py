@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+import msgspec
 from prometheus_client import Metric
 
 from smtpraft.admin.metrics import labelled
@@ -32,6 +33,7 @@ log = logging.getLogger(__name__)
 CHECK_INTERVAL_S: Final = 60.0
 FACTS_BYTES_MAX: Final = 8 * 1024  # responses between nodes must be small
 PROBLEM_MAX: Final = 1000
+ACME_PROBLEM_BYTES_MAX: Final = 4096  # the authority's words, and ours around them
 RETRY_S: Final = 5.0  # the certificate and its key are replaced one after the other
 
 
@@ -53,10 +55,11 @@ class ServerCertificates:
             ConfigError: the key or `acme.ca_file` cannot be used.
         """
         if config.acme.enabled:
-            from smtpraft.acme.process import run_order
+            from smtpraft.acme.process import ask_window, run_order
             from smtpraft.acme.renewal import Renewal
 
-            self._renewal = Renewal(config, node, partial(run_order, child_environment()))
+            environ = child_environment()
+            self._renewal = Renewal(config, node, partial(run_order, environ), partial(ask_window, environ))
 
     @property
     def current(self) -> Certificates | None:
@@ -75,7 +78,7 @@ class ServerCertificates:
     def facts(self) -> dict[str, object]:
         """Return a size-limited summary of the certificates, for other nodes and the admin API."""
         acme = self._acme_facts()
-        room = FACTS_BYTES_MAX - len(self.problem[:PROBLEM_MAX].encode()) - len(repr(acme).encode())
+        room = FACTS_BYTES_MAX - len(self.problem[:PROBLEM_MAX].encode()) - len(msgspec.msgpack.encode(acme))
         summaries = []
         for each in self.current.shown if self.current is not None else ():
             names = sorted({name.lower() for name in each.names})
@@ -100,11 +103,15 @@ class ServerCertificates:
             return None
         return {
             "issued": renewal.is_issued,
-            "problem": renewal.problem[:PROBLEM_MAX],
+            "problem": renewal.problem.encode(errors="replace")[:ACME_PROBLEM_BYTES_MAX].decode(errors="ignore"),
             "failures": renewal.failures,
             "next_attempt": round(time.time() + renewal.wait_s),
             "not_serving": renewal.not_serving,
         }
+
+    async def renew(self) -> str | None:
+        """Order the certificate of `[acme]` now. Return the order's problem, "" if it succeeds; None without ACME."""
+        return await self._renewal.renew_now() if self._renewal is not None else None
 
     def acme_metrics(self) -> Iterator[Metric]:
         """Yield the state of the ACME orders. Without `[acme]` the metrics have no samples."""

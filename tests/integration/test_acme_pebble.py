@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
@@ -13,7 +12,14 @@ from msgspec import structs
 
 from smtpraft.acme import process
 from smtpraft.acme.listener import ChallengeListener
-from smtpraft.acme.messages import FailureKind, IssuedChain, OrderFailure, OrderRequest
+from smtpraft.acme.messages import (
+    FailureKind,
+    IssuedChain,
+    OrderFailure,
+    OrderProgress,
+    OrderRequest,
+    PendingChallenges,
+)
 from smtpraft.acme.store import AcmeStore
 from smtpraft.config import AcmeSettings, Config, SmtpSettings
 from tests.fault.cluster import log_of
@@ -85,8 +91,9 @@ async def test_each_failure_of_an_order_has_its_kind_and_remedy(
     listener = ChallengeListener(["127.0.0.1:0"], lambda token: served.get(token, ""))
     assert await listener.open() == ""
 
-    async def serve(authorizations: Sequence[str]) -> None:
-        served.update({each.partition(".")[0]: each for each in authorizations})
+    async def serve(progress: OrderProgress) -> None:
+        if isinstance(progress, PendingChallenges):
+            served.update({each.partition(".")[0]: each for each in progress.authorizations})
 
     async def order(request: OrderRequest, **changes: object) -> IssuedChain | OrderFailure:
         return await process.run_order({**os.environ, "no_proxy": "*"}, structs.replace(request, **changes), serve)

@@ -21,8 +21,19 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from msgspec import structs
 
 from smtpraft.acme import challenges
-from smtpraft.acme.messages import ORDER_S, FailureKind, IssuedChain, OrderFailure, OrderRequest
-from smtpraft.acme.process import Serve
+from smtpraft.acme.messages import (
+    ORDER_S,
+    ChallengeProblem,
+    FailureKind,
+    IssuedChain,
+    OrderFailure,
+    OrderPlaced,
+    OrderRequest,
+    PendingChallenges,
+    RenewalInfo,
+    WindowRequest,
+)
+from smtpraft.acme.process import Report
 from smtpraft.acme.renewal import Renewal
 from smtpraft.acme.store import new_key
 from smtpraft.cluster.network.member_facts import MemberFacts
@@ -37,6 +48,8 @@ HOUR_S: Final = 3600
 DAY_S: Final = 24 * HOUR_S
 EPOCH_S: Final = 1_800_000_000
 DIRECTORY: Final = "https://authority.test/dir"
+BUSY: Final = OrderFailure(FailureKind.UNREACHABLE, "busy", HOUR_S)
+PAST: Final = RenewalInfo((EPOCH_S - 2 * HOUR_S, EPOCH_S - HOUR_S))
 
 virtual_time = pytest.mark.virtual_time
 
@@ -71,6 +84,14 @@ class Scene:
         self.behind_s = 0
         self.ordered_at: list[float] = []
         self.changes = 0
+        self.requests: list[OrderRequest] = []
+        self.validation_problem = ""
+        """The authority reports it, and validates at its next try, 30 s later."""
+        self.loses_answer: OrderFailure | None = None
+        """The failure that an attempt ends with after the certificate is issued."""
+        self.issued: dict[str, bytes] = {}
+        self.info: RenewalInfo | OrderFailure = RenewalInfo()
+        self.asked_at: list[float] = []
 
     @property
     def waits_s(self) -> list[int]:
@@ -83,7 +104,7 @@ class Scene:
     @contextlib.asynccontextmanager
     async def running(self) -> AsyncIterator[Renewal]:
         self.members = Members()
-        renewal = Renewal(self.config, self.members, self._order, now)
+        renewal = Renewal(self.config, self.members, self._order, self._ask_window, now)
         async with asyncio.TaskGroup() as tasks:
             task = tasks.create_task(renewal.run(self._changed))
             await asyncio.sleep(0.1)
@@ -93,11 +114,26 @@ class Scene:
     def _changed(self) -> None:
         self.changes += 1
 
-    async def _order(self, request: OrderRequest, serve: Serve) -> IssuedChain | OrderFailure:
+    async def _ask_window(self, request: WindowRequest) -> RenewalInfo | OrderFailure:
+        self.asked_at.append(now())
+        return self.info
+
+    async def _order(self, request: OrderRequest, report: Report) -> IssuedChain | OrderFailure:
         self.ordered_at.append(now())
-        await serve(["token.thumb"])
+        self.requests.append(request)
+        await report(PendingChallenges(["token.thumb"]))
+        if self.validation_problem:
+            await report(ChallengeProblem(self.validation_problem))
+            await asyncio.sleep(30)
         if self.failure is not None:
             return self.failure
+        url = request.resume
+        if url not in self.issued:
+            await report(OrderPlaced(url := f"{request.directory}/order/{len(self.issued)}"))
+            self.issued[url] = self._sign(request)
+        return self.loses_answer or IssuedChain(self.issued[url])
+
+    def _sign(self, request: OrderRequest) -> bytes:
         csr = x509.load_pem_x509_csr(request.csr)
         issuer = x509.Name.from_rfc4514_string("CN=authority")
         since = dt.datetime.fromtimestamp(now() - self.behind_s, dt.UTC)
@@ -105,7 +141,7 @@ class Scene:
         builder = x509.CertificateBuilder(issuer, csr.subject, csr.public_key(), len(self.ordered_at), since, until)
         builder = builder.add_extension(csr.extensions[0].value, critical=True)
         signed = builder.sign(ec.generate_private_key(ec.SECP256R1()), hashes.SHA256())
-        return IssuedChain(signed.public_bytes(Encoding.PEM))
+        return signed.public_bytes(Encoding.PEM)
 
 
 @pytest.fixture
@@ -171,6 +207,8 @@ async def test_a_damaged_certificate_or_a_lost_key_leads_to_a_new_order(scene: S
         (OrderFailure(FailureKind.UNREACHABLE, "x"), [2**n for n in range(1, 12)] + [HOUR_S, HOUR_S]),
         (OrderFailure(FailureKind.CHALLENGE, "x"), [900, 900, 900]),
         (OrderFailure(FailureKind.REFUSED, "x"), [900, 900]),
+        (OrderFailure(FailureKind.REFUSED, "x", 60), [60] * 5 + [64, 128]),
+        (OrderFailure(FailureKind.REFUSED, "x", 60, is_final=True), [900]),
         (OrderFailure(FailureKind.REFUSED, "x", 5000), [5000, 5000]),
         (OrderFailure(FailureKind.REFUSED, "x", 999_999_999), [DAY_S]),
     ],
@@ -267,11 +305,133 @@ async def test_nothing_is_ordered_until_the_port_is_free(scene: Scene) -> None:
         scene.change(listen=[f"127.0.0.1:{other.getsockname()[1]}"])
         async with scene.running() as renewal:
             await asyncio.sleep(10)
+            assert "Address already in use" in await renewal.renew_now()
             assert scene.ordered_at == []
             assert "Address already in use" in renewal.problem
             other.close()
             await asyncio.sleep(10)
             assert (renewal.is_issued, renewal.problem) == (True, "")
+
+
+@virtual_time
+@pytest.mark.parametrize(("change", "issued"), [({}, 1), ({"names": []}, 2), ({"directory": "https://b.test/"}, 2)])
+async def test_an_issued_certificate_is_fetched_after_a_restart_unless_the_settings_have_changed(
+    scene: Scene, change: dict[str, object], issued: int
+) -> None:
+    scene.loses_answer = BUSY
+    async with scene.running() as renewal:
+        await asyncio.sleep(HOUR_S)
+        assert (renewal.failures, len(scene.issued)) == (2, 1)
+    scene.change(**change)
+    scene.loses_answer = None
+    async with scene.running() as renewal:
+        assert (renewal.is_issued, len(scene.issued)) == (True, issued)
+    assert not (scene.folder / "acme/order.json").exists()
+
+
+@virtual_time
+async def test_an_order_is_given_up_when_it_is_dead_or_a_day_old(scene: Scene) -> None:
+    scene.loses_answer = BUSY
+    async with scene.running():
+        await asyncio.sleep(23 * HOUR_S)
+        assert len(scene.issued) == 1
+        await asyncio.sleep(4 * HOUR_S)
+        assert len(scene.issued) == 2
+        scene.loses_answer = structs.replace(BUSY, is_final=True)
+        await asyncio.sleep(2 * HOUR_S)
+        assert len(scene.issued) == 3
+
+
+@virtual_time
+@pytest.mark.parametrize(("down_s", "issued"), [(0, 1), (7 * DAY_S, 2)])
+async def test_an_order_that_a_crash_left_behind_neither_costs_nor_delays_a_certificate(
+    scene: Scene, down_s: int, issued: int
+) -> None:
+    file, scene.loses_answer = scene.folder / "acme/order.json", BUSY
+    async with scene.running():
+        left, scene.loses_answer = file.read_bytes(), None
+        await asyncio.sleep(HOUR_S + 1)
+    file.write_bytes(left)
+    await asyncio.sleep(down_s)
+    async with scene.running() as renewal:
+        assert (len(scene.issued), renewal.problem, file.exists()) == (issued, "", False)
+
+
+@virtual_time
+async def test_a_damaged_order_file_is_ignored(scene: Scene) -> None:
+    (scene.folder / "acme").mkdir()
+    (scene.folder / "acme/order.json").write_bytes(b'{"url": "\xff')
+    async with scene.running() as renewal:
+        assert renewal.is_issued
+
+
+@virtual_time
+async def test_the_reason_of_a_failed_validation_is_shown_while_the_order_goes_on(scene: Scene) -> None:
+    scene.validation_problem = "port 80 is closed"
+    async with scene.running() as renewal:
+        assert (renewal.problem, renewal.failures) == ("port 80 is closed", 0)
+        await asyncio.sleep(31)
+        assert (renewal.problem, renewal.is_issued) == ("", True)
+
+
+@virtual_time
+async def test_a_certificate_is_renewed_at_one_time_inside_the_window_of_the_authority(scene: Scene) -> None:
+    """RFC 9773 §4.2, §5."""
+    start, end = now() + 2 * DAY_S, now() + 3 * DAY_S
+    scene.info = RenewalInfo((start, end))
+    async with scene.running() as renewal:
+        chosen = now() + renewal.wait_s
+        assert start <= chosen <= end
+        await asyncio.sleep(DAY_S)
+    async with scene.running() as renewal:
+        assert now() + renewal.wait_s == pytest.approx(chosen, abs=1)
+        await asyncio.sleep(renewal.wait_s + 1)
+    assert [request.replaces for request in scene.requests] == [b"", next(iter(scene.issued.values()))]
+
+
+@virtual_time
+@pytest.mark.parametrize(
+    ("info", "waits_s"),
+    [
+        (RenewalInfo(), [6 * HOUR_S] * 2),
+        (RenewalInfo((EPOCH_S * 2, EPOCH_S * 3), retry_after_s=1), [60] * 2),
+        (RenewalInfo((EPOCH_S * 2, EPOCH_S * 3), retry_after_s=30 * DAY_S), [DAY_S] * 2),
+        (OrderFailure(FailureKind.UNREACHABLE, "x"), [60 << n for n in range(9)] + [6 * HOUR_S]),
+    ],
+)
+async def test_a_late_window_or_none_postpones_nothing_and_is_asked_for_on_schedule(
+    scene: Scene, info: RenewalInfo | OrderFailure, waits_s: list[int]
+) -> None:
+    """RFC 9773 §4.3."""
+    scene.info = info
+    async with scene.running() as renewal:
+        await asyncio.sleep(sum(waits_s))
+        assert [round(later - earlier) for earlier, later in itertools.pairwise(scene.asked_at)] == waits_s
+        assert renewal.wait_s == pytest.approx(6 * DAY_S - sum(waits_s), abs=2)
+        assert renewal.problem == ""
+
+
+@virtual_time
+async def test_a_window_that_stays_in_the_past_does_not_make_the_node_order_without_end(scene: Scene) -> None:
+    async with scene.running() as renewal:
+        scene.info = PAST
+        renewal.configure(renewal.read_settings(scene.config))
+        await asyncio.sleep(4 * DAY_S)
+    assert scene.waits_s == [0, HOUR_S, 6 * HOUR_S, 36 * HOUR_S, 36 * HOUR_S]
+
+
+@virtual_time
+async def test_requests_to_renew_share_one_order_and_last_until_it_succeeds(scene: Scene) -> None:
+    async with scene.running() as renewal:
+        assert await asyncio.gather(renewal.renew_now(), renewal.renew_now()) == ["", ""]
+        assert (len(scene.issued), scene.changes) == (2, 2)
+        scene.failure = OrderFailure(FailureKind.UNUSABLE, "x")
+        assert await renewal.renew_now() == "x"
+        scene.failure = OrderFailure(FailureKind.REFUSED, "y")
+        assert await renewal.renew_now() == "y"
+        scene.failure = None
+        await asyncio.sleep(DAY_S)
+        assert (len(scene.issued), renewal.problem) == (3, "")
 
 
 async def test_the_challenges_of_members_are_checked_limited_and_forgotten() -> None:

@@ -128,6 +128,20 @@ def dns(commands: Commands) -> None:
     ).add_argument("domain", metavar="DOMAIN", nargs="?", help="only the records of this domain and of the nodes")
 
 
+def cert(commands: Commands) -> None:
+    """Declare `cert` and its action."""
+    commands.group("cert", "renew the certificate of ACME", "To check certificates, run smtpraft check cert.").add(
+        "renew",
+        "cli.cert:renew",
+        "order a new certificate now",
+        slow_remote(30.0),
+        details="Nodes renew by themselves: use this after a revocation, or to repeat a failed order. Each node has "
+        "its own certificate, so run this on each machine, or name all nodes with --endpoints. The key stays the "
+        "same. Let's Encrypt issues five certificates a week for the same names.",
+        examples=["smtpraft cert renew"],
+    )
+
+
 def dkim(commands: Commands) -> None:
     """Declare `dkim` and its action."""
     add = (

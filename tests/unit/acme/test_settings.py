@@ -10,7 +10,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from msgspec import structs
 
-from smtpraft.acme.messages import QUOTED_CHARS_MAX, quoted
+from smtpraft.acme.messages import QUOTED_BYTES_MAX, quoted
 from smtpraft.acme.store import AcmeStore, file_problems, key_hash
 from smtpraft.config import AcmeSettings, Config, ConfigError, NodeSettings, SmtpSettings, TlsSettings, find_problems
 
@@ -86,4 +86,4 @@ def test_a_damaged_key_is_not_replaced(tmp_path: Path) -> None:
 
 def test_text_of_the_authority_becomes_one_short_line() -> None:
     assert quoted("a\r\nb\x1b[0m\u202e") == "a  b [0m "
-    assert quoted("a" * 100_000) == "a" * QUOTED_CHARS_MAX + "..."
+    assert quoted("a" * 100_000) == "a" * QUOTED_BYTES_MAX + "..."
