@@ -23,7 +23,15 @@ from smtpraft.cli.parser.declaration import Commands, Parser
 __all__ = ["build_parser"]
 
 _TASKS: Final[Mapping[str, Sequence[Callable[[Commands], None]]]] = {
-    "Set up and run": (running.setup, running.serve, running.reload, running.config, running.dns, running.dkim),
+    "Set up and run": (
+        running.setup,
+        running.serve,
+        running.reload,
+        running.config,
+        running.dns,
+        running.cert,
+        running.dkim,
+    ),
     "Find and manage mail": (mail.trace, mail.queue, mail.where, mail.sendmail),
     "Users and addresses": (people.user, people.alias, people.ban),
     "Monitor": (

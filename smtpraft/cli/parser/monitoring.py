@@ -47,7 +47,7 @@ def check(commands: Commands) -> None:
         examples=["smtpraft check setup", "smtpraft check setup --to example.com --config /etc/smtpraft/mx1.toml"],
         what="setup",
         makes_own_client=True,  # a file that cannot be read is one of its findings
-    ).add_argument("--to", metavar="DOMAIN", help="also connect to port 25 of this domain's mail servers")
+    ).add_argument("--to", metavar="DOMAIN", help="also try whether this domain, or an address, would get mail")
 
     _add_plugin(checks, "quorum", "check that the cluster has a majority and all members are up", "")
 
