@@ -60,6 +60,7 @@ UNMAKING: Final = (
     ("/v1/bans/delete", {"network": "192.0.2.1"}, 200),
     ("/v1/bans/delete", {"network": "192.0.2.1"}, 404),
     ("/v1/members/promote", {"node": "nobody"}, 409),
+    ("/v1/certificates/renew", {}, 409),
 )
 
 
