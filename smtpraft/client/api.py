@@ -34,7 +34,7 @@ _STATUSES: Final = {
     503: Exit.TEMPFAIL,
 }
 _NOT_ACCEPTED: Final = "the token that was sent is not this node's: check --token-file"
-_CLOSED: Final = "the connection was closed before the answer was complete: the node may have stopped; see its log"
+_CLOSED: Final = "the connection was closed without a whole answer: the node may have stopped (see its log)"
 _X509_NOT_IN_DATE: Final = (9, 10)  # OpenSSL's X509_V_ERR_CERT_NOT_YET_VALID and _CERT_HAS_EXPIRED
 _X509_OTHER_NAME: Final = (62, 64)  # X509_V_ERR_HOSTNAME_MISMATCH and _IP_ADDRESS_MISMATCH
 _STALE: Final = {"linearizable": "0"}
@@ -209,7 +209,7 @@ class ApiClient:
                 response = connection.getresponse()
                 error_body = response.read() if response.status != 200 else b""
             except (http.client.HTTPException, OSError, UnicodeError) as error:
-                failures.append(f"{endpoint}: {_reason(error)}")
+                failures.append(f"{endpoint}: {_reason(error, endpoint)}")
                 continue
             with contextlib.closing(connection):
                 if response.status != 200:
@@ -252,7 +252,7 @@ class ApiClient:
             finally:
                 connection.close()
         except (http.client.HTTPException, OSError, UnicodeError) as error:
-            raise EndpointError(f"{endpoint}: {_reason(error)}", sent=sent) from None
+            raise EndpointError(f"{endpoint}: {_reason(error, endpoint)}", sent=sent) from None
 
     def request(
         self,
@@ -379,7 +379,7 @@ class ApiClient:
                         continue
                     block = response.read(FETCH_BYTES)
                 except (http.client.HTTPException, OSError, UnicodeError) as error:
-                    failures.append(f"{endpoint}: {_reason(error)}")
+                    failures.append(f"{endpoint}: {_reason(error, endpoint)}")
                     continue
                 while block:
                     target.write(block)
@@ -446,8 +446,11 @@ def warn_stale(answer: HttpResponse) -> None:
     print(f"smtpraft: {text}", file=sys.stderr)
 
 
-def _reason(error: Exception) -> str:
-    """Return why a request got no response and, where the cause is clear, what to do."""
+def _reason(error: Exception, endpoint: str = "") -> str:
+    """Return why a request got no response and, where the cause is clear, what to do.
+
+    Pass `endpoint` if no byte of a response may have come: a node that serves HTTPS closes a connection in clear text.
+    """
     match error:
         case TimeoutError():
             return "no answer in time"
@@ -459,14 +462,14 @@ def _reason(error: Exception) -> str:
             return "connection refused: no node is running there"
         case socket.gaierror() | UnicodeError():
             return "no such host"
+        case ConnectionError() if endpoint and not endpoint.startswith(("unix:", "https://")):
+            return f"{_CLOSED}, or it needs https://"
         case ConnectionError() | http.client.IncompleteRead() | ssl.SSLEOFError():  # includes RemoteDisconnected
             return _CLOSED
         case ssl.SSLError():
             return _tls_reason(error)
         case http.client.BadStatusLine(line=line) if line.startswith(("220", "421", "554")):
             return "this is an SMTP port; name the address of admin.listen"
-        case http.client.BadStatusLine(line=line) if line.startswith("\x15\x03"):  # a TLS alert
-            return "this port speaks TLS; write https:// before the address"
         case http.client.HTTPException() if not isinstance(error, http.client.InvalidURL):
             return "the answer is not HTTP; name the address of admin.listen"
         case OSError(strerror=str(text)):

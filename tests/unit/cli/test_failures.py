@@ -89,10 +89,9 @@ def test_an_event_that_is_not_a_json_object_is_an_error(
 @pytest.mark.parametrize(
     ("reply", "cause"),
     [
-        (None, "the node may have stopped"),
+        (None, "the node may have stopped (see its log), or it needs https://"),
         (b'HTTP/1.1 200 OK\r\nContent-Length: 99\r\n\r\n{"node', "the node may have stopped"),
         (b"220 mx.example.org ESMTP\r\n", "this is an SMTP port"),
-        (b"\x15\x03\x03\x00\x02\x02\x32", "write https://"),
         (b"SSH-2.0-server\r\n", "the answer is not HTTP"),
     ],
 )
