@@ -41,6 +41,30 @@ tests:
               summary: "1 nodes answer: less than a majority"
               description: "No mail is accepted without a majority; nothing that was accepted is lost. Bring nodes back."
 
+  - name: a filter that is down, beside a node that starts and one that stops
+    interval: 15s
+    input_series:
+      - {series: 'smtpraft_ready_check_failed{instance="a", check="filters"}', values: "1x10"}
+      - {series: 'smtpraft_ready_check_failed{instance="b", check="settings"}', values: "1 0x9"}
+      - {series: 'smtpraft_ready_check_failed{instance="c", check="not-draining"}', values: "1x10"}
+      - {series: 'smtpraft_filter_verdicts_total{instance="a", filter="f", verdict="fail"}', values: "0+1x10"}
+      - {series: 'smtpraft_filter_verdicts_total{instance="b", filter="f", verdict="fail"}', values: "0 1x9"}
+    alert_rule_test:
+      - eval_time: 75s
+        alertname: SmtpraftNotReady
+        exp_alerts:
+          - exp_labels: {severity: critical, instance: a, check: filters}
+            exp_annotations:
+              summary: "a takes no mail: its check filters fails"
+              description: "`smtpraft status` has the reason and the remedy."
+      - eval_time: 2m
+        alertname: SmtpraftFilterFailing
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: a, filter: f}
+            exp_annotations:
+              summary: "The filter f fails on a"
+              description: "Such mail is deferred, or passes unchecked. The node's log says why, in lines with verdict=fail."
+
   - name: leaders that change all the time
     interval: 1m
     input_series:

@@ -35,6 +35,22 @@ groups:
           summary: "{{ $labels.instance }} cannot commit"
           description: "No majority in contact, or its disk is full or not healed yet: see smtpraft status."
 
+      - alert: SmtpraftNotReady
+        # The checks that are left out have alerts of their own, or are part of a stop.
+        expr: max_over_time(smtpraft_ready_check_failed{check!~"quorum|room|not-draining"}[30s]) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} takes no mail: its check {{ $labels.check }} fails"
+          description: "`smtpraft status` has the reason and the remedy."
+
+      - alert: SmtpraftFilterFailing
+        expr: sum by (job, instance, filter) (increase(smtpraft_filter_verdicts_total{verdict="fail"}[10m])) >= 3
+        labels: {severity: warning}
+        annotations:
+          summary: "The filter {{ $labels.filter }} fails on {{ $labels.instance }}"
+          description: "Such mail is deferred, or passes unchecked. The node's log says why, in lines with verdict=fail."
+
       - alert: SmtpraftHighNumberOfLeaderChanges
         expr: increase(smtpraft_raft_leader_changes_total[15m]) >= 4
         labels: {severity: warning}

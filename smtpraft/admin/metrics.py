@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 
 from prometheus_client import CollectorRegistry, Metric, PlatformCollector, ProcessCollector, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
@@ -12,6 +12,7 @@ from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4
 from prometheus_client.registry import Collector
 
 from smtpraft._version import __version__
+from smtpraft.admin.troubles.readiness import CHECKS
 from smtpraft.cluster.base.status import NodeStatus
 from smtpraft.history.keeper import HistoryKeeper
 
@@ -110,6 +111,13 @@ def raft_metrics(status: NodeStatus) -> list[Metric]:
         gauge("network_active_peers", "Peers this node can reach.", sum(peer.reachable for peer in peers)),
         gauge("leases_held", "1 if this node may deliver its messages.", status.lease_held),
     ]
+
+
+def readiness_metrics(failed: Collection[str]) -> Iterable[Metric]:
+    """Yield whether the node is ready, and which of the checks of `/readyz` fail."""
+    yield gauge("ready", "1 if the node would accept a message now, as `/readyz` says.", float(not failed))
+    values = {name: float(name in failed) for name in CHECKS}
+    yield labelled("ready_check_failed", "1 if this check of `/readyz` fails.", "check", values)
 
 
 def history_metrics(keeper: HistoryKeeper) -> Iterable[Metric]:

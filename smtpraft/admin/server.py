@@ -75,7 +75,7 @@ class Admin:
         client: SpoolClient,
         keys: KeyValues,
         *,
-        ready: Callable[[], bool],
+        readiness: Callable[[], Mapping[str, bool]],
         digest: Callable[[], tuple[str, int]],
         compiled: bool,
         compiled_parts: Mapping[str, bool],
@@ -114,7 +114,7 @@ class Admin:
             differences=differences,
         )
         self._routes = [
-            *ProbeHandlers(node, ready, draining=lambda: self.draining).routes(),
+            *ProbeHandlers(node, readiness, draining=lambda: self.draining).routes(),
             *status.routes(),
             *QueueHandlers(client, search).routes(),
             *(SearchHandlers(search).routes() if search is not None else ()),

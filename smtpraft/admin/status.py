@@ -19,6 +19,7 @@ from smtpraft._version import __version__
 from smtpraft.admin.answers import ApiError, ErrorView
 from smtpraft.admin.metrics import CONTENT_TYPE, gauge, render
 from smtpraft.admin.routes import JSON, TEXT, AccessRole, Handlers, get
+from smtpraft.admin.troubles.readiness import CHECKS
 from smtpraft.admin.views import QUEUE_STATES, DifferenceView, DiskStateName, JsonObject, choices, doc
 from smtpraft.cluster.base.status import NodeStatus, PeerStatus
 from smtpraft.cluster.snapshot.format import encode_file_header
@@ -32,6 +33,7 @@ OLDEST_S: Final = 0.5
 SNAPSHOT_BLOCK_BYTES: Final = 256 * 1024
 
 _BINARY: Final = "application/octet-stream"
+_MAJORITY_PROBE: Final = frozenset({"room", "not-draining"})  # commands exclude these to find a node with a majority
 
 
 class StatusNode(Protocol):
@@ -50,9 +52,7 @@ class ReadyQuery(Struct):
     """The query of `/readyz`."""
 
     verbose: Annotated[str, doc("If present, with any value: report each check on its own line.")] | UnsetType = UNSET
-    exclude: list[Annotated[str, choices("quorum", "room", "not-draining"), doc("A check to skip.")]] = msgspec.field(
-        default_factory=list
-    )
+    exclude: list[Annotated[str, choices(*CHECKS), doc("A check to skip.")]] = msgspec.field(default_factory=list)
 
 
 class HealthQuery(ReadyQuery):
@@ -75,8 +75,8 @@ class ProbeHandlers(Handlers):
     tag = "probes"
 
     node: StatusNode
-    ready: Callable[[], bool]
-    """Returns True if the node is in contact with a majority, or was until a moment ago."""
+    readiness: Callable[[], Mapping[str, bool]]
+    """Returns the result of each check: `Readiness.checks`."""
     draining: Callable[[], bool]
 
     @get("/livez", AccessRole.NOBODY, answers={200: TEXT})
@@ -86,14 +86,17 @@ class ProbeHandlers(Handlers):
 
     @get("/readyz", AccessRole.NOBODY, answers={200: TEXT, 503: TEXT})
     async def get_ready(self, query: ReadyQuery) -> web.Response:
-        """Check that this node accepts mail: it reaches a majority, has free disk space and is not stopping."""
-        room = self.node.status().disk not in ("full", "read-only")
-        checks = {"quorum": self.ready(), "room": room, "not-draining": not self.draining()}
-        for excluded in query.exclude:
-            checks.pop(excluded, None)
+        """Check that this node would accept a message now. Without room and not-draining, only quorum is checked."""
+        excluded = set(query.exclude)
+        if excluded == _MAJORITY_PROBE:
+            excluded = CHECKS.keys() - {"quorum"}
+        checks = {name: good for name, good in self.readiness().items() if name not in excluded}
         ready = all(checks.values())
         if query.verbose is not UNSET:
-            lines = [f"[{'+' if good else '-'}]{name} {'ok' if good else 'failed'}" for name, good in checks.items()]
+            lines = [
+                f"[+]{name} ok" if good else f"[-]{name} failed\n   {CHECKS[name].reason}"
+                for name, good in checks.items()
+            ]
             text = "\n".join([*lines, "ok" if ready else "not ready", ""])
         else:
             bad = ", ".join(name for name, good in checks.items() if not good)
@@ -276,7 +279,7 @@ class StatusHandlers(Handlers):
         with contextlib.suppress(TimeoutError):  # if the disk hangs, still report the other metrics
             async with asyncio.timeout(OLDEST_S):
                 age_s = await self.client.oldest_age_s()
-            families.append(gauge("queue_oldest_age_seconds", "Age of the oldest message in the queue.", age_s))
+            families.append(gauge("queue_oldest_age_seconds", "Age of the oldest message that is not held.", age_s))
         text = await asyncio.to_thread(render, families, self.data_dir)
         return web.Response(body=text, headers={"Content-Type": CONTENT_TYPE})
 

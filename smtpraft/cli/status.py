@@ -16,7 +16,7 @@ _HEADERS: Final = (
     "ENDPOINT", "NODE", "VERSION", "ROLE", "LEADER", "TERM", "LAST", "COMMIT", "APPLIED", "LEASE", "QUEUE", "COMPILED",
 )  # fmt: skip
 # The table and the other notices show the remaining kinds.
-_MAIL_TROUBLES: Final = ("store", "relay", "filter", "ageing", "certificate", "suspended", "history")
+_MAIL_TROUBLES: Final = ("store", "relay", "filter", "ready", "clock", "ageing", "certificate", "suspended", "history")
 
 
 def status(client: ApiClient, arguments: Namespace) -> int:

@@ -545,6 +545,11 @@ class Node:
         """The current term."""
         return self._driver.core.term
 
+    @property
+    def level(self) -> int:
+        """The cluster's level, as far as this node has applied the log."""
+        return self._driver.membership.leader_duties.known.level.cluster
+
     def status(self) -> NodeStatus:
         """Return the node's current status, for operators."""
         driver = self._driver
@@ -579,8 +584,9 @@ class Node:
             leader_lost=driver.contact.leader_lost,
             log_bytes=entries.size_bytes(first, last) if last >= first else 0,
             log_cached_bytes=entries.cached_bytes,
-            level=driver.membership.leader_duties.known.level.cluster,
+            level=self.level,
             level_waits_for=driver.membership.leader_duties.known.waits_for,
+            has_session=driver.proposals.session != 0,
         )
 
     @contextmanager

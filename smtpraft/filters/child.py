@@ -34,14 +34,16 @@ from smtpraft.filters.frames import (
     FilterStep,
     LogLine,
     MailStep,
+    ProbeStep,
     RcptStep,
     Started,
+    StepResult,
     decode_from_parent,
     part_frames,
     value_frame,
 )
 from smtpraft.filters.interface import FilterFailed
-from smtpraft.filters.probe import probe_for_reload
+from smtpraft.filters.probe import probe_for_reload, probe_required
 from smtpraft.sandbox.child import yield_to_node
 
 log = logging.getLogger("smtpraft.filters.child")
@@ -137,9 +139,11 @@ class _Service:
             elif session := self._sessions.get(SESSION.unpack_from(body)[0]):
                 session.parts.append(body[SESSION.size :])
 
-    def _take(self, value: FilterSetup | FilterStep | EndSession) -> None:
+    def _take(self, value: FilterSetup | FilterStep | ProbeStep | EndSession) -> None:
         if isinstance(value, FilterSetup):
             self._set_up(value)
+        elif isinstance(value, ProbeStep):
+            self._probing = asyncio.create_task(self._probe(value.session), name="filter-probe")
         elif isinstance(value, EndSession):
             self._end_session(value.session)
         else:
@@ -169,6 +173,10 @@ class _Service:
     async def _try_filters(self) -> None:
         problems, warnings = (list(map(_sendable, texts)) for texts in await probe_for_reload(self._catalog))
         self._parent.send(value_frame(Started(problems, warnings)))
+
+    async def _probe(self, session: int) -> None:
+        events = await probe_required(self._catalog, self._settings.filter_timeout_s, partial(self._running, session))
+        self._parent.send(value_frame(StepResult(session, events=events)))
 
     def _running(self, session: int, index: int) -> None:
         self._parent.send(value_frame(AtWork(session, index)))

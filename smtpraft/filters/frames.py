@@ -9,6 +9,7 @@ the structs below, in MessagePack. The body of a `PART` frame is `session u64 | 
     RcptStep         ├─ one at a time           PART…           the new beginning of a changed message
     PART… DataStep  ─┘  for each session        StepResult      one for each step
     EndSession      also cancels its step       LogLine
+    ProbeStep       in a session of its own
 """
 
 from __future__ import annotations
@@ -72,6 +73,12 @@ class DataStep(_Value, frozen=True):
 
     session: int
     recipients: list[str]
+
+
+class ProbeStep(_Value, frozen=True):
+    """Tries the filters that mail must pass, without any mail. The result has an event for each that fails."""
+
+    session: int
 
 
 class EndSession(_Value, frozen=True):
@@ -138,7 +145,7 @@ class LogLine(_Value, frozen=True):
 
 FilterStep = MailStep | RcptStep | DataStep
 
-decode_from_parent: Final = msgspec.msgpack.Decoder(FilterSetup | FilterStep | EndSession).decode
+decode_from_parent: Final = msgspec.msgpack.Decoder(FilterSetup | FilterStep | ProbeStep | EndSession).decode
 decode_from_child: Final = msgspec.msgpack.Decoder(Started | AtWork | StepResult | LogLine).decode
 
 

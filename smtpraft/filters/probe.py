@@ -1,15 +1,18 @@
-"""Tries the filters for `config check` or a reload: connects to the milters, and imports and creates the handlers."""
+"""Tries the filters without mail: connects to the milters, and imports and creates the handlers."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import sys
+from collections.abc import Callable
 from typing import Final
 
 from smtpraft.config import Config, FilterKind, filter_problems
 from smtpraft.filters.catalog import ConfiguredFilter, catalog_of
+from smtpraft.filters.frames import FilterEvent
 from smtpraft.filters.interface import FilterFailed
+from smtpraft.filters.results import one_line
 
 PROBE_S: Final = 10.0
 MILTER_AT_RELOAD_S: Final = 2.0  # a milter that is down must not delay the reload for long
@@ -32,6 +35,22 @@ async def probe_for_reload(catalog: list[ConfiguredFilter]) -> tuple[list[str], 
     return problems, doubts + warnings
 
 
+async def probe_required(
+    catalog: list[ConfiguredFilter], timeout_s: float, running: Callable[[int], None]
+) -> list[FilterEvent]:
+    """Return a failure for each milter or handler that mail must pass and that does not work.
+
+    `running` is called with the index of each filter before it is tried.
+    """
+    failures = []
+    for index, each in enumerate(catalog):
+        if each.kind in (FilterKind.MILTER, FilterKind.HANDLER) and not each.entry.is_optional:
+            running(index)
+            if problem := (await _try(each, timeout_s))[0]:
+                failures.append(FilterEvent(index, "probe", "fail", one_line(problem)))
+    return failures
+
+
 async def _probe_all(catalog: list[ConfiguredFilter]) -> tuple[list[str], list[str]]:
     results = [await _probe(each, PROBE_S) for each in catalog if not any(filter_problems(each.kind, each.entry))]
     return [text for problems, _ in results for text in problems], [text for _, texts in results for text in texts]
@@ -39,12 +58,18 @@ async def _probe_all(catalog: list[ConfiguredFilter]) -> tuple[list[str], list[s
 
 async def _probe(each: ConfiguredFilter, timeout_s: float) -> tuple[list[str], list[str]]:
     place = f"smtp.{each.kind.value}: {each.entry.use!r}"
+    problem, warnings = await _try(each, timeout_s)
+    return [f"{place}: {problem}"] if problem else [], [f"{place}: {warning}" for warning in warnings]
+
+
+async def _try(each: ConfiguredFilter, timeout_s: float) -> tuple[str, list[str]]:
+    """Return why a filter does not work, or "" if it does, and its warnings."""
     try:
         async with asyncio.timeout(timeout_s):
-            return [], [f"{place}: {warning}" for warning in await each.instance().probe()]
+            return "", await each.instance().probe()
     except TimeoutError:
-        return [f"{place}: it did not answer within {timeout_s:g} s"], []
+        return f"it did not answer within {timeout_s:g} s", []
     except FilterFailed as error:
-        return [f"{place}: {error}"], []
+        return str(error), []
     except (Exception, SystemExit) as error:
-        return [f"{place}: it raised {type(error).__name__}: {error}"], []
+        return f"it raised {type(error).__name__}: {error}", []

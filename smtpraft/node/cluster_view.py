@@ -30,14 +30,20 @@ class ClusterView:
         self._quorum_seen_at = -QUORUM_GRACE_S
         self._had_quorum = False
         self.nodes_up = 1
-        self.supports_dsn = False
-        """True once the cluster's level allows success and delay notifications (RFC 3461)."""
-        self.supports_held = False
-        """True once the cluster's level allows a message to be accepted into quarantine."""
-        self.discards_bench = False
-        """True once the cluster's level ensures that every node discards mail for `bench.invalid`."""
         self.log_prefix = NodeAndTerm(node.id)
         self.get_log_prefix = partial(attrgetter("log_prefix"), self)  # called per log line; creates no Python frame
+
+    def supports_dsn(self) -> bool:
+        """True once the cluster's level allows success and delay notifications (RFC 3461)."""
+        return self._node.level >= NOTICES
+
+    def supports_held(self) -> bool:
+        """True once the cluster's level allows a message to be accepted into quarantine."""
+        return self._node.level >= QUARANTINE
+
+    def discards_bench(self) -> bool:
+        """True once the cluster's level ensures that every node discards mail for `bench.invalid`."""
+        return self._node.level >= BENCH_LEVEL
 
     def begin_grace_period(self) -> None:
         """Let clients wait for the first election as they would for any later one."""
@@ -85,8 +91,5 @@ class ClusterView:
         while True:
             status = self._node.status()
             self.nodes_up = max(1, len(status.nodes_up))
-            self.supports_dsn = status.level >= NOTICES
-            self.supports_held = status.level >= QUARANTINE
-            self.discards_bench = status.level >= BENCH_LEVEL
             on_status(status)
             await asyncio.sleep(STATUS_SAMPLE_S)

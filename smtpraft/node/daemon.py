@@ -19,7 +19,7 @@ import secrets
 import signal
 import socket
 import time
-from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -31,9 +31,10 @@ from smtpraft.admin.certificates import NodeCertificates
 from smtpraft.admin.identities import OPERATION as IDENTITY
 from smtpraft.admin.identities import Identities
 from smtpraft.admin.loglevel import LogLevel
-from smtpraft.admin.metrics import build_info, history_metrics, queue_metrics, raft_metrics
+from smtpraft.admin.metrics import build_info, history_metrics, queue_metrics, raft_metrics, readiness_metrics
 from smtpraft.admin.server import Admin
 from smtpraft.admin.settings import ReloadView, SettingsHandlers
+from smtpraft.admin.troubles.readiness import Readiness
 from smtpraft.admin.views import QUEUE_STATES
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.cluster import NodeStatus
@@ -102,7 +103,7 @@ BIND_HINTS: Final = {
 
 
 class PartDied(Exception):
-    """Delivery or the SMTP workers failed, so the node must stop."""
+    """A part such as delivery or the SMTP workers failed, so the node must stop."""
 
 
 class _LeaseHolder:
@@ -202,12 +203,9 @@ class Daemon:
         async with asyncio.TaskGroup() as tasks:
             watchers = [
                 tasks.create_task(self._watch_node(), name="node-watch"),
-                tasks.create_task(self._view.watch_quorum(), name="quorum-watch"),
                 tasks.create_task(self._scrub_queue(), name="queue-scrub"),
                 tasks.create_task(self._watch_parts(), name="parts-watch"),
-                tasks.create_task(self._view.watch_status(self._on_status), name="status"),
                 tasks.create_task(self.identities.keep(), name="identities"),
-                tasks.create_task(self.comparison.exchange.watch(), name="settings-watch"),
                 tasks.create_task(self._certificates.watch(self._configure_smtp), name="certificates"),
                 tasks.create_task(self._reloads.serve(self._reload), name="reload"),
                 tasks.create_task(garbage.collect_periodically(self._leads_others, self._hand_over), name="garbage"),
@@ -245,10 +243,10 @@ class Daemon:
             self._view = view = ClusterView(self.node)
             self.machine.read_entry = self.node.read_entry_blocking
             self.machine.on_damage = self.node.damaged
-            self.client = SpoolClient(self.node, self.machine, level=lambda: self.node.status().level)
+            self.client = SpoolClient(self.node, self.machine, level=lambda: self.node.level)
             self.history = NodeHistory(config, self._data_dir, self.node, self.machine, self.client)
             self.keys = KeyValues(self.node, self.machine)
-            self.records = Records(self.node, self.machine, self.client, level=lambda: self.node.status().level)
+            self.records = Records(self.node, self.machine, self.client, level=lambda: self.node.level)
             self.limits = NodeLimits(self.node, self.client.now_ms, partial(self._part_failed, "limits"))
             self.accounts = Accounts(
                 config,
@@ -260,6 +258,15 @@ class Daemon:
             )
             self.comparison = Comparison(self.node, self._data_dir, self._follow_members)
             self.smtp: SmtpServer | SmtpWorkers = self._build_smtp()
+            self.readiness = Readiness(
+                node=self.node,
+                has_majority=view.is_ready_for_balancer,
+                clock=time.monotonic,
+                is_draining=lambda: self.admin.draining,
+                knows_settings=lambda: self._knows_members,
+                is_listening=lambda: self.smtp.is_listening,
+                filters_work=self._filters_work,
+            )
             self.identities = Identities(
                 self.node,
                 hostname=lambda: self.config.smtp.hostname,
@@ -272,7 +279,7 @@ class Daemon:
             self._signer = DeliverySigner(self._keys, self._sandbox, hostname=config.smtp.hostname)
             recipients = self.accounts.people.recipients
             assert recipients is not None
-            notified = NoticeRecipients(recipients, self.accounts.book, level=lambda: self.node.status().level)
+            notified = NoticeRecipients(recipients, self.accounts.book, level=lambda: self.node.level)
             self._lease = _LeaseHolder(self.node)
             self.delivery = Delivery(
                 config.delivery,
@@ -286,9 +293,9 @@ class Daemon:
                 records=self.records,
                 nodes=lambda: view.nodes_up,
                 is_us=OwnAddresses(config.smtp, names=self.identities.names, addresses=view.member_hosts),
-                notifies_all=lambda: view.supports_dsn,
+                notifies_all=view.supports_dsn,
                 sandbox=self._sandbox,
-                marks_poison=lambda: self.node.status().level >= POISON,
+                marks_poison=lambda: self.node.level >= POISON,
                 find_recipients=notified.find,
                 signer=self._signer,
                 on_store_refusal=self.accounts.book.recheck,
@@ -307,6 +314,7 @@ class Daemon:
                 history=self.history,
                 mailboxes=self.accounts.mailboxes,
                 identities=self.identities,
+                not_ready=self.readiness.failed,
                 admin_address=lambda: self.admin.address if self._serving else ("", 0),
             )
             self.admin = Admin(
@@ -314,7 +322,7 @@ class Daemon:
                 self.node,
                 self.client,
                 self.keys,
-                ready=lambda: self.smtp.is_listening and self._knows_members and view.is_ready_for_balancer(),
+                readiness=self.readiness.checks,
                 digest=self.machine.digest_now,
                 workers=self.smtp.view if isinstance(self.smtp, SmtpWorkers) else list,
                 lane=lambda: lane_view(self.smtp.statistics),
@@ -346,9 +354,9 @@ class Daemon:
             ready=view.is_ready,
             full=view.is_disk_full,
             ready_cache_s=JUDGE_S,
-            takes_dsn=lambda: view.supports_dsn,
-            discards_bench=lambda: view.discards_bench,
-            takes_held=lambda: view.supports_held,
+            takes_dsn=view.supports_dsn,
+            discards_bench=view.discards_bench,
+            takes_held=view.supports_held,
             nameservers=tuple(self.config.delivery.nameservers),
             people=self.accounts.people,
             signer_of=signer_of,
@@ -425,6 +433,10 @@ class Daemon:
         await self.delivery.start()
         parts.push_async_callback(self.comparison.exchange.close)
         self.comparison.exchange.start()
+        # Sessions rely on these from the first worker's start to the end of the drain.
+        self._run_beside(parts, self._view.watch_quorum(), "quorum-watch")
+        self._run_beside(parts, self._view.watch_status(self._on_status), "status")
+        self._run_beside(parts, self.comparison.exchange.watch(), "settings-watch")
         parts.push_async_callback(self.smtp.close)
         if self._network is not None:
             self.node.on_early_expiry(self._network.publish_deadlines)
@@ -435,6 +447,7 @@ class Daemon:
         self.monitoring.start()
         parts.push_async_callback(self.admin.stop)
         parts.push_async_callback(self.monitoring.close)
+        parts.callback(self.node.member_facts.close)  # the other members' queries must not reach closed parts
         async with _start_errors("admin.listen", config.admin.listen):
             await self.admin.start()
         log.info(
@@ -445,6 +458,19 @@ class Daemon:
             *self.admin.address,
         )
         self._serving = True
+        self._follow_members()
+
+    def _run_beside(self, parts: contextlib.AsyncExitStack, work: Coroutine[None, None, None], name: str) -> None:
+        """Run `work` until `parts` are closed. If it fails, the node stops."""
+
+        def ended(task: asyncio.Task[None]) -> None:
+            if not task.cancelled() and (error := task.exception()) is not None:
+                self._part_failed(name, error)
+
+        task = asyncio.create_task(work, name=name)
+        task.add_done_callback(ended)
+        parts.push_async_callback(asyncio.wait, [task])
+        parts.callback(task.cancel)
 
     # ---- run ----
 
@@ -470,11 +496,17 @@ class Daemon:
             self._view.log_prefix.term,
             logs.level_now(),
             self.config.log.format,
-            self._view.supports_dsn,
+            self._view.supports_dsn(),
             *self.accounts.for_workers(),
-            discards_bench=self._view.discards_bench,
-            takes_held=self._view.supports_held,
+            discards_bench=self._view.discards_bench(),
+            takes_held=self._view.supports_held(),
         )
+
+    def _filters_work(self) -> bool:
+        if all(entry.is_optional for _, entry in configured_filters(self.config.smtp)):
+            return True
+        statistics = self.smtp.statistics
+        return statistics.filters_tried > 0 and not statistics.broken_filters
 
     async def _scrub_queue(self) -> None:
         if rate := self.config.cluster.scrub_bytes_per_s:
@@ -482,6 +514,7 @@ class Daemon:
 
     def _on_status(self, status: NodeStatus) -> None:
         self.comparison.exchange.observe(status)
+        self.readiness.observe()
         leader = "leads" if status.leader_id == status.node_id else f"follows {status.leader_id or 'nobody yet'}"
         queued = self.client.counts()["messages"]
         self._manager.status(f"{leader}, term {status.term}, {queued} messages queued")
@@ -489,6 +522,7 @@ class Daemon:
     def _metrics(self) -> Iterable[Metric]:
         yield build_info(compiled_parts.complete(compiled_parts.parts()), self.config.node.loop)
         yield from raft_metrics(self.node.status())
+        yield from readiness_metrics(self.readiness.failed())
         yield from node_metrics(self.node)
         yield from queue_metrics(self.client.counts(), QUEUE_STATES)
         yield from smtp_metrics(self.smtp.statistics)
@@ -602,8 +636,8 @@ class Daemon:
         if routes != self._member_routes:
             self._member_routes = routes
             self._configure_delivery()
-        if domains.is_complete and not self._knows_members:
-            self._knows_members = True
+        self._knows_members |= domains.is_complete
+        if self._knows_members and self._serving:  # a start that fails would not wait for deliveries
             self._lease.allow_attempts()
 
     def _configure_delivery(self) -> None:

@@ -92,7 +92,10 @@ class SessionHost:
     def start_filters(self) -> None:
         """Start the filter process, if the settings need one, so that the first message does not wait for it."""
         if self._filter_process is not None:
-            self._filter_process.start()
+            self._filter_process.watch()
+        if all(entry.is_optional for _, entry in configured_filters(self.settings)):
+            self.statistics.filters_tried = 1
+            self.statistics.broken_filters.clear()
 
     async def close_filters(self) -> None:
         """End all filter processes. No session may be open."""

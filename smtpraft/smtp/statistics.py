@@ -9,7 +9,7 @@ the node and the Prometheus metrics are all derived from the fields of `SmtpStat
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, fields
 from typing import Any, Final, NamedTuple, Self
 
@@ -36,7 +36,12 @@ def _counter(name: str, text: str) -> Any:
 
 
 def _gauge(name: str, text: str) -> Any:
-    return field(default=0, metadata={"metric": Exported(name, text, is_gauge=True)})
+    return field(default=0, metadata={"metric": Exported(name, text, is_gauge=True), "is_state": True})
+
+
+def _state(factory: Callable[[], Value]) -> Any:
+    """Declare a value without a metric that describes the present, and so ends with its worker."""
+    return field(default_factory=factory, metadata={"is_state": True})
 
 
 def _labelled(name: str, text: str, *labels: str) -> Any:
@@ -74,6 +79,10 @@ class SmtpStatistics:
         "filter_verdicts", "Verdicts of milters, handlers and sender checks.", "filter", "step", "verdict"
     )
     filter_processes: int = _counter("filter_processes_started", "Filter processes started.")
+    filters_tried: int = _state(int)
+    """Above 0 once `broken_filters` is known."""
+    broken_filters: Counter[tuple[str, str]] = _state(Counter)
+    """The name of each filter that mail must pass and that does not work now, with the reason."""
     outcomes_unknown: int = _counter("smtp_outcomes_unknown", "Connections closed: a message's outcome was unknown.")
     tls_sessions: Counter[str] = _labelled("smtp_tls_sessions", "Completed TLS handshakes of clients.", "version")
     tls_failures: int = _counter("smtp_tls_failures", "TLS handshakes of clients that failed.")
@@ -98,15 +107,17 @@ class SmtpStatistics:
                 yield each.metadata["metric"], getattr(self, each.name)
 
     def add(self, other: SmtpStatistics, *, ended: bool = False) -> None:
-        """Add a worker's counts to these. If the worker has `ended`, its gauges are left out."""
+        """Add a worker's counts to these. If the worker has `ended`, what describes the present is left out."""
         for each in fields(self):
+            if ended and "is_state" in each.metadata:
+                continue
             ours, theirs = getattr(self, each.name), getattr(other, each.name)
             if isinstance(ours, Histogram):
                 ours.counts = [one + another for one, another in zip(ours.counts, theirs.counts, strict=True)]
                 ours.sum += theirs.sum
             elif isinstance(ours, Counter):
                 ours.update(theirs)
-            elif not (ended and "metric" in each.metadata and each.metadata["metric"].is_gauge):
+            else:
                 setattr(self, each.name, ours + theirs)
 
     def to_report(self) -> list[object]:

@@ -10,29 +10,16 @@ from pathlib import Path
 
 import pytest
 
-from smtpraft.demo.book import ID_FIELD, AttemptOutcome
+from smtpraft.demo.book import ID_FIELD
 from smtpraft.demo.nodes import DemoNode
 from tests.integration import faulty_handler
 from tests.waiting import until
 
 from .cluster import PATIENT, Stage, log_of
+from .filtering import EXPECTED, send_fault
 from .talk import Talk
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(600)]
-
-EXPECTED = ["verdict=fail", "filter process ", "filter raised an exception", "Traceback"]
-
-
-async def send_fault(stage: Stage, node: DemoNode, fault: str) -> str:
-    """Return the reply to a message that makes the handler fail."""
-    while True:
-        async with Talk(node, stage.journal) as talk:
-            content = talk.open(f"Fault: {fault}\r\n\r\ntext\r\n".encode())
-            replies = [await talk.say(line) for line in ("MAIL FROM:<>", "RCPT TO:<somebody@demo.example>", "DATA")]
-            if replies[-1].startswith("354"):
-                talk.write(content)
-                return await talk.end(timeout_s=120)
-            talk.close(AttemptOutcome.BROKEN_OFF)  # on a busy machine an earlier step may be late
 
 
 def filter_processes(node: DemoNode) -> list[int]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import json
 import tempfile
 from argparse import Namespace
@@ -14,6 +15,7 @@ import pytest
 
 from smtpraft.admin.metrics import queue_metrics, raft_metrics
 from smtpraft.admin.server import Admin
+from smtpraft.admin.troubles.readiness import LEVEL_WAIT_S, Readiness
 from smtpraft.admin.views import QUEUE_STATES
 from smtpraft.cli import queue, status
 from smtpraft.cli.parser import build_parser
@@ -248,12 +250,19 @@ class Bench:
     def __init__(self, token: bytes = b"", queue: SpoolClient | None = None) -> None:
         self.node = FakeNode()
         self.queue = FakeQueue()
+        self.filters_work = True
         self.admin = Admin(
             AdminSettings(listen="127.0.0.1:0", socket=""),
             self.node,
             queue or self.queue,  # type: ignore[arg-type]
             None,  # type: ignore[arg-type]  # the map has tests of its own
-            ready=lambda: self.node.quorum,
+            readiness=Readiness(
+                node=self.node,
+                has_majority=lambda: self.node.quorum,
+                clock=itertools.count(step=LEVEL_WAIT_S).__next__,
+                is_draining=lambda: self.admin.draining,
+                filters_work=lambda: self.filters_work,
+            ).checks,
             digest=lambda: ("abcd", 64),
             compiled=True,
             compiled_parts={"log": True, "core": False},
@@ -325,13 +334,30 @@ async def test_ready_means_able_to_commit_and_not_draining(bench: Bench) -> None
     assert (await bench.ask("GET", "/readyz")).status == 200
     bench.node.quorum = False
     answer = await bench.ask("GET", "/readyz?verbose")
-    assert (answer.status, answer.body) == (503, b"[-]quorum failed\n[+]room ok\n[+]not-draining ok\nnot ready\n")
+    assert (answer.status, answer.body.decode().splitlines()) == (
+        503,
+        [
+            *("[-]quorum failed", "   it reaches no leader that has a majority"),
+            *("[+]room ok", "[+]not-draining ok", "[+]listening ok", "[+]filters ok", "not ready"),
+        ],
+    )
+    assert (await bench.ask("GET", "/readyz")).body == b"not ready: quorum\n"
     assert (await bench.ask("GET", "/readyz?exclude=quorum")).status == 200
     assert (await bench.ask("GET", "/healthz?quorum=1")).status == 503
     bench.node.quorum = True
     bench.admin.draining = True
     assert (await bench.ask("GET", "/readyz")).status == 503
     assert (await bench.ask("GET", "/livez")).status == 200
+
+
+async def test_the_probe_of_earlier_releases_asks_only_for_a_majority(bench: Bench) -> None:
+    bench.filters_work = False
+    assert (await bench.ask("GET", "/readyz")).body == b"not ready: filters\n"
+    assert (await bench.ask("GET", "/readyz?exclude=room")).status == 503
+    assert (await bench.ask("GET", "/readyz?exclude=filters")).status == 200
+    assert (await bench.ask("GET", "/readyz?exclude=room&exclude=not-draining")).status == 200
+    bench.node.quorum = False
+    assert (await bench.ask("GET", "/readyz?exclude=room&exclude=not-draining")).status == 503
 
 
 async def test_metrics_are_prometheus_text(bench: Bench) -> None:
@@ -460,7 +486,7 @@ def test_without_a_token_only_loopback_is_served() -> None:
             FakeNode(),
             FakeQueue(),  # type: ignore[arg-type]
             None,  # type: ignore[arg-type]
-            ready=lambda: False,
+            readiness=dict,
             digest=lambda: ("", 0),
             compiled=False,
             compiled_parts={},

@@ -38,7 +38,7 @@ class House:
             self.node,
             SpoolClient(self.node, machine),
             self.keys,
-            ready=self.node.has_quorum,
+            readiness=dict,
             digest=machine.digest_now,
             compiled=True,
             compiled_parts={},

@@ -11,8 +11,9 @@ from smtpraft.cluster.base.addresses import is_loopback
 OPERATION: Final = "condition"
 # With these limits, an answer fits the 12 KiB of an RPC.
 OUTAGES_MAX: Final = 4
-FILTERS_MAX: Final = 8
+FILTERS_MAX: Final = 5
 NAME_BYTES_MAX: Final = 300
+PROBLEM_BYTES_MAX: Final = 250
 REASON_BYTES_MAX: Final = 1500  # a line of an SMTP reply has 512 (RFC 5321 §4.5.3.1.5)
 
 _WILDCARDS: Final = frozenset({"", "0.0.0.0", "::"})  # noqa: S104 -- recognized, not listened on
@@ -25,14 +26,18 @@ class ServerOutage(Struct):
     name: str
     reason: str
     waiting: int
+    cause: str = ""
+    """If the server itself answers: `login`, `tls` or `refusal`."""
 
 
 class FilterFailure(Struct):
-    """A filter that has failed recently."""
+    """A filter that has failed recently, or does not work now."""
 
     name: str
     count: int
     is_optional: bool
+    problem: str = ""
+    """Why the filter does not work now. Only a filter that mail must pass has one."""
 
 
 class NodeCondition(Struct, kw_only=True):
@@ -41,6 +46,10 @@ class NodeCondition(Struct, kw_only=True):
     hostname: str = ""
     outages: list[ServerOutage] = []
     filters: list[FilterFailure] = []
+    not_ready: list[str] = []
+    """The checks of `/readyz` that fail."""
+    wall_ahead_s: int = 0
+    """How far the machine's clock is ahead of cluster time."""
     history_problem: str = ""
     admin_host: str = ""
     admin_port: int = 0

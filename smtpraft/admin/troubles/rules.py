@@ -12,18 +12,30 @@ from smtpraft.admin.troubles.ageing import AgedMail
 from smtpraft.admin.troubles.certificates import ExpiryLimits, certificate_faults
 from smtpraft.admin.troubles.condition import FilterFailure, NodeCondition, ServerOutage
 from smtpraft.admin.troubles.findings import CheckLevel, worst_level
+from smtpraft.admin.troubles.readiness import CHECKS
 from smtpraft.admin.views import DifferenceView, choices, doc
 
 KINDS: Final = (
-    *("majority", "store", "relay", "filter", "ageing", "poison", "certificate"),
-    *("settings", "suspended", "disk", "node", "history"),
+    *("majority", "store", "relay", "filter", "ready", "ageing", "poison", "certificate"),
+    *("settings", "suspended", "disk", "node", "clock", "history"),
 )
 """In the order in which troubles of one level are listed."""
 FILTER_WINDOW_S: Final = 300
 SUSPENSIONS_MAX: Final = 5
+CLOCK_S: Final = 300
 
 _WARNING: Final = "warning"
 _CRITICAL: Final = "critical"
+_OUTAGES: Final = {
+    "": ("is down", "Start or repair the {}."),
+    "login": ("refuses our login", "Correct the route's `user`, or the password in its `password_file`."),
+    "tls": ("fails at TLS", "Repair the {}'s TLS or its certificate, or correct the route's `tls` setting."),
+    "refusal": (
+        "refuses our connections",
+        "Its reply says why. Let the {} accept the nodes' addresses.",
+    ),
+}
+"""The state and the remedy, by `ServerOutage.cause`."""
 
 
 class TroubleView(Struct):
@@ -68,7 +80,7 @@ class ClusterFacts:
 
 def judge(facts: ClusterFacts) -> TroublesView:
     """Return the troubles: the critical ones first, and within a level those of mail before those of nodes."""
-    rules = (_majority, _outages, _filters, _queue, _certificates, _settings, _disks, _nodes)
+    rules = (_majority, _outages, _filters, _readiness, _queue, _certificates, _settings, _disks, _nodes, _clocks)
     troubles = [trouble for rule in rules for trouble in rule(facts)]
     troubles.sort(key=lambda trouble: (trouble.level != _CRITICAL, KINDS.index(trouble.kind)))
     if not troubles:
@@ -98,22 +110,20 @@ def _majority(facts: ClusterFacts) -> Iterator[TroubleView]:
 
 
 def _outages(facts: ClusterFacts) -> Iterator[TroubleView]:
-    servers: dict[tuple[str, str], dict[str, ServerOutage]] = {}
+    servers: dict[tuple[str, str, str], dict[str, ServerOutage]] = {}
     for node, condition in facts.conditions.items():
         for outage in condition.outages:
-            servers.setdefault((outage.kind, outage.name), {})[node] = outage
-    for (kind, name), seen in servers.items():
+            servers.setdefault((outage.kind, outage.name, outage.cause), {})[node] = outage
+    for (kind, name, cause), seen in servers.items():
         what = "mail store" if kind == "store" else "relay"
+        state, remedy = _OUTAGES.get(cause, _OUTAGES[""])
         waiting = sum(outage.waiting for outage in seen.values())
-        nodes_by_reason: dict[str, list[str]] = {}
-        for node, outage in seen.items():
-            nodes_by_reason.setdefault(outage.reason, []).append(node)
         yield TroubleView(
             kind,
             _CRITICAL,
-            f"The {what} is down" + (f": {_count(waiting, 'message waits', 'messages wait')}" if waiting else ""),
-            [f"{name}, from {', '.join(nodes)}: {reason}" for reason, nodes in nodes_by_reason.items()],
-            f"Start or repair the {what}. No mail is lost meanwhile; `smtpraft queue flush` then sends what waits.",
+            f"The {what} {state}" + (f": {_count(waiting, 'message waits', 'messages wait')}" if waiting else ""),
+            _reasons(name, {node: outage.reason for node, outage in seen.items()}),
+            f"{remedy.format(what)} No mail is lost meanwhile; `smtpraft queue flush` then sends what waits.",
         )
 
 
@@ -123,15 +133,56 @@ def _filters(facts: ClusterFacts) -> Iterator[TroubleView]:
         for failure in condition.filters:
             filters.setdefault(failure.name, {})[node] = failure
     for name, seen in filters.items():
+        counts = [f"{_count(each.count, 'time', 'times')} on {node}" for node, each in seen.items() if each.count]
+        details = [f"{name} failed {', '.join(counts)}."] if counts else []
+        if problems := {node: each.problem for node, each in seen.items() if each.problem}:
+            remedy = f"Start or repair the filter. Until then, `/readyz` answers 503 on {', '.join(problems)}."
+            title = "A filter fails: mail is refused for now"
+            yield TroubleView("filter", _CRITICAL, title, details + _reasons(name, problems), remedy)
+            continue
         is_optional = all(failure.is_optional for failure in seen.values())
-        counts = ", ".join(f"{_count(each.count, 'time', 'times')} on {node}" for node, each in seen.items())
         yield TroubleView(
             "filter",
-            _WARNING if is_optional else _CRITICAL,
-            f"A filter fails: mail {'passes unchecked' if is_optional else 'is refused for now'}",
-            [f"{name} failed {counts}."],
+            _WARNING,
+            f"A filter fails: {'mail passes unchecked' if is_optional else 'some mail was refused for now'}",
+            details,
             "Start or repair the filter. The node's log has the reason, in lines with `verdict=fail`. "
             f"This notice ends {FILTER_WINDOW_S // 60} minutes after the last failure.",
+        )
+
+
+def _readiness(facts: ClusterFacts) -> Iterator[TroubleView]:
+    """Yield the failed checks of `/readyz` that no other rule reports."""
+    for node, condition in facts.conditions.items():
+        reported = {"filters"} if any(each.problem for each in condition.filters) else set()
+        reported |= {"room", "not-draining", *(() if facts.has_quorum and node not in facts.abstaining else ["quorum"])}
+        for name in condition.not_ready:
+            if name in CHECKS and name not in reported:
+                reason, remedy = CHECKS[name]
+                yield TroubleView("ready", _CRITICAL, f"{node} is not ready for mail: {reason}", [], remedy)
+
+
+def _clocks(facts: ClusterFacts) -> Iterator[TroubleView]:
+    apart = {node: each.wall_ahead_s for node, each in facts.conditions.items() if abs(each.wall_ahead_s) >= CLOCK_S}
+    if len(apart) < len(facts.conditions) or len({ahead_s > 0 for ahead_s in apart.values()}) > 1:
+        for node, ahead_s in apart.items():
+            title = f"The clock of {node} is {_distance(ahead_s)} the cluster's time"
+            details = ["If its clock is wrong, so are the times that it shows, takes and writes into mail."]
+            yield TroubleView("clock", _WARNING, title, details, "Check its clock, and turn on time synchronisation.")
+    elif apart:
+        ahead_s = min(apart.values(), key=abs)
+        otherwise = (
+            "Otherwise the cluster catches up by 86 s a day; at once if you stop all nodes, delete `clock.json` in "
+            "each data directory, and start them."
+            if ahead_s > 0
+            else "Otherwise nothing is to be done: the cluster's time never goes back."
+        )
+        yield TroubleView(
+            "clock",
+            _WARNING,
+            f"The cluster's time is {_distance(-ahead_s)} the nodes' clocks",
+            ["A clock was wrong at the first start, or the clocks are wrong now. Mail is not affected."],
+            f"If the clocks are wrong, set them. {otherwise}",
         )
 
 
@@ -150,7 +201,7 @@ def _queue(facts: ClusterFacts) -> Iterator[TroubleView]:
             _WARNING,
             f"{_count(facts.poison, 'message is', 'messages are')} held as poison",
             ["Processing such a message fails. It does not expire, and its sender is not notified."],
-            "See why with `smtpraft queue list --state held`, and report it as a bug. Then release or delete it.",
+            "See why with `smtpraft queue list --state poison`, and report it as a bug. Then release or delete it.",
         )
     if facts.suspended:
         shown = list(facts.suspended.items())[:SUSPENSIONS_MAX]
@@ -230,6 +281,21 @@ def _nodes(facts: ClusterFacts) -> Iterator[TroubleView]:
             remedy = "Check its disk. Mail is not affected, but a search may miss some."
             title = f"{node} does not write its history"
             yield TroubleView("history", _WARNING, title, [condition.history_problem], remedy)
+
+
+def _reasons(name: str, by_node: Mapping[str, str]) -> list[str]:
+    """Return one line for each different reason that the nodes give."""
+    nodes_by_reason: dict[str, list[str]] = {}
+    for node, reason in by_node.items():
+        nodes_by_reason.setdefault(reason, []).append(node)
+    return [f"{name}, from {', '.join(nodes)}: {reason}" for reason, nodes in nodes_by_reason.items()]
+
+
+def _distance(ahead_s: int) -> str:
+    """Return words such as "2 hours behind"."""
+    minutes = round(abs(ahead_s) / 60)
+    span = f"{minutes} minutes" if minutes < 100 else f"{round(minutes / 60)} hours"
+    return f"{span} {'ahead of' if ahead_s > 0 else 'behind'}"
 
 
 def _count(number: int, one: str, several: str) -> str:

@@ -67,3 +67,5 @@ class NodeStatus:
     """The level that the cluster uses; see `level.py`."""
     level_waits_for: tuple[NodeId, ...] = ()
     """The members that keep the level from rising, because they run an older release or are down."""
+    has_session: bool = True
+    """True if the log has an open session of this process. Its commands wait for one."""

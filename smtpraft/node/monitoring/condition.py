@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final, Literal
 
 import msgspec
@@ -14,6 +14,7 @@ from smtpraft.admin.troubles.condition import (
     FILTERS_MAX,
     NAME_BYTES_MAX,
     OUTAGES_MAX,
+    PROBLEM_BYTES_MAX,
     REASON_BYTES_MAX,
     FilterFailure,
     NodeCondition,
@@ -23,9 +24,12 @@ from smtpraft.admin.troubles.condition import (
 from smtpraft.admin.troubles.rules import FILTER_WINDOW_S
 from smtpraft.cluster.network.rpc import Arguments
 from smtpraft.config import Config, configured_filters
+from smtpraft.delivery.attempt import Answer
 from smtpraft.delivery.delivery import Delivery
 from smtpraft.delivery.routes import NO_ROUTE, Destination, RouteKind, Routes
+from smtpraft.delivery.smtp.login import REFUSED_STATUS
 from smtpraft.delivery.smtp.mailboxes import Mailboxes
+from smtpraft.delivery.smtp.session import STARTTLS
 
 DESTINATIONS_MAX: Final = 1000  # the busiest
 LOOKUP_WINDOW_S: Final = 300.0  # how long a failed lookup of a recipient counts, unless a later one succeeds
@@ -63,7 +67,11 @@ class OwnCondition:
         config: Callable[[], Config],
         delivery: Delivery,
         mailboxes: Mailboxes,
+        *,
         history_problem: Callable[[], str],
+        broken_filters: Callable[[], Mapping[str, str]],
+        not_ready: Callable[[], Sequence[str]],
+        wall_ahead_ms: Callable[[], int],
         admin_address: Callable[[], tuple[str, int]],
     ) -> None:
         self._config = config
@@ -71,6 +79,9 @@ class OwnCondition:
         self._mailboxes = mailboxes
         self._probed_at = -PROBE_S
         self._history_problem = history_problem
+        self._broken_filters = broken_filters
+        self._not_ready = not_ready
+        self._wall_ahead_ms = wall_ahead_ms
         self._admin_address = admin_address
         self._stores: tuple[Routes, dict[Destination, str]] | None = None
         self.filters = FilterFailures()
@@ -79,16 +90,23 @@ class OwnCondition:
         """Answer the RPC of a member with a `NodeCondition`."""
         config = self._config()
         host, port = self._admin_address()
-        failed = self.filters.recent(time.monotonic())
+        failed, broken = self.filters.recent(time.monotonic()), self._broken_filters()
         filters = [
-            FilterFailure(cut(entry.use, NAME_BYTES_MAX), failed[entry.use], entry.is_optional)
+            FilterFailure(
+                cut(entry.use, NAME_BYTES_MAX),
+                failed.get(entry.use, 0),
+                entry.is_optional,
+                cut(broken.get(entry.use, ""), PROBLEM_BYTES_MAX),
+            )
             for _, entry in configured_filters(config.smtp)
-            if entry.use in failed
+            if entry.use in failed or entry.use in broken
         ]
         condition = NodeCondition(
             hostname=config.smtp.hostname,
             outages=sorted(self._outages(), key=lambda outage: -outage.waiting)[:OUTAGES_MAX],
-            filters=filters[:FILTERS_MAX],
+            filters=sorted(filters, key=lambda each: not each.problem)[:FILTERS_MAX],
+            not_ready=list(self._not_ready()),
+            wall_ahead_s=self._wall_ahead_ms() // 1000,
             history_problem=cut(self._history_problem(), NAME_BYTES_MAX),
             admin_host=host,
             admin_port=port,
@@ -108,15 +126,15 @@ class OwnCondition:
 
     def _outages(self) -> Iterator[ServerOutage]:
         # A mail store that cannot confirm recipients may get no mail queued, so delivery alone would miss it.
-        down = {store: (reason, 0) for store, reason in self._failed_lookups().items()}
+        down = {store: (reason, 0, "") for store, reason in self._failed_lookups().items()}
         for queue, waiting in self._delivery.busiest(DESTINATIONS_MAX):
             # Without waiting mail a destination is not probed, so its outage may be over.
             if queue.outage is not None and waiting:
-                down[queue.destination] = queue.outage.answer.text, waiting
-        for destination, (reason, waiting) in down.items():
+                down[queue.destination] = queue.outage.answer.text, waiting, _cause(queue.outage.answer)
+        for destination, (reason, waiting, cause) in down.items():
             if (kind := self._kind(destination)) and (name := str(destination)) not in self._delivery.suspended:
                 reason = cut(reason or "no connection", REASON_BYTES_MAX)
-                yield ServerOutage(kind, cut(name, NAME_BYTES_MAX), reason, waiting)
+                yield ServerOutage(kind, cut(name, NAME_BYTES_MAX), reason, waiting, cause)
 
     def _failed_lookups(self) -> dict[Destination, str]:
         """Return the stores that could not be asked for a recipient, and why. Ask them again, to see them return."""
@@ -145,3 +163,12 @@ class OwnCondition:
         if destination in self._delivery.routes.smart_hosts:
             return "relay"
         return "store" if destination in self._postmasters() else None
+
+
+def _cause(answer: Answer) -> str:
+    """Return the `ServerOutage.cause` of the answer that made a destination count as down."""
+    if answer.status == REFUSED_STATUS and answer.code // 100 != 4:
+        return "login"
+    if answer.command == STARTTLS:
+        return "tls"
+    return "refusal" if answer.code >= 500 else ""

@@ -66,6 +66,7 @@ class Monitoring:
         history: NodeHistory,
         mailboxes: Mailboxes,
         identities: Identities,
+        not_ready: Callable[[], Sequence[str]],
         admin_address: Callable[[], tuple[str, int]],
     ) -> None:
         self._node = node
@@ -80,7 +81,16 @@ class Monitoring:
         self._watch = Watch(self.feed, node.status, node.wait_changed)
         self._history = History(self._sample)
         self._charts = charts.Charts(node, node.id, Path(data_dir), self._sample(), ACK_SECONDS_BOUNDS)
-        self._condition = OwnCondition(config, delivery, mailboxes, lambda: history.keeper.problem, admin_address)
+        self._condition = OwnCondition(
+            config,
+            delivery,
+            mailboxes,
+            history_problem=lambda: history.keeper.problem,
+            broken_filters=lambda: dict(smtp.statistics.broken_filters.keys()),
+            not_ready=not_ready,
+            wall_ahead_ms=client.wall_ahead_ms,
+            admin_address=admin_address,
+        )
         self._ageing = QueueAgeing(client, self._condition.is_ours)
         self._domains = DomainHandlers(self._condition.domains, self._check_dns)
         self._overview = Overview(

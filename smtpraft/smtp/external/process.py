@@ -3,6 +3,8 @@
 The process enforces `smtp.filter_timeout_s` itself. If a step has no result `GRACE_S` after that, a filter is blocking
 the process's event loop: the process is killed, and the next step starts another.
 
+While `FilterProcess.watch` runs, the filters that mail must pass are probed, and the statistics name those that fail.
+
 Content crosses the link a part or two per pass of the event loop, so a large message does not stall the node.
 """
 
@@ -17,12 +19,13 @@ import signal
 import socket
 import subprocess
 import sys
-from collections import deque
+import time
+from collections import Counter, deque
 from collections.abc import Iterator, Sequence
 from typing import Final
 
 from smtpraft import __version__
-from smtpraft.config import ConfigError, SmtpSettings
+from smtpraft.config import ConfigError, SmtpSettings, configured_filters
 from smtpraft.errors import SmtpRaftError
 from smtpraft.filters.frames import (
     PART,
@@ -30,15 +33,19 @@ from smtpraft.filters.frames import (
     SESSION,
     AtWork,
     EndSession,
+    FilterEvent,
     FilterSetup,
     FilterStep,
     LogLine,
+    ProbeStep,
     Started,
     StepResult,
     decode_from_child,
     part_frames,
     value_frame,
 )
+from smtpraft.filters.interface import ClientFacts
+from smtpraft.smtp.external.health import FilterHealth
 from smtpraft.smtp.statistics import SmtpStatistics
 from smtpraft.smtp.workers.environment import child_environment
 from smtpraft.smtp.workers.link import WorkerLink
@@ -49,6 +56,8 @@ GRACE_S: Final = 1.0
 START_S: Final = 60.0  # for the process to start, and to import and create the handlers
 START_INTERVAL_S_MIN: Final = 0.5
 END_S: Final = 1.0  # a process that has not exited this long after its link closed is killed
+PROBE_INTERVAL_S: Final = 5.0  # each probe is a connection, which a milter may log
+PROBE_INTERVAL_S_MIN: Final = 1.0  # after a failure
 _POLL_S: Final = 0.02
 
 
@@ -89,7 +98,7 @@ class FilterLink(WorkerLink):
         self._uploads: deque[tuple[int, Iterator[bytes]]] = deque()
         self._watch: asyncio.TimerHandle | None = None
 
-    async def ask(self, step: FilterStep, content: Sequence[bytes] = ()) -> tuple[StepResult, list[bytes]]:
+    async def ask(self, step: FilterStep | ProbeStep, content: Sequence[bytes] = ()) -> tuple[StepResult, list[bytes]]:
         """Run a step. Return its result, and the new beginning of the content. If cancelled, end the session.
 
         Raises:
@@ -194,6 +203,10 @@ class FilterProcess:
         self._started_at: float | None = None
         self._session_numbers = itertools.count(1)
         self._is_retired = False
+        self._entries = [entry for _, entry in configured_filters(settings)]
+        self._health = FilterHealth()
+        self._has_failed = asyncio.Event()
+        self._watching: asyncio.Task[None] | None = None
 
     @property
     def is_running(self) -> bool:
@@ -213,6 +226,24 @@ class FilterProcess:
         run.add_done_callback(self._runs.discard)
         return link
 
+    def watch(self) -> None:
+        """Start the process, and probe its filters until it is retired."""
+        self.start()
+        if self._watching is None and not all(entry.is_optional for entry in self._entries):
+            self._watching = asyncio.get_running_loop().create_task(self._keep_probing(), name="filter-probes")
+            self._runs.add(self._watching)
+            self._watching.add_done_callback(self._watch_ended)
+
+    def record(self, event: FilterEvent, client: ClientFacts) -> None:
+        """Take a filter's verdict as a sign of its health."""
+        entry = self._entries[event.index]
+        if event.verdict == "fail" and not entry.is_optional:
+            self._health.record_failure(entry.use, client, event.text, time.monotonic())
+            self._publish_health()
+            self._has_failed.set()
+        elif event.step == "message" and self._health.record_verdict(entry.use):
+            self._publish_health()
+
     def open_session(self) -> tuple[FilterLink, int]:
         """Return the link for a new session, and the session's number. Call `close_session` at its end."""
         link, session = self.start(), next(self._session_numbers)
@@ -227,12 +258,53 @@ class FilterProcess:
     def retire(self) -> None:
         """Let the process end with its last session."""
         self._is_retired = True
+        if self._watching is not None:
+            self._watching.cancel()
         self._stop_if_unused()
 
     async def close(self) -> None:
         """End the process, and wait for it. All sessions must have been closed."""
         self.retire()
-        await asyncio.gather(*self._runs)
+        if self._watching is not None:
+            await asyncio.wait([self._watching])
+        await asyncio.gather(*self._runs - {self._watching})
+
+    def _watch_ended(self, task: asyncio.Task[None]) -> None:
+        self._runs.discard(task)
+        if not task.cancelled():
+            log.error("filter probes ended by a bug; please report it", exc_info=task.exception())
+
+    async def _keep_probing(self) -> None:
+        while True:
+            self._has_failed.clear()
+            failures = await self._probe()
+            if failures.keys() - self._health.probed.keys():
+                failures = await self._probe()  # one message that blocks or ends the process fails a probe too
+            self._health.record_probe(failures)
+            self._statistics.filters_tried = 1
+            self._publish_health()
+            await asyncio.sleep(PROBE_INTERVAL_S_MIN)
+            if not failures or self._link is None or self._link.lost:  # each start of a process costs CPU
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(PROBE_INTERVAL_S - PROBE_INTERVAL_S_MIN):
+                        await self._has_failed.wait()
+
+    async def _probe(self) -> dict[str, str]:
+        """Return the reason for each filter that mail must pass and that does not work."""
+        link, session = self.open_session()
+        try:
+            await asyncio.shield(link.ready)
+            result, _ = await link.ask(ProbeStep(session))
+        except ProcessLost as lost:
+            blamed = self._entries if lost.index is None else [self._entries[lost.index]]
+            return {entry.use: str(lost) for entry in blamed if not entry.is_optional}
+        finally:
+            self.close_session(link, session)
+        return {self._entries[event.index].use: event.text for event in result.events}
+
+    def _publish_health(self) -> None:
+        if not self._is_retired:
+            self._statistics.broken_filters = Counter(self._health.broken(time.monotonic()).items())
 
     def _stop_if_unused(self) -> None:
         link = self._link

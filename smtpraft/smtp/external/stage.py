@@ -263,6 +263,7 @@ class ExternalFilters(Filter):
                 conversation.outcome, conversation.refused_by = FILTER_FAILED, name
             elif event.verdict in ("defer", "refuse", "discard"):
                 conversation.refused_by = name
+            self._process.record(event, conversation.facts)
             self._statistics.filter_verdicts[name, event.step, event.verdict] += 1
             log.log(
                 logging.ERROR if event.verdict == "fail" else logging.INFO,

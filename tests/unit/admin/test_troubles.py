@@ -10,11 +10,17 @@ import pytest
 from smtpraft.admin.troubles import condition
 from smtpraft.admin.troubles.ageing import AgedMail, OldMessage, aged_mail
 from smtpraft.admin.troubles.condition import FilterFailure, NodeCondition, ServerOutage, cut
+from smtpraft.admin.troubles.readiness import CHECKS
 from smtpraft.admin.troubles.rules import FILTER_WINDOW_S, ClusterFacts, TroublesView, judge
 from smtpraft.node.monitoring.condition import FilterFailures
 
 DAY_S = 86_400
 STORE = NodeCondition(outages=[ServerOutage("store", "lmtp://store:24", "connection refused", 2)])
+BROKEN_FILTER = NodeCondition(filters=[FilterFailure("f", 0, False, "cannot connect")], not_ready=["filters"])
+
+
+def clocks(*ahead_s: int) -> dict[str, NodeCondition]:
+    return {node: NodeCondition(wall_ahead_s=each) for node, each in zip("ab", ahead_s, strict=True)}
 
 
 def judged(**facts: Any) -> TroublesView:
@@ -42,6 +48,11 @@ def certificates(days_left: float, **acme: Any) -> list[dict[str, Any]]:
         ({"suspended": {"mx:example.net": "asked to"}}, "warning", "Delivery to 1 destination is suspended"),
         ({"conditions": {"a": NodeCondition(filters=[FilterFailure("f", 3, True)])}}, "warning", "A filter fails"),
         ({"conditions": {"b": NodeCondition(history_problem="no room")}}, "warning", "b does not write its history"),
+        ({"conditions": {"a": NodeCondition(filters=[FilterFailure("f", 1, False)])}}, "warning", "A filter fails"),
+        ({"conditions": {"a": BROKEN_FILTER}}, "critical", "A filter fails: mail is refused"),
+        ({"conditions": clocks(299, -299)}, "ok", "Healthy"),
+        ({"conditions": clocks(0, -600)}, "warning", "The clock of b is 10 minutes behind the cluster's time"),
+        ({"conditions": clocks(7200, 7201)}, "warning", "The cluster's time is 2 hours behind the nodes' clocks"),
         ({"abstaining": ["b"]}, "warning", "b does not vote"),
     ],
 )
@@ -56,6 +67,18 @@ def test_a_store_that_several_nodes_cannot_reach_is_one_trouble() -> None:
     (trouble,) = judged(conditions={"a": STORE, "b": NodeCondition(), "c": STORE}).troubles
     assert trouble.title == "The mail store is down: 4 messages wait"
     assert trouble.details == ["lmtp://store:24, from a, c: connection refused"]
+
+
+def test_a_relay_that_refuses_the_login_is_not_called_down() -> None:
+    outage = ServerOutage("relay", "smtps://relay:465", "535 5.7.8 no", 1, "login")
+    (trouble,) = judged(conditions={"a": NodeCondition(outages=[outage])}).troubles
+    assert trouble.title == "The relay refuses our login: 1 message waits"
+    assert "`password_file`" in trouble.remedy
+
+
+def test_a_broken_filter_is_one_trouble_with_its_reason() -> None:
+    (trouble,) = judged(conditions={"a": BROKEN_FILTER, "b": NodeCondition()}).troubles
+    assert trouble.details == ["f, from a: cannot connect"]
 
 
 def test_the_foreign_domain_with_most_old_mail_does_not_count() -> None:
@@ -100,8 +123,9 @@ def test_the_largest_condition_fits_one_answer() -> None:
     )
     largest = NodeCondition(
         hostname=name,
-        outages=[ServerOutage("store", name, reason, 10**9)] * condition.OUTAGES_MAX,
-        filters=[FilterFailure(name, 10**9, True)] * condition.FILTERS_MAX,
+        outages=[ServerOutage("store", name, reason, 10**9, "refusal")] * condition.OUTAGES_MAX,
+        filters=[FilterFailure(name, 10**9, True, cut(name, condition.PROBLEM_BYTES_MAX))] * condition.FILTERS_MAX,
+        not_ready=list(CHECKS),
         history_problem=name,
     )
     assert len(msgspec.msgpack.encode(largest)) < 11 * 1024

@@ -1,0 +1,108 @@
+"""Decides whether a node would accept a message now. `/readyz`, the troubles and the metrics all ask here."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final, NamedTuple, Protocol
+
+from smtpraft.cluster.base.status import NodeStatus
+from smtpraft.spool.queue import DETAILS
+
+log = logging.getLogger("smtpraft.admin.readiness")
+
+LEVEL_WAIT_S: Final = 3.0  # the level rises within a second of the last member's start, unless a member is older
+
+
+class ReadyCheck(NamedTuple):
+    """The texts of a check. Anybody may read `reason`, so it names no address and no file."""
+
+    reason: str
+    remedy: str = ""
+    """Empty if the fault is always reported as a trouble of another kind."""
+
+
+CHECKS: Final = {
+    "quorum": ReadyCheck("it reaches no leader that has a majority", "Check its network to the other nodes."),
+    "room": ReadyCheck("its disk is full or read-only"),
+    "not-draining": ReadyCheck("it is stopping"),
+    "session": ReadyCheck(
+        "it has no session in the cluster's log",
+        "A node opens its session when it has caught up; `smtpraft status` shows how far it is. If it has, restart it.",
+    ),
+    "level": ReadyCheck("it waits for the cluster's level to rise", "This takes some seconds at most."),
+    "settings": ReadyCheck(
+        "it does not know the other members' settings yet",
+        "It asks a majority for them after each start. If this stays, check the network between the nodes.",
+    ),
+    "listening": ReadyCheck("no SMTP worker is listening", "The node starts its workers again. Its log has the cause."),
+    "filters": ReadyCheck(
+        "a filter that mail must pass does not work, or has not started yet", "The node's log names the filter."
+    ),
+}
+"""By the name that `/readyz?exclude=` takes."""
+
+_NEED_QUORUM: Final = frozenset({"session", "level", "settings"})
+
+
+class ReadyNode(Protocol):
+    """The part of `cluster.Node` that readiness depends on."""
+
+    def status(self) -> NodeStatus: ...
+
+
+@dataclass(slots=True, kw_only=True)
+class Readiness:
+    """The readiness of one node. Call `observe` about once a second."""
+
+    node: ReadyNode
+    has_majority: Callable[[], bool]
+    """True if the node is in contact with a majority, or was until a moment ago."""
+    clock: Callable[[], float]
+    is_draining: Callable[[], bool] = lambda: False
+    knows_settings: Callable[[], bool] = lambda: True
+    is_listening: Callable[[], bool] = lambda: True
+    filters_work: Callable[[], bool] = lambda: True
+    _session_since: float | None = None
+    _logged: tuple[str, ...] | None = None
+
+    def checks(self) -> dict[str, bool]:
+        """Return the result of each check. Without a majority, those that depend on it are left out."""
+        status = self.node.status()
+        results = {
+            "quorum": self.has_majority(),
+            "room": status.disk not in ("full", "read-only"),
+            "not-draining": not self.is_draining(),
+            "session": status.has_session,
+            "level": not self._awaits_level(status),
+            "settings": self.knows_settings(),
+            "listening": self.is_listening(),
+            "filters": self.filters_work(),
+        }
+        return {name: good for name, good in results.items() if results["quorum"] or name not in _NEED_QUORUM}
+
+    def failed(self) -> tuple[str, ...]:
+        """Return the names of the checks that fail. The node is ready if there are none."""
+        return tuple(name for name, good in self.checks().items() if not good)
+
+    def observe(self) -> None:
+        """Log a change of readiness, from the first time on that the node is ready."""
+        failed = self.failed()
+        if failed == self._logged or (failed and self._logged is None):
+            return
+        self._logged = failed
+        if failed:
+            reasons = "; ".join(CHECKS[name].reason for name in failed)
+            log.warning("not ready checks=%s reason=%r", ",".join(failed), reasons)
+        else:
+            log.info("ready")
+
+    def _awaits_level(self, status: NodeStatus) -> bool:
+        """True if the level is too low for a quarantine or a Message-ID, and is likely to rise in a moment."""
+        if status.level >= DETAILS or not status.has_session:
+            return False
+        if self._session_since is None:
+            self._session_since = self.clock()
+        is_down = any(not peer.reachable and peer.id in status.level_waits_for for peer in status.peers)
+        return not is_down and self.clock() - self._session_since < LEVEL_WAIT_S

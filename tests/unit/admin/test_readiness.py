@@ -1,0 +1,70 @@
+"""When a node says that it would accept a message."""
+
+from __future__ import annotations
+
+import logging
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from smtpraft.admin.troubles.condition import NodeCondition
+from smtpraft.admin.troubles.readiness import CHECKS, LEVEL_WAIT_S, Readiness
+from smtpraft.admin.troubles.rules import ClusterFacts, judge
+from smtpraft.cluster.base.level import LEVEL
+
+
+def readiness_of(now: list[float] | None = None, **facts: Any) -> Readiness:
+    status = SimpleNamespace(disk="ok", has_session=True, level=LEVEL, level_waits_for=(), peers=())
+    parts = {name: facts.pop(name) for name in list(facts) if callable(facts[name])}
+    vars(status).update(facts)
+    node: Any = SimpleNamespace(status=lambda: status)
+    return Readiness(node=node, clock=lambda: (now or [0.0])[0], **{"has_majority": lambda: True} | parts)
+
+
+FAULTS: dict[str, dict[str, Any]] = {
+    "quorum": {"has_majority": lambda: False, "has_session": False, "knows_settings": lambda: False},
+    "room": {"disk": "read-only"},
+    "not-draining": {"is_draining": lambda: True},
+    "session": {"has_session": False},
+    "level": {"level": 1},
+    "settings": {"knows_settings": lambda: False},
+    "listening": {"is_listening": lambda: False},
+    "filters": {"filters_work": lambda: False},
+}
+
+
+@pytest.mark.parametrize("name", CHECKS)
+def test_each_fault_fails_its_own_check_and_is_one_trouble(name: str) -> None:
+    assert readiness_of(disk="slow").failed() == ()
+    failed = readiness_of(**FAULTS[name]).failed()
+    assert failed == (name,)
+    facts = ClusterFacts(
+        now=0,
+        voters=["a", "b", "c"],
+        has_quorum=True,
+        disks={"b": FAULTS[name].get("disk", "ok")},
+        draining=["b"] if name == "not-draining" else [],
+        conditions={"b": NodeCondition(not_ready=list(failed))},
+    )
+    (trouble,) = judge(facts).troubles
+    assert "b " in trouble.title
+    assert trouble.remedy
+
+
+def test_a_level_that_does_not_rise_keeps_no_node_from_service() -> None:
+    now = [100.0]
+    upgrading = readiness_of(now, level=2, level_waits_for=("b",), peers=(SimpleNamespace(id="b", reachable=True),))
+    assert upgrading.failed() == ("level",)
+    now[0] += LEVEL_WAIT_S
+    assert upgrading.failed() == ()
+    assert not readiness_of(level=1, level_waits_for=("b",), peers=(SimpleNamespace(id="b", reachable=False),)).failed()
+    assert not readiness_of(level=3, level_waits_for=("b",)).failed()
+
+
+def test_changes_are_logged_from_the_first_readiness_on(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO)
+    readiness = readiness_of(filters_work=iter([False, True, True, False, False, True]).__next__)
+    for _ in range(6):
+        readiness.observe()
+    assert [text.partition(" reason=")[0] for text in caplog.messages] == ["ready", "not ready checks=filters", "ready"]
