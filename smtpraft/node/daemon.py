@@ -83,6 +83,7 @@ from smtpraft.smtp.workers.pool import NodeParts
 from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.keyclient import KeyValues
 from smtpraft.spool.machine import SpoolMachine
+from smtpraft.spool.quarantine import expire_quarantine
 from smtpraft.spool.queue import POISON
 from smtpraft.spool.recordclient import Records
 from smtpraft.storage.errors import DirectoryInUse, IdentityMismatch
@@ -204,6 +205,7 @@ class Daemon:
             watchers = [
                 tasks.create_task(self._watch_node(), name="node-watch"),
                 tasks.create_task(self._scrub_queue(), name="queue-scrub"),
+                tasks.create_task(self._expire_quarantine(), name="quarantine"),
                 tasks.create_task(self._watch_parts(), name="parts-watch"),
                 tasks.create_task(self.identities.keep(), name="identities"),
                 tasks.create_task(self._certificates.watch(self._configure_smtp), name="certificates"),
@@ -511,6 +513,9 @@ class Daemon:
     async def _scrub_queue(self) -> None:
         if rate := self.config.cluster.scrub_bytes_per_s:
             await self.client.scrub(rate)
+
+    async def _expire_quarantine(self) -> None:
+        await expire_quarantine(self.client, lambda: self.config.delivery.quarantine_expire_s)
 
     def _on_status(self, status: NodeStatus) -> None:
         self.comparison.exchange.observe(status)

@@ -83,7 +83,8 @@ class Cluster:
                 self.hosts[name] = Host(self, name, number, ConfState())
         self.founders = {name: self.hosts[name].member for name in names}
         """The founding members, with the identity of each one's data directory."""
-        for name in names:
+        # In runs in which nodes are replaced, they also start as an operator's do: see `World._found`.
+        for name in () if plan.has("wipe") else names:
             self.hosts[name].found(self.founders)
 
     # Membership.

@@ -90,6 +90,8 @@ class Host:
         """True if the node has a new data directory and has not yet seen it in the membership."""
         self.replaced = False
         """True if the node lost its data directory and is not yet a voter with the new one."""
+        self.has_lost_its_file = False
+        """True if the node's configuration was lost with its disk, and the new one has `join` in place of `peers`."""
         self.removed = False
         """True if the node knows that it was removed from the cluster."""
         self.stays_down = False
@@ -484,6 +486,7 @@ class Host:
         self.conf_index = self.applied = self.replays_to = 0
         self.vouched = self.received = ("", 0)
         self.has_new_directory = self.replaced = True
+        self.has_lost_its_file |= self.random.random() < 0.25
         self._killed = True
 
     def admitted(self) -> None:

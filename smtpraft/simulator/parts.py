@@ -31,7 +31,7 @@ from smtpraft.simulator.records import Committed
 from smtpraft.simulator.timeline import Timeline
 from smtpraft.smtp import SmtpStatistics
 from smtpraft.spool.machine import SpoolMachine
-from smtpraft.storage import HardState, Identity, Recovery, Wal
+from smtpraft.storage import HardState, Recovery, Wal
 from smtpraft.storage.disk_space import Room
 from smtpraft.storage.simdisk import SimulatedDisk
 from smtpraft.types import NodeId
@@ -98,10 +98,10 @@ class Host(facts.Machine, Protocol):
     random: Random
     disk: SimulatedDisk
     directory: str
-    identity: Identity
     vouched: tuple[str, int]
     received: tuple[str, int]
     replaced: bool
+    has_lost_its_file: bool
 
     @property
     def world(self) -> Cluster: ...

@@ -188,7 +188,7 @@ TARGETED: Final[tuple[tuple[str, Choices], ...]] = (
     ("power torn crash eio", {**_AIMED, **_BUSY}),
     ("power crash crash-apply", {**_AIMED, **_CUT, **_BUSY}),
     ("forgetful", {"nodes": (3, 5), "lease_reads": (1,)}),
-    ("wipe crash isolate-leader", {"nodes": (3, 5)}),
+    ("wipe crash isolate-leader", {"nodes": (3, 5), "keep_entries": (1, 3, 100), "compact_every": (3, 10, 100)}),
     ("pause", {"nodes": (3,), "fault_every_us": (500_000,)}),
     ("pause mail", {"nodes": (3,), "fault_every_us": (500_000,)}),
     ("drills crash bridge", {"nodes": (3, 3, 5), "lease_reads": (0, 0, 0, 1), "rounds": (1,)}),

@@ -80,7 +80,8 @@ def options_of(host: Host) -> Options:
     world, plan = host.world, host.world.plan
     tick_ms = plan.tick_us // 1000
     others = [other.member for other in world.hosts.values() if other is not host]
-    founds = bool(host.identity.facts.founders)
+    # As in the runbook, a wiped founder keeps the file that `setup` wrote, unless it has lost that too.
+    founds = host.id in world.founders and not host.has_lost_its_file
     return Options(
         host.id,
         host.directory,

@@ -17,6 +17,7 @@ from smtpraft.simulator.host import Host
 from smtpraft.simulator.mail.poison_drill import PoisonDrill
 from smtpraft.simulator.mail.traffic import MailTraffic
 from smtpraft.simulator.plan import Plan
+from smtpraft.simulator.ready import check_ready
 from smtpraft.simulator.timeline import S
 from smtpraft.simulator.violation import Violation
 from smtpraft.simulator.workload import Workload
@@ -49,6 +50,7 @@ class World(Cluster):
             Violation: an invariant was violated.
         """
         core: list[Host] = []
+        self._found()
         for _ in range(self.plan.rounds):
             self.calm = False
             self.faults.start()
@@ -57,6 +59,7 @@ class World(Cluster):
                 self.traffic.start()
             self.timeline.run_until(self.timeline.now + self.plan.seconds * S // self.plan.rounds)
             core = self._converge()
+            check_ready(self, core, None)
             for host in core:
                 if host.process is not None:
                     self.reference.compare(host.id, host.process.machine, host.applied)
@@ -64,10 +67,25 @@ class World(Cluster):
             Drills(self, self.workload).run()
         if self.plan.has("poison") and self.traffic is not None:
             PoisonDrill(self, self.traffic).run()
+        if self.traffic is not None:
+            check_ready(self, core, self.traffic)
+            self._deliver(self.traffic)
+            self._wait_agreed(core)
         commands = self._commands()
         self.workload.check(core, commands)
         if self.traffic is not None:
             self.traffic.check_all(commands)
+
+    def _found(self) -> None:
+        """Let nodes with empty directories found the cluster. That needs all of them, so there are no faults yet."""
+        fresh = [self.hosts[node] for node in self.founders if not self.hosts[node].identity.facts.founders]
+        if not fresh:
+            return
+        self.calm = True
+        for host in fresh:
+            self.timeline.after(self.random.randrange(S // 2), host.start)
+        if not self.timeline.run_until(CONVERGE_S * S, stop=lambda: all(x.identity.facts.founders for x in fresh)):
+            raise Violation("L1", f"the nodes have not founded their cluster within {CONVERGE_S} s")
 
     def _commands(self) -> list[tuple[int, Command]]:
         """Return every command that took effect, with its session, by replaying the whole log."""
@@ -104,9 +122,7 @@ class World(Cluster):
         if self.traffic is not None:
             self._deliver(self.traffic)
         self.workload.last_write(core)
-        begun = self.timeline.now
-        if not self.timeline.run_until(begun + CONVERGE_S * S, stop=lambda: self._agree(core)):
-            raise Violation("L4", f"no agreement within {CONVERGE_S} s: {self._states(core)}")
+        self._wait_agreed(core)
         self._hand_over(core)
         terms = max(host.process.core.term for host in core if host.process is not None)
         self.timeline.run_until(self.timeline.now + 3 * S)
@@ -114,6 +130,10 @@ class World(Cluster):
         if now != terms or not self._leads(core):
             raise Violation("L6", f"a healed majority goes from term {terms} to {now}: {self._states(core)}")
         return core
+
+    def _wait_agreed(self, core: list[Host]) -> None:
+        if not self.timeline.run_until(self.timeline.now + CONVERGE_S * S, stop=lambda: self._agree(core)):
+            raise Violation("L4", f"no agreement within {CONVERGE_S} s: {self._states(core)}")
 
     def _deliver(self, traffic: MailTraffic) -> None:
         """Check M1: every accepted message reaches a final state."""

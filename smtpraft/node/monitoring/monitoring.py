@@ -78,7 +78,7 @@ class Monitoring:
         self._tasks: list[asyncio.Task[None]] = []
         self._has_charts = False  # until the saved charts are loaded, they must not be overwritten
         self.feed = Feed()
-        self._watch = Watch(self.feed, node.status, node.wait_changed)
+        self._watch = Watch(self.feed, node.status, node.wait_changed, client.to_wall_ms)
         self._history = History(self._sample)
         self._charts = charts.Charts(node, node.id, Path(data_dir), self._sample(), ACK_SECONDS_BOUNDS)
         self._condition = OwnCondition(

@@ -11,7 +11,7 @@ from smtpraft.consensus import RawNode
 from smtpraft.fastlog import Log
 from smtpraft.simulator.plan import Plan
 from smtpraft.simulator.records import Mark
-from smtpraft.storage import HardState
+from smtpraft.storage import HardState, Identity
 from smtpraft.types import NodeId
 
 
@@ -21,6 +21,7 @@ class Machine(Protocol):
     id: NodeId
     mirror: Mirror
     member: Member
+    identity: Identity
     damaged: bool
     """True if its disk has lost synced data that is not fully restored yet."""
     has_new_directory: bool

@@ -402,8 +402,9 @@ class Invariants:
         self._leases_are_over(process, term)
         membership = process.core.raft.tracker.membership
         for voters in (membership.incoming, membership.outgoing):
-            known = process.roster.members
-            granted = sum(self.votes.get((term, node, known[node].incarnation)) == process.id for node in voters)
+            known, founders = process.roster.members, process.host.identity.facts.founders
+            directories = {node: known[node].incarnation or founders.get(node, 0) for node in voters}
+            granted = sum(self.votes.get((term, node, directories[node])) == process.id for node in voters)
             if voters and granted <= len(voters) // 2:
                 raise Violation("R14", f"{process.id} leads term {term} by {granted} votes of {len(voters)} voters")
         mirror = process.host.mirror

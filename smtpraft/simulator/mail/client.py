@@ -175,3 +175,19 @@ class MailClient(Party):
         message = self._checker.write(tuple(recipients), content)
         message.node = self._node
         return message
+
+
+class PlainClient(MailClient):
+    """An SMTP client that sends one message and injects no faults."""
+
+    message: SentMessage
+
+    def _session(self) -> Dialogue:
+        yield Send(b"", 1)
+        message = self.message
+        envelope = f"MAIL FROM:<{message.sender}>\r\nRCPT TO:<{message.recipients[0]}>\r\nDATA\r\n"
+        yield Send(b"EHLO client.example\r\n", 1)
+        yield Send(envelope.encode(), 3)
+        message.finished = True
+        (reply,) = yield Send(message.content + b".\r\n", 1)
+        self._checker.answered(message, "taken" if reply.startswith("2") else "refused", reply, self._commit_index)

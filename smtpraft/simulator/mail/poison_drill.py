@@ -12,8 +12,6 @@ from typing import Final
 
 from smtpraft.simulator.cluster import Cluster
 from smtpraft.simulator.mail.checker import SentMessage
-from smtpraft.simulator.mail.client import DOMAINS, Dialogue, MailClient, Send
-from smtpraft.simulator.mail.node import smtp_address
 from smtpraft.simulator.mail.traffic import MailTraffic
 from smtpraft.simulator.process import Process
 from smtpraft.simulator.timeline import S
@@ -25,22 +23,6 @@ HELD_S: Final = 90
 WATCHDOG_S: Final = 15  # WatchdogSec of the systemd unit
 RESTARTS_MAX: Final = 2
 OTHER_MAIL_S: Final = 4
-
-
-class _PoisonClient(MailClient):
-    """An SMTP client that sends one message and injects no faults."""
-
-    message: SentMessage
-
-    def _session(self) -> Dialogue:
-        yield Send(b"", 1)
-        message = self.message
-        envelope = f"MAIL FROM:<{message.sender}>\r\nRCPT TO:<{message.recipients[0]}>\r\nDATA\r\n"
-        yield Send(b"EHLO client.example\r\n", 1)
-        yield Send(envelope.encode(), 3)
-        message.finished = True
-        (reply,) = yield Send(message.content + b".\r\n", 1)
-        self._checker.answered(message, "taken" if reply.startswith("2") else "refused", reply, self._commit_index)
 
 
 class PoisonDrill:
@@ -74,15 +56,8 @@ class PoisonDrill:
         self._expect("mail stays in the queue", lambda: self._traffic.settled and self._holds(0, ()))
 
     def _send(self) -> SentMessage:
-        world, checker = self._world, self._traffic.checker
-        host = self._random.choice(list(world.hosts.values()))
-        number = len(checker.messages)
-        message = checker.write((f"r{number}-0@{DOMAINS[0]}",), b"Received: relay\r\nX-Letter: %d\r\n\r\n" % number)
-        message.node, message.sender = host.id, f"s{number}@{DOMAINS[1]}"
-        world.poison.senders.add(message.sender)
-        client = _PoisonClient(world.timeline, self._random, checker, host.id, lambda _: None)
-        client.message = message
-        world.internet.call(client, ("127.0.0.1", 40_000), smtp_address(host.number))
+        message = self._traffic.send_one(self._random.choice(list(self._world.hosts.values())), self._random)
+        self._world.poison.senders.add(message.sender)
         return message
 
     def _strike(self, node: str) -> None:

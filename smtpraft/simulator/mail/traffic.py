@@ -7,8 +7,9 @@ from typing import Final
 
 from smtpraft.cluster.base.machine import Command
 from smtpraft.simulator.cluster import Cluster
-from smtpraft.simulator.mail.checker import MailChecker
-from smtpraft.simulator.mail.client import MailClient
+from smtpraft.simulator.host import Host
+from smtpraft.simulator.mail.checker import MailChecker, SentMessage
+from smtpraft.simulator.mail.client import DOMAINS, MailClient, PlainClient
 from smtpraft.simulator.mail.destination import RemoteServer
 from smtpraft.simulator.mail.node import DESTINATIONS, smtp_address
 from smtpraft.simulator.timeline import S
@@ -76,6 +77,17 @@ class MailTraffic:
         client = MailClient(world.timeline, random, self.checker, host.id, self._clients.pop)
         self._clients[client] = None
         world.internet.call(client, ("127.0.0.1", 40_000), smtp_address(host.number))
+
+    def send_one(self, host: Host, random: Random) -> SentMessage:
+        """Begin to send one message to `host`, by a client that injects no faults."""
+        world, number = self._world, len(self.checker.messages)
+        content = b"Received: relay\r\nX-Letter: %d\r\n\r\n" % number
+        message = self.checker.write((f"r{number}-0@{DOMAINS[0]}",), content)
+        message.node, message.sender = host.id, f"s{number}@{DOMAINS[1]}"
+        client = PlainClient(world.timeline, random, self.checker, host.id, lambda _: None)
+        client.message = message
+        world.internet.call(client, ("127.0.0.1", 40_000), smtp_address(host.number))
+        return message
 
     @property
     def settled(self) -> bool:

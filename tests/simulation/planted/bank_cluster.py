@@ -101,6 +101,13 @@ CLUSTER: Final = (
         "            self._begin(None, ConfState())",
         needs="wipe",
     ),
+    Bug(
+        "a replaced node opens no session after a snapshot",
+        "cluster/membership/roster.py",
+        "self._incarnation) and self._knows_voters",
+        "self._incarnation) and bool(self._core.conf_state.voters)",
+        needs="wipe",
+    ),
     # Sessions and proposals.
     Bug(
         "commands count after the end of their session",
