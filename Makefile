@@ -68,6 +68,7 @@ test-ops: .venv/.ops
 		&& test "$$(command -v prometheus promtool haproxy chromium openssl git | wc -l)" = 6 || test "$$(id -u)" != 0 \
 		|| { apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get install -qq -y --no-install-recommends \
 			prometheus haproxy chromium openssl git >/dev/null; }
+	@test "$$(id -u)" != 0 || $(BIN)/python -m tests.ops.caddy
 	@test "$$(id -u)" != 0 || $(BIN)/python -m tests.ops.domain
 	@test "$$(id -u)" != 0 || $(BIN)/python -m tests.ops.containers
 	@test "$$(id -u)" != 0 || export SMTPRAFT_REQUIRE_PROGRAMS=1; PATH="$(CURDIR)/$(BIN):$$PATH" SMTPRAFT_SCREENSHOTS="$${SMTPRAFT_SCREENSHOTS:-$(CURDIR)/.screenshots}" \

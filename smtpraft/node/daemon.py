@@ -276,7 +276,7 @@ class Daemon:
                 sources=lambda: internet_sources(self.config.delivery),
             )
             self.node.member_facts.answer(IDENTITY, self.identities.own)
-            certificates = NodeCertificates(self.node, self._certificates.facts)
+            certificates = NodeCertificates(self.node, self._certificates.facts, self._certificates.renew)
             self.node.member_facts.answer(CERTIFICATES, certificates.own)
             self._signer = DeliverySigner(self._keys, self._sandbox, hostname=config.smtp.hostname)
             recipients = self.accounts.people.recipients
