@@ -26,7 +26,7 @@ function drawDomains({ domains, has_more: hasMore, dns, checking }) {
   redraw("dns-notes", notes.map(([tone, text]) => el("li", { class: tone }, ...withCode(text))));
 }
 function recordRow(record) {
-  const more = record.state === "right" ? [] : [record.advice ? el("p", {}, el("bdi", { dir: "ltr" }, ...withCode(record.advice))) : null, ...record.values.map((value) => el("code", {}, value))];
+  const more = [record.advice ? el("p", {}, el("bdi", { dir: "ltr" }, ...withCode(record.advice))) : null, ...(record.state === "right" ? [] : record.values).map((value) => el("code", {}, value))];
   return el("li", {}, el("span", {}, pill(RECORD_TONES[record.state], record.state)), el("div", {}, el("p", {}, el("b", {}, record.type), ` ${record.name} `, el("span", { class: "soft" }, record.purpose)), ...more));
 }
 async function loadCertificates() {

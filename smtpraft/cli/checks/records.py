@@ -18,7 +18,12 @@ def record_findings(survey: DnsSurvey) -> list[CheckFinding]:
         warning(f"mail of {domain} is not signed, and many receivers refuse it; run `smtpraft dkim new {domain}`")
         for domain in survey.unsigned
     ]
-    return found or [ok(f"all {len(survey.records)} records are right")]
+    remarks = [
+        ok(f"{record.type} {record.name} works, but {record.advice}")
+        for record in survey.records
+        if record.state is RecordState.RIGHT and record.advice
+    ]
+    return [*found, *remarks] or [ok(f"all {len(survey.records)} records are right")]
 
 
 def _records(survey: DnsSurvey) -> Iterator[CheckFinding]:
@@ -43,4 +48,6 @@ def _fault(record: DnsRecord) -> str:
     if record.type == "TXT" and ("._domainkey." in record.name or len(record.values) > 1):
         values = "the record that `smtpraft dns` prints"
     text = text.rstrip(". ")
+    if not values:
+        return text
     return f"{text}: {values}" if text.endswith("by this") else f"{text}; publish {values}"

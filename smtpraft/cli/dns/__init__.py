@@ -8,6 +8,7 @@ nodes      finds the nodes' host names and source addresses, and compares their 
 needed     checks the A, AAAA, PTR, MX, SPF, DKIM and DMARC records
 sources    compares the addresses that mail leaves from with the published ones
 certified  checks the records that follow from the certificates: the submission name and TLSA
+policy     checks a domain's own MTA-STS policy
 spf        evaluates an SPF record for an IP address
 record     a record with its state, and its zone file syntax
 """

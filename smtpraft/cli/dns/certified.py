@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from smtpraft.cli.dns.needed import MailHost, by_family, no_answer
+from smtpraft.cli.dns.needed import MailHost, RecordChecker, by_family, no_answer
 from smtpraft.cli.dns.record import DnsRecord, RecordState
 from smtpraft.client.api import ApiClient, EndpointError
 from smtpraft.dns.message import Tlsa
@@ -64,12 +64,14 @@ def common_name(shown: Mapping[str, Sequence[Certificate]]) -> str:
     return client_facing_name([name for found in shown.values() for each in found for name in each.names], "")
 
 
-async def check_submission_name(dns: AllDns, name: str, addresses: Mapping[str, Sequence[str]]) -> list[DnsRecord]:
-    """Check that `name`, the server name for mail clients, resolves to every node. `addresses` are by host name."""
-    answers = await asyncio.gather(*(dns.addresses(name, ipv6=ipv6) for ipv6 in (False, True)))
+async def check_submission_name(checker: RecordChecker, name: str) -> list[DnsRecord]:
+    """Check that `name`, the server name for mail clients, resolves to every node and to nothing else."""
+    addresses = checker.addresses
+    answers = await asyncio.gather(*(checker.dns.addresses(name, ipv6=ipv6) for ipv6 in (False, True)))
     published = {address for answer in answers for address in answer.records}
     lacking = [host for host, own in addresses.items() if own and not published & set(own)]
     state, advice = RecordState.RIGHT, ""
+    purpose = "the server that people type into their mail programs: an address for each node"
     if failure := next((answer for answer in answers if answer.kind is Kind.FAILED), None):
         state, advice = RecordState.UNKNOWN, no_answer(failure)
     elif not published:
@@ -77,11 +79,40 @@ async def check_submission_name(dns: AllDns, name: str, addresses: Mapping[str, 
     elif lacking:
         state = RecordState.DIFFERENT
         advice = f"DNS lacks the address of {', '.join(lacking)}: mail clients cannot use it when the others are down"
+        if len(lacking) < len(addresses) and (strays := checker.note_strays(published)):
+            advice += f". {_stray_advice(strays)}"
+    elif surplus := await check_no_strays(checker, name, purpose):
+        return surplus
     wanted = (
         sorted(published) if state is RecordState.RIGHT else [address for own in addresses.values() for address in own]
     )
-    purpose = "the server that people type into their mail programs: an address for each node"
     return [DnsRecord(name, type, of, state, purpose, advice) for type, of in by_family(wanted).items() if of]
+
+
+async def check_no_strays(
+    checker: RecordChecker, name: str, purpose: str = "a name of the nodes' certificates"
+) -> list[DnsRecord]:
+    """Return the address records of `name` if it leads both to nodes and to other machines; else nothing."""
+    answers = await asyncio.gather(*(checker.dns.addresses(name, ipv6=ipv6) for ipv6 in (False, True)))
+    published = sorted(address for answer in answers for address in answer.records)
+    is_ours = any(address in own for own in checker.addresses.values() for address in published)
+    if not is_ours or not (strays := checker.note_strays(published)):
+        return []
+    records = []
+    for type, found in by_family(published).items():
+        kept, wrong = tuple(each for each in found if each not in strays), [each for each in found if each in strays]
+        if wrong:
+            records.append(DnsRecord(name, type, kept, RecordState.DIFFERENT, purpose, _stray_advice(wrong)))
+        elif kept:
+            records.append(DnsRecord(name, type, kept, RecordState.RIGHT, purpose))
+    return records
+
+
+def _stray_advice(strays: Sequence[str]) -> str:
+    return (
+        f"DNS also has {', '.join(strays)}, which is no node's: remove it, or mail programs and orders of certificates "
+        "fail there. If a node does have that address, publish it under the node's own name too"
+    )
 
 
 async def check_tlsa(

@@ -34,7 +34,7 @@ async def check(request: DnsCheckRequest) -> DnsCheckView:
 
 
 def _view(record: DnsRecord, domains: Collection[str]) -> DnsRecordView:
-    domain = record.name.rpartition("._domainkey.")[2].removeprefix("_dmarc.")
+    domain = record.name.rpartition("._domainkey.")[2].removeprefix("_dmarc.").removeprefix("_mta-sts.")
     return DnsRecordView(
         domain=domain if domain in domains else None,
         name=record.name,

@@ -57,7 +57,8 @@ def dns(client: ApiClient, arguments: Namespace) -> int:
     elif arguments.write_out == "table":
         cells = [(record.state.value, record.name, record.type, value) for record in records for value in record.values]
         print_rows(("STATE", "NAME", "TYPE", "VALUE"), cells, "table")
-        for text in (*nodes.problems, *nodes.doubts):
+        remarks = [f"{record.type} {record.name}: {record.advice}" for record in records if record.advice]
+        for text in (*remarks, *nodes.problems, *nodes.doubts):
             print(f"smtpraft: {printable(text)}", file=sys.stderr)
     else:
         _print(records, nodes, hints)
@@ -76,7 +77,8 @@ def _print(records: Sequence[DnsRecord], nodes: Nodes, hints: Sequence[str]) -> 
             f"{state if record.state is RecordState.RIGHT else state.upper()}: {record.purpose}", before="\n"
         )
         if record.advice:
-            _print_comment(f"{record.advice[0].upper()}{record.advice[1:]}.")
+            starts_with_name = "." in record.advice.partition(" ")[0]
+            _print_comment(f"{record.advice[0] if starts_with_name else record.advice[0].upper()}{record.advice[1:]}.")
         for value in record.values:
             print("\n".join(map(printable, in_zone(record.name, record.type, value).split("\n"))))
     print()

@@ -1,19 +1,32 @@
-"""Works out the DNS records that the nodes and their mail domains need, and compares them with the published ones."""
+"""Works out the DNS records that the nodes and their mail domains need, and compares them with the published ones.
+
+A record may also name too much. That is a fault where clients are sent to a machine that is no node. Where the operator
+may intend it, as with a backup MX or another sender in SPF, the record is right, and its advice names the machine.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import ipaddress
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final, TypeVar
 
 from smtpraft.cli.dns.record import DnsRecord, RecordState
 from smtpraft.cli.dns.sources import NodeSources, public_sources, sending_addresses, stray_advice
-from smtpraft.cli.dns.spf import SpfPermError, SpfTempError, repaired, spf_of, unauthorized, with_addresses
+from smtpraft.cli.dns.spf import (
+    SpfPermError,
+    SpfTempError,
+    permitted,
+    repaired,
+    spf_of,
+    unauthorized,
+    with_addresses,
+    without_pass_all,
+)
 from smtpraft.delivery.internet.reserved import is_reserved
 from smtpraft.dkim.record import key_fault, syntax_fault, tags_of
-from smtpraft.dns.resolver import Found, Kind
+from smtpraft.dns.resolver import Exchanger, Found, Kind
 from smtpraft.dns.spf import AllDns
 
 FIRST_DMARC: Final = "v=DMARC1; p=none; rua=mailto:postmaster@{}"
@@ -64,10 +77,40 @@ class RecordChecker:
     """True if private IP addresses are acceptable, as on an internal network."""
     nameless: Sequence[str] = ()
     """The ids of nodes whose host names are unknown."""
+    has_all_nodes: bool = True
+    """False if the cluster may have members besides the checked hosts and `nameless`."""
     addresses: dict[str, list[str]] = field(default_factory=dict)
     """The reachable IP addresses of each host name; filled in by `check_host`."""
     _senders: dict[str, list[str]] = field(default_factory=dict)
     """The IP addresses that the mail of each host name comes from."""
+    _gone: set[str] = field(default_factory=set)
+    """The names and addresses that clients are sent to, and that are no node's."""
+
+    @property
+    def knows_all_addresses(self) -> bool:
+        """True if any other address is known to be no node's. Call `check_host` for all hosts first."""
+        return self.has_all_nodes and not self.nameless and all(self.addresses.values())
+
+    def note_strays(self, addresses: Iterable[str]) -> list[str]:
+        """Return those of `addresses`, which clients are sent to, that are no node's. SPF must not name them either."""
+        strays = self._foreign(addresses)
+        self._gone.update(strays)
+        return strays
+
+    def _foreign(self, addresses: Iterable[str]) -> list[str]:
+        ours = self._own_addresses()
+        return sorted(set(addresses) - ours) if self.knows_all_addresses else []
+
+    def _own_addresses(self) -> set[str]:
+        return {address for found in (*self.addresses.values(), *self._senders.values()) for address in found}
+
+    async def _resolved(self, name: str) -> list[str] | None:
+        """Return the addresses of `name`, or None if DNS does not answer."""
+        if name in self.addresses:
+            return self.addresses[name]
+        answers = await asyncio.gather(*(self.dns.addresses(name, ipv6=ipv6) for ipv6 in (False, True)))
+        found = [address for answer in answers for address in answer.records]
+        return None if not found and any(answer.kind is Kind.FAILED for answer in answers) else found
 
     async def check_host(self, host: MailHost, *, sends_mail: bool) -> list[DnsRecord]:
         """Check the A and AAAA records of `host`, and with `sends_mail` the PTR record of each address that sends."""
@@ -101,11 +144,10 @@ class RecordChecker:
 
     async def check_domain(self, wanted: MailDomain) -> list[DnsRecord]:
         """Check the MX, SPF, DKIM and DMARC records of a domain. Call `check_host` for all hosts first."""
-        records = [self._mx(wanted.name)] if wanted.takes_mail else []
-        if wanted.sends_mail:
-            records.append(self._spf_of_all(wanted.name))
+        exchangers = [await self._mx(wanted.name)] if wanted.takes_mail else []  # first: SPF depends on its strays
+        records = [self._spf_of_all(wanted.name)] if wanted.sends_mail else []
         records += [self._dkim(name, text) for name, text in wanted.keys.items()]
-        return [*await asyncio.gather(*records, self._dmarc(wanted.name))]
+        return [*exchangers, *await asyncio.gather(*records, self._dmarc(wanted.name))]
 
     async def check_helo_spf(self, host: MailHost) -> DnsRecord:
         """Check the SPF record of a node's own host name, which receivers use for mail with a null reverse-path."""
@@ -125,33 +167,53 @@ class RecordChecker:
                 advice = f"DNS has nothing under this name: check that {domain} is registered and has a zone"
         else:
             there = [exchanger.host for exchanger in sorted(answer.records)]
-            reached = await self._reached(there)
+            resolved = dict(zip(there, await asyncio.gather(*map(self._resolved, there)), strict=True))
+            reached = {host for name, found in resolved.items() for host in self._hosts_at(name, found or ())}
             if lacking := [host for host in ours if host not in reached]:
                 state = RecordState.DIFFERENT
                 if not any(there):
                     advice = f"DNS says that {domain} takes no mail"
                 elif reached:
                     advice = f"DNS lacks {_listed(lacking)}: no mail goes there when the others are down"
+                    advice += f". {surplus}" if (surplus := self._surplus_mx(answer.records, resolved)[2]) else ""
                 else:
                     advice = (
                         f"DNS says {_listed(there)}, outside this cluster: that is right only if mail is forwarded "
                         "to the nodes from there"
                     )
             else:
-                values = tuple(f"{exchanger.preference} {exchanger.host}." for exchanger in sorted(answer.records))
+                state, kept, advice = self._surplus_mx(answer.records, resolved)
+                values = tuple(f"{exchanger.preference} {exchanger.host}." for exchanger in kept) or values
         return _completed(DnsRecord(domain, "MX", values, state, purpose, advice), self.nameless)
 
-    async def _reached(self, exchangers: Sequence[str]) -> set[str]:
-        """Return the hosts of this cluster that the MX names `exchangers` point to, by name or by address."""
-        reached: set[str] = set()
-        for name in exchangers:
-            if name in self.addresses:
-                reached.add(name)
-                continue
-            answers = await asyncio.gather(*(self.dns.addresses(name, ipv6=ipv6) for ipv6 in (False, True)))
-            found = {address for answer in answers for address in answer.records}
-            reached |= {host for host, addresses in self.addresses.items() if found & set(addresses)}
-        return reached
+    def _hosts_at(self, name: str, addresses: Sequence[str]) -> set[str]:
+        """Return the hosts of this cluster that the MX name `name` points to, by name or by its `addresses`."""
+        if name in self.addresses:
+            return {name}
+        return {host for host, own in self.addresses.items() if set(own) & set(addresses)}
+
+    def _surplus_mx(
+        self, exchangers: Sequence[Exchanger], resolved: Mapping[str, Sequence[str] | None]
+    ) -> tuple[RecordState, list[Exchanger], str]:
+        """Judge the MX records that lead to other machines. Return the state, the records to keep, and the advice."""
+        own = [each for each in exchangers if self._hosts_at(each.host, resolved[each.host] or ())]
+        last = max(each.preference for each in own)
+        kept, faults, backups = [], [], []
+        for each in sorted(exchangers):
+            addresses = resolved[each.host]
+            if each in own or addresses is None or not self.knows_all_addresses:
+                if strays := self.note_strays(addresses or ()):
+                    faults.append(f"{each.host} also has {_listed(strays)}, which is no node's: remove that address")
+                kept.append(each)
+            elif addresses and each.preference > last:
+                backups.append(each.host)
+                kept.append(each)
+            else:
+                self._gone.update((each.host, *addresses))
+                harm = "it gets mail while the nodes are up" if addresses else "it has no address"
+                faults.append(f"{each.host or 'a null MX'} is no node, and {harm}: remove its MX record")
+        notes = [f"MX {host} is no node: remove that record, unless it is your backup MX" for host in backups]
+        return RecordState.DIFFERENT if faults else RecordState.RIGHT, kept, "; ".join(faults + notes)
 
     async def _spf_of_all(self, domain: str) -> DnsRecord:
         addresses = list(dict.fromkeys(address for found in self._senders.values() for address in found))
@@ -194,10 +256,33 @@ class RecordChecker:
                 advice += ". This one lets the nodes send; check the terms after their addresses for your other senders"
             proposal = with_addresses(proposal, lacking)
             return DnsRecord(domain, "TXT", (proposal,), RecordState.DIFFERENT, purpose, advice)
-        if not lacking:
-            return DnsRecord(domain, "TXT", (found[0],), RecordState.RIGHT, purpose)
-        advice = f"DNS says {found[0]}, which does not let {_listed(lacking)} send: replace it by this"
-        return DnsRecord(domain, "TXT", (with_addresses(found[0], lacking),), RecordState.DIFFERENT, purpose, advice)
+        gone, others = await self._surplus_spf(found[0])
+        proposal = " ".join(term for term in found[0].split() if term not in gone)
+        faults = [f"does not let {_listed(lacking)} send"] if lacking else []
+        faults += [f"has {_listed(gone)}, for a machine that is no node"] if gone else []
+        if (closed := without_pass_all(proposal)) != proposal:
+            faults.append("lets every machine on the internet send")
+            lacking = list(addresses)
+        note = f"{_listed(others)} is no node: remove it, unless that machine still sends your mail" if others else ""
+        if not faults:
+            return DnsRecord(domain, "TXT", (found[0],), RecordState.RIGHT, purpose, note and f"in SPF, {note}")
+        advice = f"DNS says {found[0]}, which {' and '.join(faults)}{f' ({note})' if note else ''}: replace it by this"
+        return DnsRecord(domain, "TXT", (with_addresses(closed, lacking),), RecordState.DIFFERENT, purpose, advice)
+
+    async def _surplus_spf(self, record: str) -> tuple[list[str], list[str]]:
+        """Return the terms that permit no node: those for a machine that is known to be gone, and the others."""
+        gone: list[str] = []
+        others: list[str] = []
+        ours = list(map(ipaddress.ip_address, self._own_addresses()))
+        for term, machine in permitted(record) if self.knows_all_addresses else ():
+            if isinstance(machine, str):
+                found = await self._resolved(machine)
+                if found is not None and not any(ipaddress.ip_address(address) in ours for address in found):
+                    (gone if machine in self._gone else others).append(term)
+            elif not any(address in machine for address in ours):
+                is_gone = machine.num_addresses == 1 and str(machine.network_address) in self._gone
+                (gone if is_gone else others).append(term)
+        return gone, others
 
     async def _dkim(self, name: str, text: str) -> DnsRecord:
         purpose = "the public key that verifies signatures (DKIM)"
@@ -250,6 +335,8 @@ def _published_addresses(host: MailHost, usable: Sequence[str], answers: Sequenc
         elif strays:
             state = RecordState.DIFFERENT if published else RecordState.MISSING
             advice = ". ".join(stray_advice(node, source, host.name, published) for node, source in strays)
+        elif unused := [each for each in published if each not in sending_addresses(usable, host.nodes, host.sources)]:
+            advice = f"no mail leaves from {_listed(unused)}: remove it from {host.name} if the node does not have it"
         if values := tuple(dict.fromkeys([*published, *(source.address for _, source in strays)])):
             yield DnsRecord(host.name, type, values, state, host.purpose, advice)
 

@@ -25,6 +25,8 @@ class Nodes:
     hosts: list[MailHost] = field(default_factory=list)
     nameless: list[str] = field(default_factory=list)
     """The ids of nodes whose host names are unknown or not usable on the internet."""
+    is_complete: bool = True
+    """False if there may be further nodes, because no member answers."""
     doubts: list[str] = field(default_factory=list)
     """Messages about checks that could not be made."""
     problems: list[str] = field(default_factory=list)
@@ -69,10 +71,11 @@ def nodes_of(
         rows = []
     names = {str(row["id"]): str(row["hostname"] or "") for row in rows}
     places = {str(row["id"]): parse_listen(str(row["address"]))[0] for row in rows if row["address"]}
-    names |= {peer: "" for peer in peers if peer not in names} | {own: config.smtp.hostname}
+    names = (names or dict.fromkeys(peers, "")) | {own: config.smtp.hostname}  # `peers` may name removed members
     cluster = config.cluster
     places |= {own: (parse_advertise(cluster.advertise) if cluster.advertise else parse_listen(cluster.listen))[0]}
     if not rows and (peers or cluster.join):
+        found.is_complete = False
         found.doubts.append(
             f"the other nodes are not known, since none answers ({why}): run this while the cluster runs"
         )

@@ -25,7 +25,7 @@ async def _records(config: Config, hosts: Sequence[MailHost], keys: Mapping[str,
     records = [record for host in hosts for record in await checker.check_host(host, sends_mail=sends)]
     for name in config.acme.names:
         if name not in checker.addresses:
-            records += await check_submission_name(checker.dns, name, checker.addresses)
+            records += await check_submission_name(checker, name)
     for domain in domains:
         records += await checker.check_domain(domain)
     for host in hosts:

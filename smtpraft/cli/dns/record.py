@@ -22,7 +22,11 @@ class RecordState(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class DnsRecord:
-    """The records of one name and type. `values` are unquoted; `purpose` and `advice` are text for the operator."""
+    """The records of one name and type. `values` are unquoted; `purpose` and `advice` are text for the operator.
+
+    The advice of a right record names machines that it has besides the nodes. `values` is empty if no such record is
+    needed.
+    """
 
     name: str
     type: str

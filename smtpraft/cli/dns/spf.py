@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
+import ipaddress
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 import spftrace
@@ -14,6 +16,8 @@ _TYPOS: Final = (
     (re.compile(r"(?<= )([+?~-]?ip)v([46]:)", re.IGNORECASE), r"\1\2"),  # ipv4:192.0.2.1
     (re.compile(r"(?<= )([+?~-]?(?:include|ip[46]|a|mx):|redirect=) +(?=\w)", re.IGNORECASE), r"\1"),  # include: name
 )
+_MACHINE: Final = re.compile(r"\+?(?:ip[46]:(?P<network>.+)|a:(?P<name>[^/%]+))", re.IGNORECASE)
+TERMS_MAX: Final = 50  # of those that are examined for machines; a name costs a lookup
 
 
 class SpfTempError(Exception):
@@ -52,6 +56,21 @@ def with_addresses(record: str, addresses: Sequence[str]) -> str:
     """Return `record` with `addresses` at the front, because terms after `all` are ignored."""
     named = [f"ip{'6' if ':' in address else '4'}:{address}" for address in addresses]
     return " ".join([VERSION, *named, *(term for term in record.split()[1:] if term not in named)])
+
+
+def permitted(record: str) -> Iterator[tuple[str, str | ipaddress.IPv4Network | ipaddress.IPv6Network]]:
+    """Yield each term of a valid `record` that itself names who may send, with that host name or network."""
+    for term in record.split()[1:TERMS_MAX]:
+        if (found := _MACHINE.fullmatch(term)) and found["name"]:
+            yield term, found["name"].lower().removesuffix(".")
+        elif found:
+            with contextlib.suppress(ValueError):
+                yield term, ipaddress.ip_network(found["network"], strict=False)
+
+
+def without_pass_all(record: str) -> str:
+    """Return `record` with `~all` in the place of an `all` that permits everybody."""
+    return " ".join("~all" if term.lower() in ("all", "+all") else term for term in record.split())
 
 
 def repaired(record: str) -> tuple[str, list[str]]:

@@ -7,14 +7,16 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from smtpraft.cli.dns.certified import Certificate, check_submission_name, check_tlsa, common_name
+from smtpraft.cli.dns.certified import Certificate, check_no_strays, check_submission_name, check_tlsa, common_name
 from smtpraft.cli.dns.needed import MailDomain, RecordChecker
 from smtpraft.cli.dns.nodes import Nodes, nodes_of
+from smtpraft.cli.dns.policy import check_policy
 from smtpraft.cli.dns.record import DnsRecord
 from smtpraft.cli.dns.sources import source_notes, source_problems
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.cluster.base.addresses import is_loopback
 from smtpraft.config import Config, ConfigError, parse_listener
+from smtpraft.delivery.internet.policy import Policy
 from smtpraft.delivery.routes import MX, Routes
 from smtpraft.delivery.smtp.source import internet_sources
 from smtpraft.dkim.keys import read_keys
@@ -65,7 +67,9 @@ async def survey(
     wanted = list(wanted_domains(config, keys, only))
     delivery = config.delivery
     resolver = Resolver(delivery.nameservers, dnssec=delivery.dnssec)
-    needed = RecordChecker(resolver, private=delivery.private_destinations, nameless=nodes.nameless)
+    needed = RecordChecker(
+        resolver, private=delivery.private_destinations, nameless=nodes.nameless, has_all_nodes=nodes.is_complete
+    )
     records, more = await _check_records(config, nodes, wanted, shown, needed)
     signed = [canonical_domain(key.domain) for key in config.dkim.keys]
     return DnsSurvey(
@@ -169,15 +173,31 @@ async def _check_records(
     else:
         needed.addresses |= {host.name: [] for host in nodes.hosts}  # in this order, whichever answer comes first
         found = await asyncio.gather(*(needed.check_host(host, sends_mail=sends) for host in nodes.hosts))
+    certified, hints = await _check_certificate_records(config, nodes, needed, shown) if needed.addresses else ([], [])
     domains = {domain.name for domain in wanted}
     greeted = [host for host in nodes.hosts if sends and host.name not in domains]
     greetings, of_domains = await asyncio.gather(
-        asyncio.gather(*map(needed.check_helo_spf, greeted)), asyncio.gather(*map(needed.check_domain, wanted))
+        asyncio.gather(*map(needed.check_helo_spf, greeted)),
+        asyncio.gather(*(_check_domain(config, needed, domain) for domain in wanted)),
     )
-    certified, hints = await _check_certificate_records(config, nodes, needed, shown) if needed.addresses else ([], [])
     for host in nodes.hosts if sends else ():
         hints += source_notes(host.name, needed.addresses[host.name], host.nodes, host.sources)
     return [record for records in (*found, certified, greetings, *of_domains) for record in records], hints
+
+
+async def _check_domain(config: Config, needed: RecordChecker, domain: MailDomain) -> list[DnsRecord]:
+    async def fetch(name: str) -> Policy:
+        from smtpraft.delivery.internet.policy_fetch import PolicyFetcher
+
+        return await PolicyFetcher(needed.dns, private_destinations=config.delivery.private_destinations).fetch(name)
+
+    records = await needed.check_domain(domain)
+    if not domain.takes_mail:
+        return records
+    values = [value for record in records if record.type == "MX" for value in record.values]
+    exchangers = [value.partition(" ")[2].removesuffix(".") for value in values]
+    others = needed.addresses if needed.knows_all_addresses else None
+    return records + await check_policy(needed.dns, fetch, domain.name, exchangers, others)
 
 
 async def _check_certificate_records(
@@ -186,15 +206,20 @@ async def _check_certificate_records(
     """Check the records that follow from the certificates; return them, and further hints."""
     records: list[DnsRecord] = []
     hints: list[str] = []
+    ordered = config.acme_names if config.acme.enabled else ()
+    name = (common_name(shown) or client_facing_name(ordered, "")) if _takes_logins(config) else ""
     if _takes_logins(config) and len(nodes.hosts) > 1 and (shown or config.acme.enabled):
-        name = common_name(shown) or client_facing_name(config.acme_names if config.acme.enabled else (), "")
         if name and name not in needed.addresses:
-            records += await check_submission_name(needed.dns, name, needed.addresses)
+            records += await check_submission_name(needed, name)
         elif not name:
             hints.append(
                 "no certificate has a name for all nodes, such as mail.example.org: users who have configured one "
                 "node cannot send while it is down"
             )
+    checked = {"", *needed.addresses, *(record.name for record in records)}
+    others = [other for other in dict.fromkeys((name, *ordered)) if other not in checked]
+    for found in await asyncio.gather(*(check_no_strays(needed, other) for other in others)):
+        records += found
     for host in nodes.hosts:
         found, could_be = await check_tlsa(needed.dns, host, shown)
         records += found

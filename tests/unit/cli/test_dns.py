@@ -9,15 +9,17 @@ from pathlib import Path
 import pytest
 
 from smtpraft.cli.dns import survey
-from smtpraft.cli.dns.certified import Certificate, check_submission_name, check_tlsa, common_name
+from smtpraft.cli.dns.certified import Certificate, check_no_strays, check_submission_name, check_tlsa, common_name
 from smtpraft.cli.dns.needed import MailDomain, MailHost, RecordChecker
 from smtpraft.cli.dns.nodes import nodes_of
+from smtpraft.cli.dns.policy import check_policy
 from smtpraft.cli.dns.record import DnsRecord, RecordState, in_zone
 from smtpraft.cli.dns.sources import source_notes, source_problems
 from smtpraft.cli.dns.spf import SpfPermError, unauthorized
 from smtpraft.cli.entry import main
 from smtpraft.client import local_node
 from smtpraft.config import ClusterSettings, Config, DeliverySettings, NodeSettings, RouteSettings, SmtpSettings
+from smtpraft.delivery.internet.policy import Policy, parse_policy
 from smtpraft.delivery.smtp.source import Source
 from smtpraft.dns.message import Tlsa
 from smtpraft.dns.resolver import Exchanger, Found, Kind
@@ -366,7 +368,9 @@ def test_a_key_need_not_be_published() -> None:
 def test_the_name_for_mail_programs_leads_to_every_node(published: list[str], states: dict[str, RecordState]) -> None:
     name = common_name(SHOWN)
     assert name == "mail.example.org"
-    records = asyncio.run(check_submission_name(Zone({f"A {name}": published}), name, ADDRESSES))
+    records = asyncio.run(
+        check_submission_name(RecordChecker(Zone({f"A {name}": published}), addresses=ADDRESSES), name)
+    )
     assert {record.type: record.state for record in records} == states
 
 
@@ -403,7 +407,9 @@ def test_ipv6_needs_records_too_or_must_be_turned_off() -> None:
 
 def test_an_address_that_only_receives_needs_no_pointer() -> None:
     both = {"A mx1.example.org": ["198.51.100.1", "198.51.100.9"]}
-    assert not_right(needed(both, sending_from("198.51.100.1"))) == {}
+    found = needed(both, sending_from("198.51.100.1"))
+    assert not_right(found) == {}
+    assert "no mail leaves from 198.51.100.9" in found["A mx1.example.org"].advice
     assert list(not_right(needed(both))) == ["PTR 9.100.51.198.in-addr.arpa"]
 
 
@@ -431,3 +437,92 @@ def test_the_source_addresses_are_those_that_the_running_nodes_report() -> None:
     assert found.problems == ["a runs with another delivery.source_address than its configuration has: restart it"]
     [problem] = source_problems(of_b.sources, private=False)
     assert "the machine of b does not have the address 198.51.100.8" in problem
+
+
+# Machines that are no nodes
+
+GONE = "198.51.100.7"
+NODES_MX = ["10 mx1.example.org", "10 mx2.example.org"]
+NODES_SPF = "v=spf1 ip4:198.51.100.1 ip4:198.51.100.2"
+
+
+@pytest.mark.parametrize(
+    ("more", "addresses", "state", "advice"),
+    [
+        ("10 old.example.org", [GONE], RecordState.DIFFERENT, "old.example.org is no node, and it gets mail"),
+        ("50 old.example.org", [], RecordState.DIFFERENT, "old.example.org is no node, and it has no address"),
+        ("50 old.example.org", [GONE], RecordState.RIGHT, "old.example.org is no node: remove that record, unless"),
+        ("10 old.example.org", ["198.51.100.1", GONE], RecordState.DIFFERENT, f"also has {GONE}"),
+        ("10 old.example.org", ["?"], RecordState.RIGHT, ""),
+    ],
+)
+def test_a_mail_server_that_is_no_node_is_named(
+    more: str, addresses: list[str], state: RecordState, advice: str
+) -> None:
+    record = needed({"MX example.org": [*NODES_MX, more], "A old.example.org": addresses})["MX example.org"]
+    assert (record.state, advice in record.advice) == (state, True), record
+    assert (f"{more}." in record.values) == ("is no node, and" not in advice)
+
+
+@pytest.mark.parametrize("term", [f"ip4:{GONE}", f"+ip4:{GONE}/32", "a:old.example.org"])
+def test_spf_is_wrong_if_it_has_a_removed_node_and_right_with_another_sender(term: str) -> None:
+    zone = {"TXT example.org": [f"{NODES_SPF} {term} ip6:2001:db8::80 -all"], "A old.example.org": [GONE]}
+    record = needed(zone)["TXT example.org"]
+    assert (record.state, f"{term}, ip6:2001:db8::80 is no node" in record.advice) == (RecordState.RIGHT, True)
+    record = needed(zone | {"MX example.org": [*NODES_MX, "10 old.example.org"]})["TXT example.org"]
+    assert (record.state, record.values) == (RecordState.DIFFERENT, (f"{NODES_SPF} ip6:2001:db8::80 -all",))
+
+
+def test_spf_that_names_only_nodes_and_providers_gets_no_remark() -> None:
+    text = f"v=spf1 ip4:198.51.100.0/30 a:mx2.example.org -ip4:{GONE} include:relay.example -all"
+    found = needed({"TXT example.org": [text], "TXT relay.example": [f"v=spf1 ip4:{GONE}"]})
+    assert {(record.state, record.advice) for record in found.values()} == {(RecordState.RIGHT, "")}
+
+
+def test_spf_that_lets_everybody_send_is_wrong() -> None:
+    record = needed({"TXT example.org": ["v=spf1 +all"]})["TXT example.org"]
+    assert (record.state, record.values) == (RecordState.DIFFERENT, (f"{NODES_SPF} ~all",))
+
+
+def test_no_machine_is_called_a_stranger_while_a_node_is_unknown() -> None:
+    zone = {"MX example.org": [*NODES_MX, "10 mx3.example.org"], "A mx3.example.org": [GONE]}
+    found = needed(zone | {"TXT example.org": [f"{NODES_SPF} ip4:{GONE} -all"]}, HOSTS, "c")
+    assert not any("no node" in record.advice for record in found.values())
+
+
+def test_a_removed_member_does_not_count_although_the_file_still_names_it() -> None:
+    found = nodes_of(CONFIG, told(a="1", b="1"), "", {})
+    assert ([host.nodes for host in found.hosts], found.nameless) == ([("b",), ("a",)], [])
+
+
+@pytest.mark.parametrize("check", [check_submission_name, check_no_strays])
+def test_a_name_of_all_nodes_leads_to_no_other_machine(check) -> None:
+    own = ("198.51.100.1", "198.51.100.2")
+    zone = Zone({"A mail.example.org": [*own, GONE], "AAAA mail.example.org": ["2001:db8::7"]})
+    four, six = asyncio.run(check(RecordChecker(zone, addresses=ADDRESSES), "mail.example.org"))
+    assert (four.state, four.values, GONE in four.advice) == (RecordState.DIFFERENT, own, True)
+    assert (six.state, six.values, "2001:db8::7" in six.advice) == (RecordState.DIFFERENT, (), True)
+
+
+@pytest.mark.parametrize(
+    ("mode", "hosts", "state", "advice"),
+    [
+        ("enforce", "*.example.org", RecordState.RIGHT, ""),
+        ("enforce", "mx1.example.org", RecordState.DIFFERENT, "lacks mx2.example.org"),
+        ("testing", "*.example.org mx5.example.org", RecordState.RIGHT, "names mx5.example.org, which is no node"),
+        ("none", "mx5.example.org", RecordState.RIGHT, ""),
+        ("strict", "*.example.org", RecordState.UNKNOWN, "its mode is none of"),
+    ],
+)
+def test_the_own_mta_sts_policy_names_the_mail_servers(mode: str, hosts: str, state: RecordState, advice: str) -> None:
+    """RFC 8461 §4.1."""
+
+    async def fetch(domain: str) -> Policy:
+        return parse_policy(f"version: STSv1\nmode: {mode}\nmax_age: 1" + "".join(f"\nmx: {x}" for x in hosts.split()))
+
+    published = "v=STSv1; id=1"
+    zone = Zone({"TXT _mta-sts.example.org": [published]})
+    (record,) = asyncio.run(check_policy(zone, fetch, "example.org", list(ADDRESSES), ADDRESSES))
+    assert (record.state, advice in record.advice, bool(record.advice)) == (state, True, bool(advice))
+    assert (record.values == (published,)) == (state is not RecordState.DIFFERENT)
+    assert asyncio.run(check_policy(zone, fetch, "example.net", list(ADDRESSES), ADDRESSES)) == []
