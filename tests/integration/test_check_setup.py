@@ -18,10 +18,10 @@ import trustme
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from smtpraft.admin.troubles.findings import ok
 from smtpraft.cli import main
-from smtpraft.cli.checks.servers import login_findings, route_findings
-from smtpraft.config import AuthSettings, Config, DeliverySettings, RouteSettings
+from smtpraft.cli.checks.logins import login_findings
+from smtpraft.cli.checks.servers import route_findings
+from smtpraft.config import AuthSettings, Config, DeliverySettings, RouteSettings, SmtpSettings
 from smtpraft.dkim.keys import record_of
 from tests.internet import dovecot
 from tests.internet.namespace import own_network
@@ -87,7 +87,7 @@ class Site:
         self.names = NameServer()
         self.root = trustme.CA()
         self._issuer = self.root.create_child_ca()
-        self._capsys = capsys
+        self.capsys = capsys
         self.processes: dict[int, subprocess.Popen[bytes]] = {}
         self.publish()
         self._write("token", b"5" * 32)
@@ -109,7 +109,14 @@ class Site:
         """Serve `ZONES`, with the records that begin with `old` replaced by `new`."""
         for domain, records in ZONES.items():
             changed = [new if old and record.startswith(old) else record for record in records]
-            self.names.add(Zone(domain, ";".join(each.replace(";", "\\059") for each in changed), {}, lambda _: None))
+            self.names.add(
+                Zone(
+                    domain,
+                    ";".join(each.replace(";", "\\059").replace("\n", ";") for each in changed),
+                    {},
+                    lambda _: None,
+                )
+            )
 
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
@@ -145,7 +152,7 @@ class Site:
         deadline = asyncio.get_running_loop().time() + LIMIT_S
         while True:
             got = await asyncio.to_thread(main, command)
-            rows = json.loads(self._capsys.readouterr().out)["findings"]
+            rows = json.loads(self.capsys.readouterr().out)["findings"]
             lines = [" ".join(row.values()) for row in rows if row["status"] != "OK"]
             if (got, len(lines)) == (status, len(faults)) and all(
                 part in line for line, parts in zip(lines, faults, strict=True) for part in parts
@@ -178,10 +185,25 @@ async def plant_faults(site: Site) -> None:
                 await site.expect(2, ("CRITICAL delivery", "lmtp://127.0.0.1:24", "refused; start it"))
                 async with store:
                     await site.expect(0)
+                    await faults_of_servers(site, store, outside)
                     await faults_in_dns(site)
                     await faults_of_nodes(site)
     assert not store.received
     assert not outside.received
+
+
+async def faults_of_servers(site: Site, store: Sink, outside: Sink) -> None:
+    """The node's aliases decide which mailboxes must exist."""
+    accepting = store.rule
+    command = ["alias", "add", "info@example.test", "gone@example.test", "-c", str(site.directory / "mx1.toml")]
+    assert await asyncio.to_thread(main, command) == 0
+    site.capsys.readouterr()
+    store.rule = lambda stage, said: "550 5.1.1 No such user" if "gone@" in said else ""
+    outside.rule = lambda stage, said: "554 5.7.1 Your address is listed" if stage == "rcpt" else ""
+    await site.expect(
+        2, ("WARNING delivery", "gone@example.test, which an alias"), ("CRITICAL outbound", "block lists")
+    )
+    store.rule = outside.rule = accepting
 
 
 async def faults_in_dns(site: Site) -> None:
@@ -191,6 +213,12 @@ async def faults_in_dns(site: Site) -> None:
         ("@ TXT", '@ TXT "v=spf1 -all"', 2, ("CRITICAL dns TXT example.test is wrong", f"ip4:{NET}.3")),
         ("s1.", 's1._domainkey TXT "v=DKIM1; p=AAAA"', 2, ("CRITICAL dns", "another key", "`smtpraft dns`")),
         ("_dmarc", "", 1, ("WARNING dns TXT _dmarc.example.test is missing", 'publish "v=DMARC1')),
+        (
+            "mx1 TXT",
+            f'mx1 TXT "v=spf1 a -all"\nmail A {OUTSIDE}',
+            2,
+            ("CRITICAL dns A mail.example.test is wrong", f"also has {OUTSIDE}"),
+        ),
         ("2.0.0.127", "", 1, ("WARNING filters", "list.test does not list the test address", "check its name")),
     ):
         site.publish(old, new)
@@ -230,13 +258,43 @@ async def faults_of_nodes(site: Site) -> None:
     )
 
 
-@pytest.mark.skipif(bool(dovecot.why_not()), reason=dovecot.why_not() or "it runs")
-def test_a_real_dovecot_passes_as_mail_store_and_for_logins() -> None:
+@pytest.fixture
+def real_store() -> Iterator[tuple[dovecot.Dovecot, Path, Config]]:
+    """A Dovecot that is yet to be started, its folder, and the settings of a node that uses it."""
+    if why := dovecot.why_not():
+        pytest.skip(why)
     with tempfile.TemporaryDirectory() as directory:
         Path(directory).chmod(0o755)
-        with dovecot.Dovecot(Path(directory), {"ann@example.test": "secret"}) as server:
-            store, logins = (f"{host}:{port}" for host, port in (server.lmtp, server.auth))
-            routes = [RouteSettings("*", f"lmtp://{store}")]
-            config = Config(auth=AuthSettings(f"dovecot:{logins}"), delivery=DeliverySettings(routes))
-            assert asyncio.run(route_findings(config)) == [ok(f"lmtp://{store} answers")]
-            assert asyncio.run(login_findings(config)) == [ok(f"Dovecot at {logins} offers logins")]
+        server = dovecot.Dovecot(Path(directory), {"ann@example.test": "secret"})
+        store, logins = (f"{host}:{port}" for host, port in (server.lmtp, server.auth))
+        config = Config(
+            smtp=SmtpSettings(local_domains=["example.test"], postmaster="ann@example.test"),
+            auth=AuthSettings(f"dovecot:{logins}"),
+            delivery=DeliverySettings([RouteSettings("*", f"lmtp://{store}")]),
+        )
+        yield server, Path(directory), config
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "of_store", "of_logins"),
+    [
+        ("", "", "OK takes mail for ann@example.test", "OK refuses a wrong one"),
+        ("plain login", "login", "OK answers", "OK refuses a wrong one"),
+        ("plain login", "", "OK answers", "OK refuses a wrong one"),
+        ("ssl = no", "ssl = no\nprotocol lmtp {\nauth_username_format = %Ln\n}", "CRITICAL their domain", "OK offers"),
+        ("/people", "/lost", "CRITICAL its user database", "CRITICAL mend its passdb"),
+        ("passdb {", "passdb {\ndriver = static\nargs = nopassword\n}\npassdb {", "OK answers", "CRITICAL anyone may"),
+    ],
+)
+def test_a_real_dovecot_is_tried_as_mail_store_and_for_logins(
+    real_store: tuple[dovecot.Dovecot, Path, Config], old: str, new: str, of_store: str, of_logins: str
+) -> None:
+    server, directory, config = real_store
+    file = directory / "dovecot.conf"
+    file.write_text(file.read_text().replace(old, new) + "auth_failure_delay = 0\n")
+    with server:
+        found = [*asyncio.run(route_findings(config)), *asyncio.run(login_findings(config))]
+        assert server.mail("ann@example.test") == []
+    for finding, expected in zip(found, (of_store, of_logins), strict=True):
+        level, _, said = expected.partition(" ")
+        assert (finding.level.name, said in finding.text) == (level, True), finding

@@ -6,7 +6,10 @@ settings      the configuration and the files that it names; also for `config ch
 unit          the files that a node under smtpraft@.service cannot read
 records       DNS
 ports         the ports on which the nodes receive
-servers       the servers that a node needs: mail stores, relays, Dovecot, other domains' mail servers
+servers       the servers that a node sends to: mail stores, relays, other domains' mail servers
+envelopes     the senders and recipients that these are tried with, and what their replies mean
+logins        Dovecot's authentication servers
+filters       milters, handlers and block lists
 members       quorum, clocks, disks, and settings that differ between the nodes
 
 Findings, and the rules for certificates, are in `admin/troubles`: the status page uses them too.

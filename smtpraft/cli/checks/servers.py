@@ -1,6 +1,6 @@
-"""Opens a session with each server that this node needs: mail stores, relays, Dovecot, and another domain's servers.
+"""Tries each server that this node sends to: mail stores, relays, and another domain's servers.
 
-The sessions are those of delivery, with its TLS rules, logins and source address. No mail is sent.
+The sessions are those of delivery, with its TLS rules, logins and source address. They end before DATA.
 """
 
 from __future__ import annotations
@@ -9,106 +9,136 @@ import asyncio
 import os
 import random
 import socket
+import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from smtpraft.admin.troubles.findings import CheckFinding, critical, ok, unknown, warning
+from smtpraft.admin.troubles.findings import CheckFinding, CheckLevel, critical, ok, unknown, warning, worst_level
+from smtpraft.cli.checks.envelopes import Envelope, People, envelopes, judged, own_sender
 from smtpraft.cli.checks.ports import TIMEOUTS
+from smtpraft.cli.checks.unit import ServiceUnit
 from smtpraft.config import Config
-from smtpraft.delivery.attempt import DestinationFailed, Undeliverable
+from smtpraft.delivery.attempt import LOOKUP_STATUS, MAIL, Answer, DestinationFailed, Undeliverable, Verdict
 from smtpraft.delivery.internet.exchangers import plan
 from smtpraft.delivery.internet.reserved import is_reserved
 from smtpraft.delivery.routes import SMTP_PORT, Destination, RouteKind, Routes
+from smtpraft.delivery.smtp.client import SmtpConnection
 from smtpraft.delivery.smtp.login import AUTH
 from smtpraft.delivery.smtp.servers import Servers
-from smtpraft.delivery.smtp.session import STARTTLS, OutgoingSession, Server, reason
+from smtpraft.delivery.smtp.session import STARTTLS, Server
 from smtpraft.delivery.smtp.source import BIND, SourceAddresses
 from smtpraft.delivery.tls.client import TlsClient
+from smtpraft.delivery.tls.demand import TlsDemand, Use
 from smtpraft.dns.resolver import Kind, Resolver
-from smtpraft.logins.dovecot_link import DovecotUnavailable, Place, open_link
-from smtpraft.logins.dovecot_servers import OFFERED
-from smtpraft.logins.node import parse_users
 from smtpraft.mail.mailbox import canonical_domain
 
 HOSTS_TRIED_MAX: Final = 3  # of another domain, with one address of each family
-
-_REMEDIES: Final = {
-    AUTH: "correct the route's user and password_file",
-    STARTTLS: "give that server a valid certificate, or set the route's tls or tls_fingerprints",
-    BIND: "correct that setting",
-}
+SMTPS_PORT: Final = 465
 
 
-async def route_findings(config: Config) -> list[CheckFinding]:
-    """Check each server and each Maildir that a route names."""
-    tls = TlsClient(offered=config.delivery.tls != "off")
-    destinations = Routes(config.delivery.routes).destinations
-    found = await asyncio.gather(*(_destination(config, tls, each) for each in destinations if not each.mx))
-    return [finding for findings in found for finding in findings]
+async def route_findings(
+    config: Config, people: People | None = None, to: str = "", unit: ServiceUnit | None = None
+) -> list[CheckFinding]:
+    """Check each server and each Maildir that a route names. `to` is a domain or an address that must get mail."""
+    tls, people = TlsClient(offered=config.delivery.tls != "off"), people or People()
+
+    async def check(destination: Destination, tried: Sequence[Envelope]) -> list[CheckFinding]:
+        trials = (_try_server(config, tls, server, tried, people) for server in destination.servers)
+        return of_alternatives(await asyncio.gather(*trials))
+
+    found = await asyncio.gather(*(check(*each) for each in envelopes(config, people, to).items()))
+    maildirs = [each for each in Routes(config.delivery.routes).destinations if each.transport is RouteKind.MAILDIR]
+    return [*(finding for findings in found for finding in findings), *(_maildir(each, unit) for each in maildirs)]
 
 
-async def _destination(config: Config, tls: TlsClient, destination: Destination) -> list[CheckFinding]:
-    if destination.transport is RouteKind.MAILDIR:
-        return [_maildir(destination)]
-    if destination.transport is RouteKind.DISCARD:
-        return []
-    servers = destination.servers
-    faults = await asyncio.gather(*(_session_fault(config, tls, server) for server in servers))
-    return _of_alternatives([f"{server} answers" for server in servers], faults)
+def of_alternatives(by_server: Sequence[Sequence[CheckFinding]]) -> list[CheckFinding]:
+    """Join the findings about servers that stand in for each other. While one works, the others' are warnings."""
+    has_working = any(worst_level(findings) is not CheckLevel.CRITICAL for findings in by_server)
+    return [
+        warning(finding.text) if has_working and finding.level is CheckLevel.CRITICAL else finding
+        for findings in by_server
+        for finding in findings
+    ]
 
 
-def _of_alternatives(successes: Sequence[str], faults: Sequence[str]) -> list[CheckFinding]:
-    """Return a finding for each of several servers that stand in for each other. A fault of "" means success."""
-    failed = critical if all(faults) else warning
-    return [failed(fault) if fault else ok(success) for success, fault in zip(successes, faults, strict=True)]
-
-
-async def _session_fault(config: Config, tls: TlsClient, server: Destination) -> str:
+async def _try_server(
+    config: Config, tls: TlsClient, server: Destination, tried: Sequence[Envelope], people: People
+) -> list[CheckFinding]:
     servers = Servers(server, SourceAddresses(config.delivery.source_address))
+    about = f"{'the mail store' if server.transport is RouteKind.LMTP else 'the relay'} {server}"
     try:
         session = await servers.connect(hostname=canonical_domain(config.smtp.hostname), timeouts=TIMEOUTS, tls=tls)
     except DestinationFailed as error:
-        kind = "the mail store" if server.transport is RouteKind.LMTP else "the relay"
-        remedy = _REMEDIES.get(
-            error.answer.command, "start it and let this machine connect, or correct delivery.routes"
-        )
-        return f"{kind} {server} takes no mail: {error.answer.text}; {remedy}"
-    session.quit()
-    return ""
+        return [critical(f"{about} takes no mail: {error.answer.text}; {_remedy(server, error.answer)}")]
+    wants_tls = tls.offered and server.demand.use is not Use.NEVER and session.extensions.starttls
+    has_failed_tls = wants_tls and not session.is_secure
+    answers = {}
+    try:
+        for envelope in tried:  # one at a time: some servers refuse a second recipient of the null sender
+            (answers[envelope],) = await session.verify([envelope.recipient], envelope.sender)
+            if not session.usable:
+                break
+    finally:
+        session.quit()
+    found = judged(config, server, answers, people)
+    if has_failed_tls:
+        found.append(warning(f"{about} offers TLS, but that fails and mail goes in clear text; its log says why"))
+    return found
 
 
-def _maildir(destination: Destination) -> CheckFinding:
+def _remedy(server: Destination, answer: Answer) -> str:
+    """Return what to do if no session with `server` can be opened."""
+    command, text = answer.command, answer.text
+    if command == AUTH and server.login is not None:
+        if answer.code >= 500:
+            return f"it runs, so correct the password in {server.login.password_file}, or the route's user"
+        if text.startswith("cannot log in"):
+            return "write the password into that file, or correct the route's password_file"
+        if "needs AUTH" in text:
+            return "name its port for submission, usually 587, or remove the route's user if it needs no login"
+        return "it cannot check passwords now: its log says why"
+    if command == STARTTLS:
+        if "certificate" in text:
+            return "give that server a valid certificate, or set the route's tls or tls_fingerprints"
+        if server.smtps:
+            return "write smtp:// if that port begins in clear text, as 25 and 587 do"
+        return "turn on TLS at that server, or name a port that has it"
+    if command == BIND:
+        return "correct that setting"
+    if answer.status == LOOKUP_STATUS:
+        return "correct that name in delivery.routes, or this machine's /etc/resolv.conf"
+    if command in ("LHLO", "HELO") and answer.code in (500, 502):
+        return f"it runs, but speaks another protocol: write {'smtp' if command == 'LHLO' else 'lmtp'}://"
+    if answer.code:
+        return "it runs, but turns this machine away: its log says why"
+    if not text.startswith("connect to"):
+        if server.port == SMTPS_PORT and not server.smtps:
+            return "write smtps://: that port begins with TLS"
+        return "something listens there, but takes no session: see its log, or correct the port in delivery.routes"
+    if text.endswith("timed out"):
+        return "open that port in the firewall and start that machine, or correct delivery.routes"
+    if text.endswith("Permission denied"):
+        return "let the node's user connect there, or run this check as root"
+    return "start it and let this machine connect, or correct delivery.routes"
+
+
+def _maildir(destination: Destination, unit: ServiceUnit | None) -> CheckFinding:
     fixed = Path(destination.path.partition("{")[0])
     directory = next(path for path in (fixed, *fixed.parents) if os.path.exists(path))
-    if directory.is_dir() and os.access(directory, os.W_OK | os.X_OK):
-        return ok(f"{destination}: this user may write to {directory}")
-    return critical(f"{destination}: this user cannot write to {directory}; give that directory to the node's user")
-
-
-async def login_findings(config: Config) -> list[CheckFinding]:
-    """Check that each Dovecot server of `auth.users` answers, and offers a mechanism that the node uses."""
-    places = parse_users(config.auth.users)
-    faults = await asyncio.gather(*map(_dovecot_fault, places))
-    return _of_alternatives([f"Dovecot at {place} offers logins" for place in places], faults)
-
-
-async def _dovecot_fault(place: Place) -> str:
-    about = f"Dovecot at {place} checks no logins"
+    if unit is not None and (why := unit.write_obstacle(fixed, directory)):
+        return critical(f"{destination}: {why}")
     try:
-        async with asyncio.timeout(TIMEOUTS.connect_s):
-            link = await open_link(place)
-    except (DovecotUnavailable, OSError, TimeoutError) as error:
-        why = str(error) if isinstance(error, DovecotUnavailable) else reason(error)
-        return f"{about}: {why}; start it with a listener there in its `service auth`, or correct auth.users"
-    link.retire()
-    if set(OFFERED).isdisjoint(link.mechanisms):
-        return f"{about}: it offers none of {', '.join(OFFERED)}; add `plain` to its auth_mechanisms"
-    return ""
+        with tempfile.TemporaryFile(dir=directory, buffering=0) as file:
+            file.write(b"\n")
+    except OSError as error:
+        remedy = "give it to the node's user" if isinstance(error, PermissionError) else "mend that, or the route"
+        return critical(f"{destination}: this user cannot write to {directory}: {error.strerror}; {remedy}")
+    return ok(f"{destination}: this user may write to {directory}")
 
 
 async def outbound_findings(config: Config, domain: str) -> list[CheckFinding]:
-    """Check that this node reaches the mail servers of `domain`, if its route is `mx:`."""
+    """Check that the mail servers of `domain` would take mail from this node, if its route is `mx:`."""
     delivery, domain = config.delivery, canonical_domain(domain.rpartition("@")[2].removesuffix("."))
     routes = Routes(delivery.routes, local_domains=[*config.smtp.local_domains, config.smtp.hostname])
     route = routes.find(f"postmaster@{domain}")
@@ -134,7 +164,7 @@ async def outbound_findings(config: Config, domain: str) -> list[CheckFinding]:
         if any(answer.kind is Kind.FAILED for answer in answers):
             return [critical(f"DNS gives no address for {hosts[0]}; check delivery.nameservers, or /etc/resolv.conf")]
         return [unknown(f"the mail servers of {domain} have no usable public address; name another domain with --to")]
-    errors = await asyncio.gather(*(_greet(config, address) for address in addresses))
+    errors = await asyncio.gather(*(_offer(config, address, f"postmaster@{domain}") for address in addresses))
     if not all(errors):
         return [ok(f"a mail server of {domain} answers on port 25, at {addresses[errors.index(None)]}")]
     if refusal := next((error for error in errors if error and error.answer.code), None):
@@ -147,17 +177,24 @@ async def outbound_findings(config: Config, domain: str) -> list[CheckFinding]:
     ]
 
 
-async def _greet(config: Config, address: str) -> DestinationFailed | None:
+async def _offer(config: Config, address: str, recipient: str) -> DestinationFailed | None:
+    """Return why the server at `address` takes no mail from this machine. A 4yz or an unknown user is no reason."""
     try:
-        session = await OutgoingSession.open(
+        session = await SmtpConnection.open(
             Server(socket.AF_INET6 if ":" in address else socket.AF_INET, address, SMTP_PORT),
             lmtp=False,
             hostname=canonical_domain(config.smtp.hostname),
             timeouts=TIMEOUTS,
-            tls=TlsClient(offered=False),
+            tls=TlsClient(offered=config.delivery.tls != "off"),
+            demand=TlsDemand(),
             source=SourceAddresses(config.delivery.source_address),
         )
     except DestinationFailed as error:
         return error
-    session.quit()
+    try:
+        (answer,) = await session.verify([recipient], own_sender(config))
+    finally:
+        session.quit()
+    if answer.verdict is Verdict.FAILED and answer.code and (answer.command == MAIL or answer.status[2:3] == "7"):
+        return DestinationFailed(answer._replace(text=f"{address} refuses our mail: {answer.code} {answer.text}"))
     return None

@@ -18,8 +18,12 @@ from typing import Any, Final
 from smtpraft.admin.troubles.certificates import ExpiryLimits, certificate_faults, time_left
 from smtpraft.admin.troubles.findings import CheckFinding, CheckLevel, critical, ok, unknown, warning, worst_level
 from smtpraft.cli.checks import members, ports, servers
+from smtpraft.cli.checks.envelopes import People
+from smtpraft.cli.checks.filters import filter_findings
+from smtpraft.cli.checks.logins import login_findings
 from smtpraft.cli.checks.records import record_findings
 from smtpraft.cli.checks.settings import ConfigReview, review
+from smtpraft.cli.checks.unit import ServiceUnit
 from smtpraft.cli.dns.certified import certificates_in
 from smtpraft.cli.dns.survey import DnsSurvey, survey
 from smtpraft.cli.endpoints import client_of
@@ -27,11 +31,11 @@ from smtpraft.client.api import EndpointError
 from smtpraft.client.exits import CommandError
 from smtpraft.client.local_node import config_files, unit_variables
 from smtpraft.client.output import print_json, print_rows, printable
-from smtpraft.config import configured_filters
-from smtpraft.filters.probe import probe_filters
+from smtpraft.mail.mailbox import canonical_address
 from smtpraft.node.preflight import clock_problem, trust_warning
 
 LIMIT_S: Final = 45.0
+PEOPLE_MAX: Final = 1000  # one page of the admin API
 
 Findings = list[CheckFinding]
 
@@ -69,7 +73,7 @@ class _LocalApi:
     """The answers of the node's admin API."""
 
     def __init__(self, arguments: Namespace) -> None:
-        self._arguments = arguments
+        self.arguments = arguments
         self.failure = ""
         """Why a request failed, if one did."""
         self.is_down = False
@@ -79,7 +83,7 @@ class _LocalApi:
         """Return the answer of the first endpoint that gives one, or {}. This call blocks."""
         failures, is_down = [], True
         try:
-            client = client_of(self._arguments)
+            client = client_of(self.arguments)
             for endpoint in client.endpoints:
                 try:
                     answer = client.ask(endpoint, "GET", path)
@@ -124,8 +128,8 @@ class _Checkup:
             "dns": self._dns,
             "ports": self._ports,
             "delivery": self._delivery,
-            "logins": lambda: servers.login_findings(config),
-            "filters": self._filters,
+            "logins": lambda: login_findings(config),
+            "filters": lambda: asyncio.to_thread(filter_findings, config),
         }
         if to := self._to:
             of_config["outbound"] = lambda: servers.outbound_findings(config, to)
@@ -232,21 +236,26 @@ class _Checkup:
         return [*local, *public]
 
     async def _delivery(self) -> Findings:
+        unit = ServiceUnit.running(self._review.loaded.path)
         found, view, no_trust = await asyncio.gather(
-            servers.route_findings(self._config),
+            servers.route_findings(self._config, await self._people(), self._to or "", unit),
             self._ask("/v1/overview"),
             asyncio.to_thread(trust_warning, self._config.delivery),
         )
         found += [warning(no_trust)] if no_trust else []
         return [*found, *(members.destination_findings(view) if view else ())]
 
-    async def _filters(self) -> Findings:
-        filters = configured_filters(self._config.smtp)
-        if not filters:
-            return []
-        problems, warnings = await asyncio.to_thread(probe_filters, self._config)
-        found = [critical(f"{text}; start or mend that filter, or remove it from the setting") for text in problems]
-        return [*found, *map(warning, warnings)] or [ok(f"working: {', '.join(entry.use for _, entry in filters)}")]
+    async def _people(self) -> People:
+        """Return the first users and aliases. A token that may not read them does not spoil the other checks."""
+        api = _LocalApi(self._api.arguments)
+        users, aliases = await asyncio.gather(
+            *(asyncio.to_thread(api.get, f"/v1/{name}?limit={PEOPLE_MAX}") for name in ("users", "aliases"))
+        )
+        return People(
+            [canonical_address(user["name"]) for user in users.get("users", ())],
+            {canonical_address(alias["name"]): alias["targets"] for alias in aliases.get("aliases", ())},
+            is_complete=bool(aliases) and not aliases["next"],
+        )
 
 
 async def _limited(check: Callable[[], Awaitable[Findings]]) -> Findings:

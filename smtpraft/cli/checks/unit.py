@@ -1,4 +1,4 @@
-"""Works out which of a configuration's files a node under `smtpraft@.service` cannot read.
+"""Works out which of a configuration's files a node under `smtpraft@.service` cannot read or write.
 
 `config check` usually runs as root, and the node as a user that exists only while it runs. So access is computed: from
 the unit and its drop-ins, and from the modes of the file and its directories. A file with an ACL counts as readable.
@@ -67,6 +67,25 @@ class ServiceUnit:
                 continue
             if (self.is_installed or setting not in _CREDENTIALS) and (why := self._obstacle(path)):
                 yield f"{setting}: a node under {UNIT} cannot read {path}: {why}"
+
+    def write_obstacle(self, path: Path, existing: Path) -> str:
+        """Return why the node cannot write below `path`, and the remedy, or "". `existing` is its part that exists."""
+        if not self.is_installed:
+            return ""
+        real = Path(os.path.realpath(path))
+        opened = [
+            *(self._root / folder for folder in _HANDED_OVER),
+            *(
+                self._root / entry.rpartition(":")[2].lstrip("-+/")
+                for key in ("ReadWritePaths", "BindPaths")
+                for entry in self._values.get(key, ())
+            ),
+        ]
+        if self._values.get("ProtectSystem", [""])[-1] == "strict" and not any(map(real.is_relative_to, opened)):
+            return f"{UNIT} makes {path} read-only; add `ReadWritePaths={path}` to it with `systemctl edit`"
+        if not self._may(Path(os.path.realpath(existing)), stat.S_IWOTH):
+            return f"a node under {UNIT} may not write to {existing}; let one of its SupplementaryGroups write there"
+        return ""
 
     def _obstacle(self, path: str) -> str:
         """Return why the node cannot read `path`, and the remedy. It is "" if it can, or if there is no such file."""

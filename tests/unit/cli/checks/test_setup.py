@@ -12,8 +12,9 @@ import pytest
 from smtpraft.admin.troubles.findings import CheckLevel, critical, ok, unknown, warning, worst_level
 from smtpraft.cli import main
 from smtpraft.cli.checks import setup
+from smtpraft.cli.checks.logins import login_findings
 from smtpraft.cli.checks.members import clock_findings, destination_findings, difference_findings
-from smtpraft.cli.checks.servers import login_findings, route_findings
+from smtpraft.cli.checks.servers import route_findings
 from smtpraft.client import local_node
 from smtpraft.config import AuthSettings, Config, DeliverySettings, RouteSettings
 from tests.integration.certificates import Authority, context
@@ -83,7 +84,7 @@ async def test_a_relay_is_tried_with_its_login(tmp_path: Path, monkeypatch: pyte
         assert worst_level(await route_findings(config)) is CheckLevel.OK
         password.write_text("wrong")
         ((level, text),) = await route_findings(config)
-    assert (level, text.endswith("correct the route's user and password_file")) == (CheckLevel.CRITICAL, True), text
+    assert (level, f"correct the password in {password}" in text) == (CheckLevel.CRITICAL, True), text
     assert not relay.received
 
 

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from smtpraft.cli import main
+from smtpraft.cli.checks.unit import ServiceUnit
 from smtpraft.client import local_node
 
 UNIT = Path(__file__).parents[4] / "deploy/systemd/smtpraft@.service"
@@ -108,3 +109,17 @@ def test_a_unit_with_a_user_of_its_own_reads_that_users_files(machine: Machine) 
 def test_the_unit_needs_its_credentials(machine: Machine) -> None:
     (machine.root / "etc/smtpraft/secret").unlink()
     assert "does not start without /etc/smtpraft/secret" in machine.problems(machine.key("etc/dkim.pem", 0o644))
+
+
+def test_a_maildir_must_be_open_to_the_unit_and_to_its_user(machine: Machine) -> None:
+    mail = machine.write("srv/mail/README", "").parent
+
+    def obstacle(path: Path) -> str:
+        return ServiceUnit(machine.root, "mx1").write_obstacle(path, path)
+
+    assert obstacle(machine.root / "var/lib/smtpraft/mx1/mail") == ""
+    assert f"add `ReadWritePaths={mail}`" in obstacle(mail)
+    machine.write(f"etc/systemd/system/{UNIT.name}.d/mail.conf", f"{GROUP}ReadWritePaths=-/srv/mail\n")
+    assert "may not write to" in obstacle(mail)
+    mail.chmod(0o775)
+    assert obstacle(mail) == ""
