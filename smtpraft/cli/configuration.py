@@ -45,8 +45,10 @@ def _paths(arguments: Namespace) -> list[str | None]:
     """Return the configuration files that the command is about; [None] if there is none.
 
     Raises:
-        CommandError: there may be files in /etc/smtpraft, but this user cannot list them.
+        CommandError: two files are named; or there may be files in /etc/smtpraft, but this user cannot list them.
     """
+    if arguments.file and arguments.config and arguments.file != arguments.config:
+        raise CommandError(Exit.USAGE, "FILE and --config name different files; give one of them")
     if (named := arguments.file or arguments.config) is not None:
         return [named]
     if files := local_node.config_files(None, os.environ):

@@ -468,7 +468,7 @@ def _reason(error: Exception, endpoint: str = "") -> str:
             return _CLOSED
         case ssl.SSLError():
             return _tls_reason(error)
-        case http.client.BadStatusLine(line=line) if line.startswith(("220", "421", "554")):
+        case http.client.BadStatusLine() if str(error).startswith(("220", "421", "554")):
             return "this is an SMTP port; name the address of admin.listen"
         case http.client.HTTPException() if not isinstance(error, http.client.InvalidURL):
             return "the answer is not HTTP; name the address of admin.listen"
