@@ -39,7 +39,7 @@ _CUT_DOMAIN: Final = (
 
 
 @dataclass(frozen=True, slots=True)
-class People:
+class KnownAddresses:
     """The cluster's users and aliases, or the first of them, by canonical name."""
 
     users: Sequence[str] = ()
@@ -71,7 +71,7 @@ _NEEDED: Final = {
 _MAY_BE_ALIAS: Final = " (it may be one of the aliases, which could not be read)"
 
 
-class Envelope(NamedTuple):
+class TrialEnvelope(NamedTuple):
     """The MAIL and RCPT of one trial."""
 
     recipient: str
@@ -79,18 +79,18 @@ class Envelope(NamedTuple):
     sender: str = ""
 
 
-def envelopes(config: Config, people: People, to: str = "") -> dict[Destination, list[Envelope]]:
+def envelopes(config: Config, people: KnownAddresses, to: str = "") -> dict[Destination, list[TrialEnvelope]]:
     """Return what to try at each LMTP and SMTP destination, the most telling first. `to` is the value of `--to`."""
     smtp = config.smtp
     local = dict.fromkeys(map(canonical_domain, (*smtp.local_domains, smtp.hostname)))
     routes = Routes(config.delivery.routes, local_domains=local)
-    found: dict[Destination, dict[str, Envelope]] = {
+    found: dict[Destination, dict[str, TrialEnvelope]] = {
         each: {} for each in routes.destinations if each.transport in (RouteKind.LMTP, RouteKind.SMTP) and not each.mx
     }
     for address, purpose in _mailboxes(config, people, list(local), to):
         destination = routes.find(address)
         if destination in found and not (destination.transport is RouteKind.SMTP and routes.is_default(destination)):
-            found[destination].setdefault(canonical_address(address), Envelope(address, purpose))
+            found[destination].setdefault(canonical_address(address), TrialEnvelope(address, purpose))
     named = to if "@" in to or not to else f"postmaster@{to.removesuffix('.')}"
     for route in config.delivery.routes:
         sender = _sender(config, route)
@@ -100,9 +100,9 @@ def envelopes(config: Config, people: People, to: str = "") -> dict[Destination,
             if destination is None or (tried := found.get(destination)) is None:
                 continue
             if destination.transport is RouteKind.SMTP and named not in tried:
-                tried.setdefault(address, Envelope(address, Purpose.RELAYED, sender))
+                tried.setdefault(address, TrialEnvelope(address, Purpose.RELAYED, sender))
             elif not tried:
-                tried[address] = Envelope(address, Purpose.ROLE)
+                tried[address] = TrialEnvelope(address, Purpose.ROLE)
     return {
         destination: list(tried.values())[
             : LMTP_PROBES_MAX if destination.transport is RouteKind.LMTP else SMTP_PROBES_MAX
@@ -111,7 +111,7 @@ def envelopes(config: Config, people: People, to: str = "") -> dict[Destination,
     }
 
 
-def _mailboxes(config: Config, people: People, local: Sequence[str], to: str) -> Iterator[tuple[str, Purpose]]:
+def _mailboxes(config: Config, people: KnownAddresses, local: Sequence[str], to: str) -> Iterator[tuple[str, Purpose]]:
     """Yield addresses in the `local` domains. Those of one purpose alternate between the domains."""
     aliases, users = people.aliases, set(people.users)
 
@@ -171,7 +171,7 @@ def own_sender(config: Config) -> str:
 
 
 def judged(
-    config: Config, server: Destination, answers: Mapping[Envelope, Answer], people: People
+    config: Config, server: Destination, answers: Mapping[TrialEnvelope, Answer], people: KnownAddresses
 ) -> list[CheckFinding]:
     """Return the findings about a server that has given these answers."""
     relayed = {envelope: answer for envelope, answer in answers.items() if envelope.purpose is Purpose.RELAYED}
@@ -184,7 +184,7 @@ def judged(
     return [ok(f"{server} answers" + (f", and takes mail for {_some(taken)}" if taken else ""))]
 
 
-def _relay_fault(server: Destination, envelope: Envelope, answer: Answer) -> CheckFinding | None:
+def _relay_fault(server: Destination, envelope: TrialEnvelope, answer: Answer) -> CheckFinding | None:
     if answer.verdict is Verdict.DELIVERED:
         return None
     about = f"the relay {server} refuses mail from <{envelope.sender}> to <{envelope.recipient}>: {_reply(answer)}"
@@ -203,7 +203,7 @@ def _relay_fault(server: Destination, envelope: Envelope, answer: Answer) -> Che
 
 
 def _store_faults(
-    config: Config, server: Destination, answers: Mapping[Envelope, Answer], people: People
+    config: Config, server: Destination, answers: Mapping[TrialEnvelope, Answer], people: KnownAddresses
 ) -> Iterator[CheckFinding]:
     about = f"the mail store {server}"
     for envelope, answer in answers.items():
@@ -251,7 +251,7 @@ def _store_faults(
             )
 
 
-def _is_last_postmaster(config: Config, people: People, roles: Sequence[Envelope]) -> bool:
+def _is_last_postmaster(config: Config, people: KnownAddresses, roles: Sequence[TrialEnvelope]) -> bool:
     """True if mail for the first domain's postmaster can go nowhere but to one of `roles`."""
     smtp = config.smtp
     if smtp.postmaster or not smtp.local_domains or not people.is_complete:
@@ -261,7 +261,7 @@ def _is_last_postmaster(config: Config, people: People, roles: Sequence[Envelope
 
 
 def _knows_nobody(
-    config: Config, server: Destination, refused: Mapping[Envelope, Answer], people: People
+    config: Config, server: Destination, refused: Mapping[TrialEnvelope, Answer], people: KnownAddresses
 ) -> Iterator[CheckFinding]:
     first, answer = next(iter(refused.items()))
     if first.purpose is Purpose.ROLE:
@@ -281,7 +281,7 @@ def _knows_nobody(
     )
 
 
-def _domain(envelope: Envelope) -> str:
+def _domain(envelope: TrialEnvelope) -> str:
     return canonical_domain(split(envelope.recipient)[1])
 
 

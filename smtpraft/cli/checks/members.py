@@ -11,7 +11,7 @@ CLOCKS_APART_S: Final = 5.0  # well above the second that collecting an overview
 
 
 def member_findings(view: Mapping[str, Any]) -> list[CheckFinding]:
-    """Check that there is a majority, and that every member is up and can store mail."""
+    """Check that there is a majority, and that every member is up and would accept a message."""
     cluster = view["cluster"]
     found = []
     if not cluster["has_quorum"] or not cluster["leader_id"]:
@@ -21,6 +21,8 @@ def member_findings(view: Mapping[str, Any]) -> list[CheckFinding]:
                 "or see `smtpraft status --cluster`"
             )
         )
+    else:
+        found += trouble_findings(view, "ready")
     for node in view["nodes"]:
         id = node["id"]
         if node["state"] != "up":
@@ -36,6 +38,15 @@ def member_findings(view: Mapping[str, Any]) -> list[CheckFinding]:
             found.append(critical(f"the disk of {id} is {node['disk']}, so it refuses mail; make room, or repair it"))
     count = len(view["nodes"])
     return found or [ok(f"{count} of {count} nodes answer, {cluster['leader_id']} leads")]
+
+
+def trouble_findings(view: Mapping[str, Any], kind: str) -> list[CheckFinding]:
+    """Return the critical troubles of one kind, as the running nodes see them."""
+    return [
+        critical(" ".join([f"{trouble['title']}.", *trouble["details"], trouble["remedy"]]))
+        for trouble in view.get("health", {}).get("troubles", ())
+        if (trouble["kind"], trouble["level"]) == (kind, "critical")
+    ]
 
 
 def clock_findings(view: Mapping[str, Any], now: float) -> list[CheckFinding]:

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from smtpraft.admin.troubles.findings import CheckFinding, CheckLevel, critical, ok, unknown, warning, worst_level
-from smtpraft.cli.checks.envelopes import Envelope, People, envelopes, judged, own_sender
+from smtpraft.cli.checks.envelopes import KnownAddresses, TrialEnvelope, envelopes, judged, own_sender
 from smtpraft.cli.checks.ports import TIMEOUTS
 from smtpraft.cli.checks.unit import ServiceUnit
 from smtpraft.config import Config
@@ -38,12 +38,12 @@ SMTPS_PORT: Final = 465
 
 
 async def route_findings(
-    config: Config, people: People | None = None, to: str = "", unit: ServiceUnit | None = None
+    config: Config, people: KnownAddresses | None = None, to: str = "", unit: ServiceUnit | None = None
 ) -> list[CheckFinding]:
     """Check each server and each Maildir that a route names. `to` is a domain or an address that must get mail."""
-    tls, people = TlsClient(offered=config.delivery.tls != "off"), people or People()
+    tls, people = TlsClient(offered=config.delivery.tls != "off"), people or KnownAddresses()
 
-    async def check(destination: Destination, tried: Sequence[Envelope]) -> list[CheckFinding]:
+    async def check(destination: Destination, tried: Sequence[TrialEnvelope]) -> list[CheckFinding]:
         trials = (_try_server(config, tls, server, tried, people) for server in destination.servers)
         return of_alternatives(await asyncio.gather(*trials))
 
@@ -63,7 +63,7 @@ def of_alternatives(by_server: Sequence[Sequence[CheckFinding]]) -> list[CheckFi
 
 
 async def _try_server(
-    config: Config, tls: TlsClient, server: Destination, tried: Sequence[Envelope], people: People
+    config: Config, tls: TlsClient, server: Destination, tried: Sequence[TrialEnvelope], people: KnownAddresses
 ) -> list[CheckFinding]:
     servers = Servers(server, SourceAddresses(config.delivery.source_address))
     about = f"{'the mail store' if server.transport is RouteKind.LMTP else 'the relay'} {server}"

@@ -18,7 +18,7 @@ from typing import Any, Final
 from smtpraft.admin.troubles.certificates import ExpiryLimits, certificate_faults, time_left
 from smtpraft.admin.troubles.findings import CheckFinding, CheckLevel, critical, ok, unknown, warning, worst_level
 from smtpraft.cli.checks import members, ports, servers
-from smtpraft.cli.checks.envelopes import People
+from smtpraft.cli.checks.envelopes import KnownAddresses
 from smtpraft.cli.checks.filters import filter_findings
 from smtpraft.cli.checks.logins import login_findings
 from smtpraft.cli.checks.records import record_findings
@@ -129,7 +129,7 @@ class _Checkup:
             "ports": self._ports,
             "delivery": self._delivery,
             "logins": lambda: login_findings(config),
-            "filters": lambda: asyncio.to_thread(filter_findings, config),
+            "filters": self._filters,
         }
         if to := self._to:
             of_config["outbound"] = lambda: servers.outbound_findings(config, to)
@@ -245,13 +245,20 @@ class _Checkup:
         found += [warning(no_trust)] if no_trust else []
         return [*found, *(members.destination_findings(view) if view else ())]
 
-    async def _people(self) -> People:
+    async def _filters(self) -> Findings:
+        found, view = await asyncio.gather(asyncio.to_thread(filter_findings, self._config), self._ask("/v1/overview"))
+        if worst_level(found) is CheckLevel.CRITICAL:
+            return found
+        # A filter that works for this command may fail for the node's own user, or on another machine.
+        return members.trouble_findings(view, "filter") or found
+
+    async def _people(self) -> KnownAddresses:
         """Return the first users and aliases. A token that may not read them does not spoil the other checks."""
         api = _LocalApi(self._api.arguments)
         users, aliases = await asyncio.gather(
             *(asyncio.to_thread(api.get, f"/v1/{name}?limit={PEOPLE_MAX}") for name in ("users", "aliases"))
         )
-        return People(
+        return KnownAddresses(
             [canonical_address(user["name"]) for user in users.get("users", ())],
             {canonical_address(alias["name"]): alias["targets"] for alias in aliases.get("aliases", ())},
             is_complete=bool(aliases) and not aliases["next"],

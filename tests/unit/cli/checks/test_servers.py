@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from smtpraft.cli.checks.envelopes import LMTP_PROBES_MAX, People, envelopes
+from smtpraft.cli.checks.envelopes import LMTP_PROBES_MAX, KnownAddresses, envelopes
 from smtpraft.cli.checks.servers import route_findings
 from smtpraft.config import Config, DeliverySettings, RouteSettings, SmtpSettings
 from tests.integration.certificates import Authority, context
@@ -43,36 +43,50 @@ async def lines(sink: Sink, config: Callable[[str], Config], *arguments: Any) ->
 @pytest.mark.parametrize(
     ("rule", "postmaster", "people", "to", "level", "said"),
     [
-        (knowing(ANN), ANN, People(), "", "OK", f"takes mail for {ANN}"),
-        (knowing(ANN), ANN, People([BOB]), "", "OK", ANN),  # Bob only sends
-        (knowing(BOB), ANN, People(aliases={ANN: [BOB, "far@example.com"]}), "", "OK", BOB),
+        (knowing(ANN), ANN, KnownAddresses(), "", "OK", f"takes mail for {ANN}"),
+        (knowing(ANN), ANN, KnownAddresses([BOB]), "", "OK", ANN),  # Bob only sends
+        (knowing(BOB), ANN, KnownAddresses(aliases={ANN: [BOB, "far@example.com"]}), "", "OK", BOB),
         (
             knowing(ANN),
             ANN,
-            People(aliases={"@example.net": ["@example.org"], BOB: ["ann@example.net"]}),
+            KnownAddresses(aliases={"@example.net": ["@example.org"], BOB: ["ann@example.net"]}),
             "",
             "OK",
             ANN,
         ),
-        (knowing(), ANN, People(), "", "CRITICAL", f"such as {ANN}: {NO_USER}; if it has such mailboxes"),
-        (knowing(), "far@example.com", People([BOB]), "", "CRITICAL", "20-lmtp.conf"),
-        (knowing(), ANN, People(is_complete=False), "", "WARNING", "may be one of the aliases"),
-        (knowing(), "far@example.com", People(), "", "UNKNOWN", "name one with --to"),
-        (knowing(BOB), "far@example.com", People(), BOB, "OK", BOB),
-        (knowing(ANN), ANN, People(), BOB, "CRITICAL", f"refuses {BOB}"),
-        (knowing(BOB), ANN, People([BOB]), "", "WARNING", f"{ANN}, which gets the mail for postmaster"),
-        (knowing(BOB), "", People([BOB]), "", "WARNING", "set smtp.postmaster"),
-        (knowing("postmaster@example.org"), "", People(), "", "OK", "postmaster@example.org"),
-        (knowing(ANN), ANN, People(aliases={"info@example.org": [BOB]}), "", "WARNING", f"{BOB}, which an alias"),
-        (knowing(ANN), ANN, People([CARL]), "", "WARNING", "knows nobody of example.net"),
-        (knowing(refusal="451 4.3.0 Temporary internal error"), ANN, People(), "", "CRITICAL", "its user database"),
-        (knowing(refusal="554 5.7.1 Access denied"), ANN, People(), "", "CRITICAL", "mail from the nodes"),
-        (refusing("rcpt", "552 5.2.2 Quota exceeded"), ANN, People(), "", "WARNING", "Quota exceeded; mend"),
-        (refusing("mail", DISCONNECT), ANN, People(), "", "CRITICAL", "see its log"),
+        (knowing(), ANN, KnownAddresses(), "", "CRITICAL", f"such as {ANN}: {NO_USER}; if it has such mailboxes"),
+        (knowing(), "far@example.com", KnownAddresses([BOB]), "", "CRITICAL", "20-lmtp.conf"),
+        (knowing(), ANN, KnownAddresses(is_complete=False), "", "WARNING", "may be one of the aliases"),
+        (knowing(), "far@example.com", KnownAddresses(), "", "UNKNOWN", "name one with --to"),
+        (knowing(BOB), "far@example.com", KnownAddresses(), BOB, "OK", BOB),
+        (knowing(ANN), ANN, KnownAddresses(), BOB, "CRITICAL", f"refuses {BOB}"),
+        (knowing(BOB), ANN, KnownAddresses([BOB]), "", "WARNING", f"{ANN}, which gets the mail for postmaster"),
+        (knowing(BOB), "", KnownAddresses([BOB]), "", "WARNING", "set smtp.postmaster"),
+        (knowing("postmaster@example.org"), "", KnownAddresses(), "", "OK", "postmaster@example.org"),
+        (
+            knowing(ANN),
+            ANN,
+            KnownAddresses(aliases={"info@example.org": [BOB]}),
+            "",
+            "WARNING",
+            f"{BOB}, which an alias",
+        ),
+        (knowing(ANN), ANN, KnownAddresses([CARL]), "", "WARNING", "knows nobody of example.net"),
+        (
+            knowing(refusal="451 4.3.0 Temporary internal error"),
+            ANN,
+            KnownAddresses(),
+            "",
+            "CRITICAL",
+            "its user database",
+        ),
+        (knowing(refusal="554 5.7.1 Access denied"), ANN, KnownAddresses(), "", "CRITICAL", "mail from the nodes"),
+        (refusing("rcpt", "552 5.2.2 Quota exceeded"), ANN, KnownAddresses(), "", "WARNING", "Quota exceeded; mend"),
+        (refusing("mail", DISCONNECT), ANN, KnownAddresses(), "", "CRITICAL", "see its log"),
     ],
 )
 async def test_a_store_is_asked_for_the_mailboxes_that_must_exist(
-    rule: Rule, postmaster: str, people: People, to: str, level: str, said: str
+    rule: Rule, postmaster: str, people: KnownAddresses, to: str, level: str, said: str
 ) -> None:
     def config(url: str) -> Config:
         return config_of(RouteSettings("example.org", url), RouteSettings("example.net", url), postmaster=postmaster)
@@ -90,7 +104,7 @@ async def test_each_server_of_a_store_is_asked() -> None:
 
 
 def test_a_large_domain_does_not_crowd_out_a_small_one() -> None:
-    people = People([*(f"user{number}@example.org" for number in range(900)), CARL])
+    people = KnownAddresses([*(f"user{number}@example.org" for number in range(900)), CARL])
     (tried,) = envelopes(config_of(RouteSettings("*", "lmtp://store")), people).values()
     assert len(tried) == LMTP_PROBES_MAX
     assert {ANN, CARL} <= {envelope.recipient for envelope in tried}
@@ -119,7 +133,7 @@ async def test_a_relay_is_offered_mail_for_another_domain(stage: str, reply: str
 
 async def test_a_route_is_tried_with_its_own_sender_and_the_named_recipient() -> None:
     relay = Sink()
-    await lines(relay, lambda url: config_of(RouteSettings("*", url, sender=CARL)), People(), "far.example")
+    await lines(relay, lambda url: config_of(RouteSettings("*", url, sender=CARL)), KnownAddresses(), "far.example")
     said = [command.split(">")[0] for command in relay.sessions[0].commands if command.startswith(("MAIL", "RCPT"))]
     assert said == [f"MAIL FROM:<{CARL}", "RCPT TO:<postmaster@far.example"]
 

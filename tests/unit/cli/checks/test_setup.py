@@ -13,7 +13,7 @@ from smtpraft.admin.troubles.findings import CheckLevel, critical, ok, unknown, 
 from smtpraft.cli import main
 from smtpraft.cli.checks import setup
 from smtpraft.cli.checks.logins import login_findings
-from smtpraft.cli.checks.members import clock_findings, destination_findings, difference_findings
+from smtpraft.cli.checks.members import clock_findings, destination_findings, difference_findings, member_findings
 from smtpraft.cli.checks.servers import route_findings
 from smtpraft.client import local_node
 from smtpraft.config import AuthSettings, Config, DeliverySettings, RouteSettings
@@ -112,6 +112,16 @@ def test_the_clock_that_is_off_is_named(clocks: tuple[int | None, ...], level: C
     nodes = [{"id": id} | ({"clock": clock} if clock else {}) for id, clock in zip("abc", clocks, strict=False)]
     (finding,) = clock_findings({"nodes": nodes}, 100)
     assert (finding.level, finding.text[: len(said)]) == (level, said)
+
+
+def test_a_member_that_answers_but_would_refuse_mail_is_critical() -> None:
+    trouble = {"kind": "ready", "level": "critical", "title": "b is not ready", "details": [], "remedy": "Restart it."}
+    view = {
+        "cluster": {"has_quorum": True, "leader_id": "a"},
+        "nodes": [{"id": id, "state": "up", "disk": "ok"} for id in "ab"],
+        "health": {"troubles": [trouble | {"kind": "ageing"}, trouble]},
+    }
+    assert member_findings(view) == [critical("b is not ready. Restart it.")]
 
 
 def test_a_node_whose_settings_are_not_known_is_not_called_equal() -> None:
