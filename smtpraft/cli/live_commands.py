@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import curses
-import ipaddress
 import os
 import re
 import sys
@@ -15,13 +14,14 @@ from typing import Any, Final
 from urllib.parse import urlencode
 
 from smtpraft.cli.queue import checked_text, filters_of
-from smtpraft.client.api import ApiClient, EndpointError, HttpResponse
+from smtpraft.client.api import ApiClient, EndpointError, HttpResponse, require_filters
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.output import as_json, print_json, print_rows, printable
 
 REFRESH_S: Final = 1.0
 BARS: Final = " ▁▂▃▄▅▆▇█"
 RESULTS_PER_REQUEST: Final = 200
+_WORD: Final = re.compile(r"[^\W\d]+")
 _QUEUE_OR_RECEIVED_ID: Final = re.compile(r"[A-Za-z0-9-]+")
 
 
@@ -69,7 +69,7 @@ def where(client: ApiClient, arguments: Namespace) -> int:
 
 def trace(client: ApiClient, arguments: Namespace) -> int:
     """Print the story of the message with an id, or those of the mail that a search finds."""
-    filters = filters_of(arguments)
+    filters = filters_of(arguments, client)
     if arguments.id is None and not filters:
         raise CommandError(Exit.USAGE, "say what to find: an id, a Message-ID, an address, or a filter such as --since")
     if not filters and not arguments.id.strip():
@@ -90,23 +90,14 @@ def trace(client: ApiClient, arguments: Namespace) -> int:
             _print_steps(result["steps"], arguments.write_out)
     notes = list(map(printable, _shortcomings(found)))
     if not found["results"]:
-        if arguments.id is not None and _is_ip_address(arguments.id):
-            notes.append(
-                "trace does not search by a client's IP address; try: smtpraft trace --state refused --since 1h"
-            )
+        verdict = f"{'the answer is incomplete: nothing was found' if notes else 'no such message'} in the cluster"
         begins = f", whose history begins at {_time(found['since'])}" if found["since"] else ""
-        raise CommandError(Exit.NO_SUCH, f"no such message in the cluster{begins}", *notes)
+        if arguments.id is not None and _WORD.fullmatch(arguments.id.strip()):
+            notes.append("a part of an address finds nothing: write all of it, as in ann@example.org, or a domain")
+        raise CommandError(Exit.NO_SUCH, verdict + begins, *notes)
     for note in notes:
         print(f"smtpraft: {note}", file=sys.stderr)
     return Exit.OK
-
-
-def _is_ip_address(text: str) -> bool:
-    try:
-        ipaddress.ip_address(text.strip())
-    except ValueError:
-        return False
-    return True
 
 
 def _trace_one(found: dict[str, Any], style: str) -> int:
@@ -132,6 +123,7 @@ def _search(client: ApiClient, filters: dict[str, str], limit: int) -> dict[str,
         if answer.status == 400:
             raise CommandError(Exit.USAGE, answer.error())
         page = _message(answer)
+        require_filters(answer, filters.keys() - {"q", "after"})
         results += page["results"]
         unanswered |= dict.fromkeys(page["unanswered"])
         if not page["next"] or len(results) >= limit:
@@ -146,6 +138,7 @@ def _heading(result: dict[str, Any]) -> list[str]:
     return [
         "  ".join(filter(None, (result["id"], result["state"], result["message_id"]))),
         f"from <{result['sender']}>{f' to {recipients}' if recipients else ''}{size}",
+        *([f"for {about} only; for all: smtpraft trace {result['id']}"] if (about := result.get("about")) else []),
     ]
 
 
@@ -181,7 +174,7 @@ def _message(answer: HttpResponse) -> dict[str, Any]:
     if answer.status == 404:
         raise CommandError(Exit.NO_SUCH, answer.error())
     if answer.status != 200:
-        raise CommandError(Exit.UNAVAILABLE, f"{answer.endpoint}: {answer.error()}")
+        raise answer.failure()
     return dict(answer.json())
 
 
@@ -208,7 +201,7 @@ def top(client: ApiClient, arguments: Namespace) -> int:
 def _overview(client: ApiClient) -> dict[str, Any]:
     answer = client.request("GET", "/v1/overview")
     if answer.status != 200:
-        raise CommandError(Exit.UNAVAILABLE, f"{answer.endpoint}: {answer.error()}")
+        raise answer.failure()
     return dict(answer.json())
 
 

@@ -1,8 +1,9 @@
 """The history of mail: what each node keeps of the messages that it has applied and of its refusals, and the search.
 
     archive    files of blocks with an index, bounded by age and bytes
-    scanning   what the next two share: blocks, terms, and the scan for a query
-    accepted   the queue's journal in an archive, and the story of a message
+    scanning   what both archives share: blocks, terms, and the scan for a query
+    story      what became of a message, or of some of its recipients
+    accepted   the queue's journal in an archive, and the stories in it
     refusals   refused mail in an archive
     keeper     the thread that writes and reads both, so that mail never waits for them
     search     asks all nodes, and merges their answers

@@ -1,32 +1,41 @@
 """Accepted mail in an archive: stores the queue's journal, finds messages in it, and collects a message's story.
 
-A block is a MessagePack array of `JournalRecord`s. It is indexed by the addresses and ids of the messages that it
-accepts, and by the numbers of the older messages that its other records refer to.
+A block is a MessagePack array of `JournalRecord`s. It is indexed by the addresses, ids and clients of the messages that
+it accepts, and by the numbers of the older messages that its other records refer to.
 """
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
+from itertools import count
 from typing import Final
 
 import msgspec
 
-from smtpraft.history.archive import Archive, NewBlock, Span, StoredBlock
-from smtpraft.history.scanning import Position, Scan, clauses_of, in_blocks, scan_blocks, terms_of
-from smtpraft.mail.mailbox import original_address
+from smtpraft.history.archive import Archive, IndexQuery, NewBlock, Span, StoredBlock
+from smtpraft.history.scanning import (
+    Position,
+    Scan,
+    asked_recipients,
+    client_terms,
+    in_blocks,
+    index_query,
+    scan_blocks,
+    terms_of,
+)
+from smtpraft.history.story import FAILURES, Acceptance, Story, StoryEvent
 from smtpraft.spool import commands
 from smtpraft.spool.commands import ACCEPT, HOLD_POISON, OUTCOMES, STATE_NUMBERS, STATES, FullAcceptHeader
 from smtpraft.spool.journal import JournalBatch, JournalRecord
 from smtpraft.spool.queue import EFFECT_BOUNCED, EFFECT_DONE
+from smtpraft.spool.selection import MailQuery
 from smtpraft.spool.types import ORDINAL_BITS, ORDINAL_MAX, RecipientState
 
-EVENTS_MAX: Final = 200  # of one story; those in the middle are left out
-_EVENTS_FIRST: Final = 20
 _GROUP_BITS: Final = ORDINAL_BITS + 6  # the messages of 64 log entries share a term
 _MARKS: Final = {"returned": 1, "deleted": 2}
 _FAILED_FROM: Final = STATE_NUMBERS[RecipientState.FAILED]
-_FAILURES: Final = tuple(state.value for state in STATES[_FAILED_FROM:])
-assert _FAILURES == ("failed", "expired")
+assert tuple(state.value for state in STATES[_FAILED_FROM:]) == FAILURES
 _OPERATIONS: Final = {
     commands.HOLD: "held",
     commands.RELEASE: "released",
@@ -41,66 +50,6 @@ _decode_accept: Final = msgspec.msgpack.Decoder(FullAcceptHeader).decode
 _decode_outcomes: Final = msgspec.msgpack.Decoder(commands.FullOutcomesHeader).decode
 _decode_operator: Final = msgspec.msgpack.Decoder(commands.OperatorHeader).decode
 _decode_poison: Final = msgspec.msgpack.Decoder(commands.PoisonHeader).decode
-
-
-class Acceptance(msgspec.Struct, array_like=True, frozen=True):
-    """The beginning of a story."""
-
-    at_ms: int
-    node: str
-    header: FullAcceptHeader
-    size_bytes: int
-    cause: int
-    """For a notification: the number of the message that it is about."""
-
-
-class StoryEvent(msgspec.Struct, array_like=True, frozen=True, order=True):
-    """Something that happened to a queued message. All nodes make the same events, and they sort in log order."""
-
-    index: int
-    place: int
-    """Its position among the message's events of that log entry."""
-    at_ms: int
-    node: str
-    what: str
-    """A `RecipientState`, or `notified`, `done`, `held`, `released`, `flushed` or `deleted`."""
-    reply: str = ""
-    ordinals: tuple[int, ...] = ()
-    """The recipients for which an attempt had this result."""
-    attempt: int = 0
-    status: str = ""
-    server: str = ""
-    tls: str = ""
-    epoch: int = 0
-    notification: int = 0
-
-
-class Story(msgspec.Struct, array_like=True):
-    """What the history has of one message. Parts are missing if it has a gap."""
-
-    number: int
-    acceptance: Acceptance | None = None
-    events: list[StoryEvent] = []
-    omitted_count: int = 0
-    """The number of events that were left out, at `omitted_index` and later."""
-    omitted_index: int = 0
-    has_failure: bool = False
-
-    def merge(self, other: Story) -> None:
-        """Add what another node has of the same message."""
-        self.acceptance = self.acceptance or other.acceptance
-        self.events = sorted({*self.events, *other.events})
-        if other.omitted_count > self.omitted_count:
-            self.omitted_count, self.omitted_index = other.omitted_count, other.omitted_index
-        self.has_failure |= other.has_failure
-
-    @property
-    def end(self) -> str:
-        """`delivered`, `returned` or `deleted`; "" if the story has no end."""
-        last = self.events[-1].what if self.events else ""
-        if last == "done":
-            return "returned" if self.has_failure else "delivered"
-        return last if last == "deleted" else ""
 
 
 # Writing
@@ -143,6 +92,7 @@ def _block(records: Sequence[JournalRecord]) -> NewBlock:
         {header.message_id for header in headers},
         [header.trace for header in headers],
     )
+    terms += client_terms({header.auth for header in headers}, {header.client_host for header in headers})
     numbers: list[int] = []
     marks: list[tuple[int, int]] = []
     for record in [record for record in records if record.op != ACCEPT]:
@@ -174,9 +124,7 @@ def _number_terms(numbers: Iterable[int]) -> list[str]:
 
 def original_recipients(header: FullAcceptHeader) -> list[str]:
     """Return the addresses that the client wrote, where they differ from the recipients: those of aliases."""
-    if header.dsn is None:
-        return []
-    return [original_address(orcpt) for orcpt in {orcpt for _, orcpt in header.dsn.recipients} if orcpt]
+    return [] if header.dsn is None else list(header.dsn.given_addresses())
 
 
 # Reading
@@ -185,7 +133,8 @@ def original_recipients(header: FullAcceptHeader) -> list[str]:
 def find_accepted(archive: Archive, scan: Scan) -> tuple[list[Position], Position | None]:
     """Return the messages that `scan` asks for; see `scan_blocks`. Some of them may be in another state."""
     wanted, bounds = scan.wanted, scan.bounds("")
-    mark, clauses = _MARKS.get(wanted.state), clauses_of(wanted)
+    mark, query = _MARKS.get(wanted.state), index_query(wanted)
+    is_any = not query.clauses and not wanted.client
 
     def matches(block: StoredBlock) -> list[tuple[int, int, None]]:
         numbers: Collection[int] | None = None if mark is None else set(archive.marks(mark, block.first, block.last))
@@ -198,101 +147,119 @@ def find_accepted(archive: Archive, scan: Scan) -> tuple[list[Position], Positio
         ]
 
     def is_match(record: JournalRecord) -> bool:
-        if not clauses:
+        if is_any:
             return True
         header = _decode_accept(record.header)
+        recipients = header.recipients + original_recipients(header)
         return wanted.matches(
-            header.sender, header.recipients + original_recipients(header), header.message_id, header.trace
+            header.sender, recipients, header.message_id, header.trace, header.auth, header.client_host
         )
 
     blocks: Iterable[StoredBlock]
     if wanted.number:
         blocks = filter(None, [archive.block_with(wanted.number)])
-    elif mark is not None and not clauses:
+    elif mark is not None and not query.clauses:
         blocks = _marked_blocks(archive, mark, bounds)
     else:
-        blocks = archive.blocks(clauses, **bounds)
+        blocks = archive.blocks(query, **bounds)
     found, floor = scan_blocks(scan, "", blocks, matches)
     return [position for position, _ in found], floor
 
 
 def _marked_blocks(archive: Archive, mark: int, bounds: dict[str, int]) -> Iterator[StoredBlock]:
     """Yield, newest first, the blocks that accept a message with this mark."""
-    block = next(archive.blocks((), **bounds), None)
+    block = next(archive.blocks(IndexQuery(), **bounds), None)
     last = -1 if block is None else block.last
     while numbers := archive.marks(mark, 0, last, limit=1):
-        block = next(archive.blocks((), below=numbers[0] + 1), None)
+        block = next(archive.blocks(IndexQuery(), below=numbers[0] + 1), None)
         if block is None:
             return
         yield block
         last = block.first - 1
 
 
-def read_stories(archive: Archive, numbers: Sequence[int]) -> list[Story]:
-    """Return the story of each of the messages with these numbers."""
+def read_stories(archive: Archive, numbers: Sequence[int], wanted: MailQuery | None) -> list[Story]:
+    """Return the story of each of the messages with these numbers, for the recipients that `wanted` names.
+
+    `wanted` is None for release 0.2.0, which needs all recipients of each event.
+    """
     stories = {number: Story(number) for number in numbers}
     seen: set[int] = set()
     for block in _blocks_about(archive, numbers):
         if block.last not in seen:
             seen.add(block.last)
             for record in _decode_block(block.data):
-                _add_record(stories, record)
+                _add_record(stories, record, wanted)
     for story in stories.values():
-        story.events.sort()
-        story.has_failure = any(event.what in _FAILURES for event in story.events)
-        if (omitted_count := len(story.events) - EVENTS_MAX) > 0:
-            story.omitted_count, story.omitted_index = omitted_count, story.events[_EVENTS_FIRST].index
-            del story.events[_EVENTS_FIRST : _EVENTS_FIRST + omitted_count]
+        story.cut()
     return list(stories.values())
 
 
 def _blocks_about(archive: Archive, numbers: Sequence[int]) -> Iterator[StoredBlock]:
+    """Yield the blocks that accept these messages, and then those that refer to them."""
     block = None
     for number in sorted(numbers):
         if (block is None or number > block.last) and (block := archive.block_with(number)) is not None:
             yield block
     if numbers:
-        yield from archive.blocks([_number_terms(numbers)])
+        clauses = [_number_terms(numbers)]
+        yield from archive.blocks(IndexQuery(clauses, clauses))
 
 
-def _add_record(stories: dict[int, Story], record: JournalRecord) -> None:
+def _add_record(stories: dict[int, Story], record: JournalRecord, wanted: MailQuery | None) -> None:
     index = record.number >> ORDINAL_BITS
     if record.op == ACCEPT:
         if (story := stories.get(record.number)) is not None:
             header = _decode_accept(record.header)
             story.acceptance = Acceptance(record.at_ms, record.node, header, record.size_bytes, record.cause)
+            if wanted is not None:
+                story.asked = asked_recipients(wanted, header.sender, header.recipients, header.dsn)
     elif record.op == OUTCOMES:
         notification = record.number
+        places: dict[int, Iterator[int]] = defaultdict(count)
         for outcome, effect in zip(_decode_outcomes(record.header).outcomes, record.effects, strict=True):
             notification += outcome.bounce_bytes > 0
             if effect and (story := stories.get(outcome.number)) is not None:
-                _add_outcome(story, record, outcome, effect, notification)
+                events = _outcome_events(record, outcome, effect, notification, places[outcome.number])
+                _add_outcome(story, events, is_brief=wanted is not None and story.acceptance is not None)
     elif record.op == HOLD_POISON:
         poison = _decode_poison(record.header)
         if (story := stories.get(poison.number)) is not None:
-            story.events.append(StoryEvent(index, 0, record.at_ms, record.node, "held", poison.reason))
+            story.add(StoryEvent(index, 0, record.at_ms, record.node, "held", poison.reason))
     else:
         for number in stories.keys() & (_decode_operator(record.header).numbers or ()):
-            stories[number].events.append(StoryEvent(index, 0, record.at_ms, record.node, _OPERATIONS[record.op]))
+            stories[number].add(StoryEvent(index, 0, record.at_ms, record.node, _OPERATIONS[record.op]))
 
 
-def _add_outcome(
-    story: Story, record: JournalRecord, outcome: commands.FullOutcomeHeader, effect: int, notification: int
-) -> None:
-    """Add one event for each distinct result of an attempt, and those that follow from it."""
-    index, events = record.number >> ORDINAL_BITS, story.events
+def _add_outcome(story: Story, events: Sequence[StoryEvent], *, is_brief: bool) -> None:
+    """Add the events of an attempt. Its notification is about the failures, if there are any."""
+    results = [event for event in events if event.ordinals]
+    kept = [event for event in results if story.add(event, is_brief=is_brief)]
+    notified = [event for event in results if event.what in FAILURES] or results
+    for event in events[len(results) :]:
+        if not event.notification or not set(notified).isdisjoint(kept):
+            story.add(event)
+
+
+def _outcome_events(
+    record: JournalRecord, outcome: commands.FullOutcomeHeader, effect: int, notification: int, places: Iterator[int]
+) -> list[StoryEvent]:
+    """Return one event for each distinct result of an attempt, and then those that follow from it."""
     ordinals: dict[tuple[int, str, int, str, str, str], list[int]] = {}
     for result in outcome.results:
         key = (result.state, result.reply, result.attempt, result.status, result.server, result.tls)
         ordinals.setdefault(key, []).append(result.ordinal)
 
-    def add(what: str, *details: object, **named: int) -> None:
-        place = events[-1].place + 1 if events and events[-1].index == index else 0
-        events.append(StoryEvent(index, place, record.at_ms, record.node, what, *details, **named))  # type: ignore[arg-type]
+    def event(what: str, *details: object, **named: int) -> StoryEvent:
+        index = record.number >> ORDINAL_BITS
+        return StoryEvent(index, next(places), record.at_ms, record.node, what, *details, **named)  # type: ignore[arg-type]
 
-    for (state, reply, *more), recipients in ordinals.items():
-        add(STATES[state].value, reply, tuple(recipients), *more, epoch=outcome.epoch)
+    events = [
+        event(STATES[state].value, reply, tuple(recipients), *more, epoch=outcome.epoch)
+        for (state, reply, *more), recipients in ordinals.items()
+    ]
     if effect & EFFECT_BOUNCED:
-        add("notified", notification=notification)
+        events.append(event("notified", notification=notification))
     if effect & EFFECT_DONE:
-        add("done")
+        events.append(event("done"))
+    return events

@@ -6,11 +6,12 @@ of each term, and points to blocks: the caller decodes a block, and checks its r
 
     blocks   the records from `first` to `last`, with a checksum
     terms    the index
-    marks    (kind, number) for the rare records that are searched by something that a later record says
+    marks    (kind, number) for the rare records that are searched by something that a later record says.
+             Kind 0 marks each block that has all terms: release 0.2.0 indexed neither mailboxes, logins nor clients
     spans    the ranges of numbers of which the file has all records
 
-An archive is expendable. Its commits are not synced, and a file that cannot be opened is deleted. It is used by one
-thread.
+An archive is expendable. Its commits are not synced, a file that cannot be opened is deleted, and an operator may
+delete files at any time. It is used by one thread.
 """
 
 from __future__ import annotations
@@ -37,6 +38,7 @@ _PAGE_BYTES: Final = 4096
 _WAL_PAGES_MAX: Final = 1000
 _CACHE_PAGES: Final = 64  # of each open file; a block is written once and rarely read, so more would only take memory
 _BLOCKS_PER_QUERY: Final = 16
+_HAS_ALL_TERMS: Final = 0
 _NAME: Final = re.compile(r"[0-9]{10}\.db")
 _DAMAGE: Final = (apsw.CorruptError, apsw.NotADBError, apsw.SQLError, apsw.ConstraintError, UnicodeDecodeError)
 
@@ -57,6 +59,14 @@ PRAGMA user_version = {HISTORY};
 
 Clauses = Sequence[Collection[str]]
 """A query of the index: a block must have at least one term of each clause."""
+
+
+class IndexQuery(NamedTuple):
+    """The blocks to read. Empty clauses stand for all blocks."""
+
+    clauses: Clauses = ()
+    older: Clauses = ()
+    """Takes the place of `clauses` for a file with blocks that release 0.2.0 has indexed."""
 
 
 class Span(NamedTuple):
@@ -92,6 +102,7 @@ class _File:
     spans: list[Span] = field(default_factory=list)
     size_bytes: int = 0
     connection: apsw.Connection | None = None
+    has_all_terms: bool | None = None  # None until a search asks; our own blocks do not change it
 
     def close(self) -> None:
         connection, self.connection = self.connection, None
@@ -188,8 +199,8 @@ class Archive:
                     row = (last, first, first_ms, zlib.crc32(data), data)
                     execute("INSERT INTO blocks VALUES (?, ?, ?, ?, ?)", row)
                     execute("INSERT INTO terms (rowid, hashes) VALUES (?, ?)", (last, _hashes(terms)))
-                    if marks:
-                        file.connection.executemany("INSERT OR IGNORE INTO marks VALUES (?, ?)", marks)
+                    all_marks = [(_HAS_ALL_TERMS, last), *marks]
+                    file.connection.executemany("INSERT OR IGNORE INTO marks VALUES (?, ?)", all_marks)
                 execute("INSERT OR REPLACE INTO spans VALUES (?, ?, ?, ?)", spans[-1])
             file.spans[-1:] = spans
         except _DAMAGE as error:
@@ -252,6 +263,13 @@ class Archive:
         while self._files and all(span.last_ms < now_ms - self._keep_ms for span in self._files[0].spans):
             self.delete_oldest()
 
+    def forget_missing(self) -> bool:
+        """Close the files that somebody has deleted, which frees their space. Return True if there were any."""
+        missing = [file for file in self._files if not file.path.exists()]
+        for file in missing:
+            self._delete(file)
+        return bool(missing)
+
     def delete_oldest(self) -> bool:
         """Delete the oldest file. Return False if there is none."""
         if not self._files:
@@ -274,9 +292,11 @@ class Archive:
 
     # Reading. The caller ends with `end_reading`.
 
-    def blocks(self, clauses: Clauses, *, below: int = NUMBER_MAX, until_ms: int = NUMBER_MAX) -> Iterator[StoredBlock]:
+    def blocks(
+        self, query: IndexQuery, *, below: int = NUMBER_MAX, until_ms: int = NUMBER_MAX
+    ) -> Iterator[StoredBlock]:
         """Yield, newest first, the blocks that match and that begin below the number `below` and before `until_ms`."""
-        match = " AND ".join("(" + " OR ".join(_hashes(terms).split()) + ")" for terms in clauses)
+        newer, older = map(_expression, query)
         for file in reversed(self._files):
             if not file.spans or file.spans[0].first >= below or file.spans[0].first_ms >= until_ms:
                 continue
@@ -286,11 +306,18 @@ class Archive:
             if not newest:
                 continue
             top = min([*newest, *self._query(file, by_number, below)])[0]
+            match = newer if newer == older or self._has_all_terms(file) else older
             while lasts := self._matching(file, match, top):
                 for (last,) in lasts:
                     if (block := self._block(file, last)) is not None and block.first < below:
                         yield block
                 top = min(top, lasts[-1][0]) - 1
+
+    def _has_all_terms(self, file: _File) -> bool:
+        if file.has_all_terms is None:
+            statement = "SELECT (SELECT count(*) FROM blocks) = (SELECT count(*) FROM marks WHERE kind = ?)"
+            file.has_all_terms = self._query(file, statement, _HAS_ALL_TERMS) == [(1,)]
+        return file.has_all_terms
 
     def _matching(self, file: _File, match: str, top: int) -> list[Any]:
         if not match:
@@ -367,6 +394,10 @@ def _read_spans(file: _File) -> list[Span]:
     if not all(type(value) is int for row in rows for value in row):
         raise apsw.CorruptError("a span is not what was written")
     return [Span(*row) for row in rows]
+
+
+def _expression(clauses: Clauses) -> str:
+    return " AND ".join("(" + " OR ".join(_hashes(terms).split()) + ")" for terms in clauses)
 
 
 def _hashes(terms: Collection[str]) -> str:

@@ -24,11 +24,13 @@ import msgspec
 
 from smtpraft.cluster.network.rpc import Declined
 from smtpraft.config import HistorySettings
-from smtpraft.history.accepted import Story, append_journal, find_accepted, is_of_another_log, read_stories
+from smtpraft.history.accepted import append_journal, find_accepted, is_of_another_log, read_stories
 from smtpraft.history.archive import NUMBER_MAX, Archive, Span
-from smtpraft.history.refusals import RefusedMail, append_refusals, find_refusals
+from smtpraft.history.refusals import RefusedMail, append_refusals, deleted_until_ms, find_refusals
 from smtpraft.history.scanning import RECORD_BYTES, Position, Scan
+from smtpraft.history.story import Story
 from smtpraft.spool.journal import JournalBatch
+from smtpraft.spool.selection import MailQuery
 from smtpraft.storage.disk_space import look
 
 log = logging.getLogger(__name__)
@@ -41,6 +43,8 @@ QUERIES_MAX: Final = 16
 SPANS_MAX: Final = 100
 TURNED_OFF: Final = "its history is turned off"
 NEARLY_FULL: Final = "the disk is nearly full, so its history is not written"
+PUSHED_OUT: Final = "it has no refusals from before this time: see history.refusals_max_bytes"
+REMOVED: Final = "files of its history were deleted while it ran"
 LOSS_REASONS: Final = ("backlog", "disk", "error")
 _OBJECT_BYTES: Final = 4 * RECORD_BYTES  # about what a record takes in memory besides its content
 
@@ -71,6 +75,8 @@ class NodeFindings(msgspec.Struct):
     """Below this position the node may have more results. None if it has no more."""
     spans: list[Span] = []
     problems: list[HistoryProblem] = []
+    knows_people: bool = False
+    """False from release 0.2.0, which ignores `user` and `client`, and finds only one spelling of an address."""
 
 
 class NodeStories(msgspec.Struct):
@@ -174,12 +180,12 @@ class HistoryKeeper:
     def find(self, scan: Scan, *, accepted: bool, refused: bool) -> Future[NodeFindings]:
         """Search the accepted mail, the refusals, both, or neither."""
         if not self.is_on:
-            return _finished(NodeFindings(problems=[HistoryProblem(TURNED_OFF, 0)]))
+            return _finished(NodeFindings(problems=[HistoryProblem(TURNED_OFF, 0)], knows_people=True))
         return self._submit(lambda: self._find(scan, accepted, refused))
 
-    def stories(self, numbers: Sequence[int]) -> Future[NodeStories]:
-        """Collect the stories of the messages with these numbers."""
-        return self._submit(lambda: self._stories(numbers)) if self.is_on else _finished(NodeStories())
+    def stories(self, numbers: Sequence[int], wanted: MailQuery | None = None) -> Future[NodeStories]:
+        """Collect the stories of the messages with these numbers; see `read_stories`."""
+        return self._submit(lambda: self._stories(numbers, wanted)) if self.is_on else _finished(NodeStories())
 
     def _submit(self, query: Callable[[], _T]) -> Future[_T]:
         future: Future[_T] = Future()
@@ -261,6 +267,10 @@ class HistoryKeeper:
             self._accepted.open()
             self._refused.open()
             self._is_open = True
+        if self._accepted.forget_missing() | self._refused.forget_missing():
+            log.warning("files of the history were deleted, new ones are begun path=%s", self._directory)
+            self._note("removed", REMOVED)
+        self._directory.mkdir(mode=0o700, exist_ok=True)
         self._accepted.expire(self._now_ms())
         self._refused.expire(self._now_ms())
         while (free_bytes := look(str(self._directory)).free_bytes) < self._limits.keep_bytes:
@@ -317,14 +327,16 @@ class HistoryKeeper:
         refusals, refusals_floor = find_refusals(self._refused, self._node, scan) if refused else ([], None)
         problems = [HistoryProblem(self.problem, 0)] if self.problem else []
         problems += [past for past in self._past.values() if past.at_ms >= since_ms and past.text != self.problem]
+        if refused and (deleted_ms := deleted_until_ms(self._refused)) >= max(1, since_ms):
+            problems.append(HistoryProblem(PUSHED_OUT, deleted_ms))
         spans = [span for span in self._accepted.spans[-SPANS_MAX:] if span.last_ms >= kept_ms]
         spans = [span._replace(first_ms=max(span.first_ms, kept_ms)) for span in spans]
         floor = max(filter(None, (floor, refusals_floor)), default=None)
-        return NodeFindings(messages, refusals, floor, spans, problems)
+        return NodeFindings(messages, refusals, floor, spans, problems, knows_people=True)
 
-    def _stories(self, numbers: Sequence[int]) -> NodeStories:
+    def _stories(self, numbers: Sequence[int], wanted: MailQuery | None) -> NodeStories:
         damage_count = self.damage_count
-        stories, spans = read_stories(self._accepted, numbers), self._accepted.spans
+        stories, spans = read_stories(self._accepted, numbers, wanted), self._accepted.spans
         is_whole = spans and self._is_current and damage_count == self.damage_count
         return NodeStories(stories, spans[-1].first if is_whole else NUMBER_MAX)
 

@@ -11,9 +11,20 @@ from typing import Final
 import msgspec
 
 from smtpraft.history.archive import Archive, NewBlock, Span, StoredBlock
-from smtpraft.history.scanning import Position, Scan, clauses_of, in_blocks, scan_blocks, terms_of
+from smtpraft.history.scanning import (
+    Position,
+    Scan,
+    asked_recipients,
+    client_terms,
+    in_blocks,
+    index_query,
+    scan_blocks,
+    shown_recipients,
+    terms_of,
+)
+from smtpraft.spool.selection import MailQuery
 
-RECIPIENTS_MAX: Final = 100
+RECIPIENTS_MAX: Final = 4000  # the highest `smtp.max_recipients`, and 1000 that filters add
 _COUNTER_BITS: Final = 12
 
 
@@ -27,7 +38,7 @@ class RefusedMail(msgspec.Struct, array_like=True, frozen=True, gc=False, kw_onl
     """The name of the rule or filter that refused."""
     sender: str
     recipients: list[str]
-    """The first `RECIPIENTS_MAX`."""
+    """The first `RECIPIENTS_MAX`. In a result: see `shown_recipients`."""
     recipient_count: int
     client_host: str
     helo: str
@@ -64,6 +75,7 @@ def _block(records: Sequence[tuple[int, msgspec.Raw]]) -> NewBlock:
         {refusal.message_id for refusal in refusals},
         {refusal.trace for refusal in refusals},
     )
+    terms += client_terms({refusal.user for refusal in refusals}, {refusal.client_host for refusal in refusals})
     first, last = records[0][0], records[-1][0]
     return NewBlock(Span(first, last, first >> _COUNTER_BITS, last >> _COUNTER_BITS), data, terms)
 
@@ -76,9 +88,24 @@ def find_refusals(
 
     def matches(block: StoredBlock) -> list[tuple[int, int, RefusedMail]]:
         return [
-            (number >> _COUNTER_BITS, number, refusal)
+            (number >> _COUNTER_BITS, number, _shortened(refusal, wanted))
             for number, refusal in _decode_block(block.data)
-            if wanted.matches(refusal.sender, refusal.recipients, refusal.message_id, refusal.trace)
+            if wanted.matches(
+                refusal.sender, refusal.recipients, refusal.message_id, refusal.trace, refusal.user, refusal.client_host
+            )
         ]
 
-    return scan_blocks(scan, node, archive.blocks(clauses_of(wanted), **scan.bounds(node)), matches)
+    return scan_blocks(scan, node, archive.blocks(index_query(wanted), **scan.bounds(node)), matches)
+
+
+def _shortened(refusal: RefusedMail, wanted: MailQuery) -> RefusedMail:
+    if len(refusal.recipients) < 2:
+        return refusal
+    asked = asked_recipients(wanted, refusal.sender, refusal.recipients, None)
+    return msgspec.structs.replace(refusal, recipients=shown_recipients(refusal.recipients, asked))
+
+
+def deleted_until_ms(archive: Archive) -> int:
+    """Return the time up to which refusals have been deleted, or 0. Only the first span of all begins at number 0."""
+    spans = archive.spans
+    return max(0, spans[0].first - 1) >> _COUNTER_BITS if spans else 0

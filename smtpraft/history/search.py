@@ -8,6 +8,8 @@ Nodes ask each other with `member_facts` queries. A request and its answer are M
 
     {"find" or "stories": request}   ─▶   [key, size, first page]
     {"key": key, "at": offset}       ─▶   [key, size, that page]
+
+A request for stories also has the search's filter, as "wanted". Release 0.2.0 neither sends nor reads it.
 """
 
 from __future__ import annotations
@@ -15,23 +17,24 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import secrets
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from itertools import pairwise
 from typing import Final, NamedTuple, Protocol, TypeVar
 
 import msgspec
+from msgspec.structs import replace
 
 from smtpraft.cluster.base.status import NodeStatus
 from smtpraft.cluster.network.rpc import Arguments, Declined
 from smtpraft.errors import NotReplicated, OutcomeUnknown
-from smtpraft.history.accepted import Story
 from smtpraft.history.archive import NUMBER_MAX, Span, joined
 from smtpraft.history.keeper import HistoryKeeper, HistoryProblem, NodeFindings, NodeStories
 from smtpraft.history.refusals import RefusedMail
-from smtpraft.history.scanning import NEWEST, SCAN_S, Position, Scan
+from smtpraft.history.scanning import NEWEST, SCAN_S, Position, Scan, asked_recipients
+from smtpraft.history.story import FAILURES, Story
 from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.selection import STATES_IN_QUEUE, MailQuery
-from smtpraft.spool.types import MessageInfo, number_of
+from smtpraft.spool.types import MessageInfo, Recipient, number_of
 from smtpraft.types import NodeId, node_order
 
 OPERATION: Final = "history"
@@ -40,6 +43,7 @@ FILTER_STATES: Final = (*STATES_IN_QUEUE, "delivered", "returned", "deleted", "r
 RESULTS_MAX: Final = 200
 PAGE_BYTES: Final = 11 * 1024  # below `rpc.ANSWER_BYTES_MAX`
 ANSWERS_KEPT: Final = 8  # for their further pages
+ONE_SPELLING: Final = "it runs an older release, which misses other spellings of an address among its refusals"
 STORIES_PER_REQUEST: Final = 10  # a story can take 2 MB
 READ_INDEX_S: Final = 1.0
 ASK_S: Final = 4.0  # for all requests to a node in one step; its two archives may each take `SCAN_S`
@@ -67,15 +71,34 @@ class FoundMessage(NamedTuple):
 
     @property
     def state(self) -> str:
-        """One of `RESULT_STATES`. It is `unknown` if the message left the queue during a gap of the history."""
+        """One of `RESULT_STATES`, for the recipients that were asked for. `unknown`: it ended during a gap."""
         if end := self.story.end:
             return end
-        return "unknown" if self.info is None else "held" if self.info.held else "waiting"
+        if self.info is None:
+            return "unknown"
+        if all(recipient.state.final for recipient in self.queued_recipients):
+            return "returned" if self._has_failure else "delivered"
+        return "held" if self.info.held else "waiting"
 
     def has_state(self, state: str) -> bool:
         """True if the filter `state` matches. `returned` also matches while other recipients still wait."""
-        in_queue = self.info.state if self.info is not None and not self.story.end else ""
-        return state in ("", self.state, in_queue) or (state == "returned" and self.story.has_failure)
+        if state not in STATES_IN_QUEUE:
+            return state in ("", self.state) or (state == "returned" and self._has_failure)
+        if self.info is None or self.state not in ("held", "waiting"):
+            return False
+        if state in ("queued", "deferred"):
+            return replace(self.info, recipients=self.queued_recipients).has_state(state) and not self.info.held
+        return self.info.has_state(state)
+
+    @property
+    def queued_recipients(self) -> tuple[Recipient, ...]:
+        """The recipients that were asked for, as the queue has them."""
+        asked, recipients = self.story.asked, () if self.info is None else self.info.recipients
+        return recipients if asked is None else tuple([each for each in recipients if each.ordinal in asked.ordinals])
+
+    @property
+    def _has_failure(self) -> bool:
+        return self.story.has_failure or any(each.state.value in FAILURES for each in self.queued_recipients)
 
 
 class SearchResults(msgspec.Struct):
@@ -106,7 +129,7 @@ class MailSearch:
 
     def __init__(self, node: SearchNode, client: SpoolClient, keeper: HistoryKeeper) -> None:
         self._node = node
-        self._client = client
+        self.queue = client
         self._keeper = keeper
         self._me = client.node_id
         self._answers: dict[bytes, bytes] = {}
@@ -130,7 +153,7 @@ class MailSearch:
 
     async def story(self, number: int) -> Story:
         """Return the story of one message."""
-        return (await self._stories([number], set()))[number]
+        return (await self._stories([number], MailQuery(), {}, set()))[number]
 
     async def _add_round(self, page: SearchResults, scan: Scan) -> None:
         """Add the next results to `page`, as far down as all sources have looked."""
@@ -143,6 +166,7 @@ class MailSearch:
             refused=wanted.state in ("", "refused") and not wanted.number,
         )
         answers = await self._from_each(self._members(), page.unanswered, lambda node: self._find(node, request))
+        _discount_older(answers, wanted, page.unanswered, has_refusals=request.refused)
         page.problems |= {node: answer.problems for node, answer in answers.items() if answer.problems}
         page.spans = joined([span for answer in answers.values() for span in answer.spans])
         found: dict[Position, RefusedMail | None] = {}
@@ -161,8 +185,8 @@ class MailSearch:
             page.following = positions[-1]
         numbers = [position.number for position in positions if not position.node]
         # The queue first: the history already has the end of a message that has left it.
-        infos = {number_of(info.id): info for info in await self._client.numbered(numbers)}
-        stories = await self._stories(numbers, page.unanswered)
+        infos = {number_of(info.id): info for info in await self.queue.numbered(numbers)}
+        stories = await self._stories(numbers, wanted, infos, page.unanswered)
         for position in positions:
             if (refusal := found[position]) is not None:
                 page.results.append((position, refusal))
@@ -175,12 +199,15 @@ class MailSearch:
         """Like `find_accepted`, for the queued messages that were accepted at `newest_ms` or before."""
         loop = asyncio.get_running_loop()
         end = loop.time() + SCAN_S
-        before = await self._client.first_after(min(newest_ms, scan.below.at_ms, scan.wanted.until_ms))
+        wanted = scan.wanted
+        if wanted.state in ("queued", "deferred") and (wanted.recipient or wanted.any_address or wanted.domain):
+            wanted = replace(wanted, state="waiting")  # the recipient's state may differ from that of the message
+        before = await self.queue.first_after(min(newest_ms, scan.below.at_ms, scan.wanted.until_ms))
         if not scan.below.node:
             before = min(before, scan.below.number)
         found: list[Position] = []
         while True:
-            part = await self._client.select(scan.wanted, 0, before, scan.limit - len(found), is_search=True)
+            part = await self.queue.select(wanted, 0, before, scan.limit - len(found), is_search=True)
             found += [Position(at_ms, "", number) for at_ms, number in part.messages]
             if part.last_scanned is None or part.last_scanned[0] < scan.wanted.since_ms:
                 return found, None
@@ -188,25 +215,31 @@ class MailSearch:
             if len(found) == scan.limit or loop.time() >= end:
                 return found, Position(at_ms, "", before)
 
-    async def _stories(self, numbers: Sequence[int], unanswered: set[NodeId]) -> dict[int, Story]:
-        stories = {number: Story(number) for number in numbers}
+    async def _stories(
+        self, numbers: Sequence[int], wanted: MailQuery, infos: Mapping[int, MessageInfo], unanswered: set[NodeId]
+    ) -> dict[int, Story]:
+        parts: dict[int, list[Story]] = {number: [] for number in numbers}
 
-        async def collect(node: NodeId, wanted: Sequence[int]) -> int:
+        async def collect(node: NodeId, some: Sequence[int]) -> int:
             whole_from = 0
-            step = len(wanted) if node == self._me else STORIES_PER_REQUEST
-            for at in range(0, len(wanted), step):
-                answer = await self._stories_of(node, wanted[at : at + step])
+            step = len(some) if node == self._me else STORIES_PER_REQUEST
+            for at in range(0, len(some), step):
+                answer = await self._stories_of(node, some[at : at + step], wanted)
                 whole_from = max(whole_from, answer.whole_from)
                 for story in answer.stories:
-                    stories[story.number].merge(story)
+                    parts[story.number].append(story)
             return whole_from
 
         if numbers:
             own = await self._from_each([self._me], unanswered, lambda node: collect(node, numbers))
             whole_from = own.get(self._me, NUMBER_MAX)
-            if others := [number for number in numbers if number < whole_from or not stories[number].acceptance]:
+            if others := [number for number in numbers if number < whole_from or not parts[number][0].acceptance]:
                 peers = [node for node in self._members() if node != self._me]
                 await self._from_each(peers, unanswered, lambda node: collect(node, others))
+        stories = {}
+        for number in numbers:
+            stories[number] = _merged(number, parts.pop(number), wanted, infos.get(number))
+            await asyncio.sleep(0)  # a message may have thousands of recipients
         return stories
 
     # Asking the nodes.
@@ -233,17 +266,17 @@ class MailSearch:
 
     async def _find(self, node: NodeId, request: _FindRequest) -> NodeFindings:
         if node != self._me:
-            return await self._fetch(node, "find", request, NodeFindings)
+            return await self._fetch(node, NodeFindings, find=request)
         found = self._keeper.find(request.scan, accepted=request.accepted, refused=request.refused)
         return await asyncio.wrap_future(found)
 
-    async def _stories_of(self, node: NodeId, numbers: Sequence[int]) -> NodeStories:
+    async def _stories_of(self, node: NodeId, numbers: Sequence[int], wanted: MailQuery | None) -> NodeStories:
         if node != self._me:
-            return await self._fetch(node, "stories", numbers, NodeStories)
-        return await asyncio.wrap_future(self._keeper.stories(numbers))
+            return await self._fetch(node, NodeStories, stories=numbers, wanted=wanted)
+        return await asyncio.wrap_future(self._keeper.stories(numbers, wanted))
 
-    async def _fetch(self, node: NodeId, name: str, request: object, kind: type[_T]) -> _T:
-        arguments: Arguments = {name: msgspec.msgpack.encode(request)}
+    async def _fetch(self, node: NodeId, kind: type[_T], **request: object) -> _T:
+        arguments: Arguments = {name: msgspec.msgpack.encode(value) for name, value in request.items()}
         data = bytearray()
         while True:
             answer = await self._node.ask_member(node, OPERATION, arguments, timeout_s=ASK_S)
@@ -275,6 +308,34 @@ class MailSearch:
         try:
             if "find" in arguments:
                 return await self._find(self._me, msgspec.msgpack.decode(arguments["find"], type=_FindRequest))
-            return await self._stories_of(self._me, msgspec.msgpack.decode(arguments["stories"], type=list[int]))
+            numbers = msgspec.msgpack.decode(arguments["stories"], type=list[int])
+            wanted = msgspec.msgpack.decode(arguments["wanted"], type=MailQuery) if "wanted" in arguments else None
+            return await self._stories_of(self._me, numbers, wanted)
         except msgspec.DecodeError as error:
             raise Declined(f"not a search: {error}") from None
+
+
+def _discount_older(
+    answers: dict[NodeId, NodeFindings], wanted: MailQuery, unanswered: set[NodeId], *, has_refusals: bool
+) -> None:
+    """Drop the answers of nodes that have ignored a condition, and add a problem to those that may be incomplete."""
+    names_mailbox = any(key[:1] not in "@<" for key in (wanted.sender, wanted.recipient, wanted.any_address))
+    for node in [node for node, answer in answers.items() if not answer.knows_people]:
+        if wanted.user or wanted.client:
+            del answers[node]
+            unanswered.add(node)
+        elif names_mailbox and has_refusals:
+            answers[node].problems.append(HistoryProblem(ONE_SPELLING, 0))
+
+
+def _merged(number: int, parts: Sequence[Story], wanted: MailQuery, info: MessageInfo | None) -> Story:
+    """Return the story of the recipients that `wanted` names, from what each node has."""
+    story = Story(number, asked=next((part.asked for part in parts if part.asked), None))
+    accepted = next((part.acceptance for part in parts if part.acceptance), None)
+    if story.asked is None and accepted is not None:
+        story.asked = asked_recipients(wanted, accepted.header.sender, accepted.header.recipients, accepted.header.dsn)
+    elif story.asked is None and info is not None:
+        story.asked = asked_recipients(wanted, info.sender, [each.address for each in info.recipients], info.dsn)
+    for part in parts:
+        story.merge(part)
+    return story

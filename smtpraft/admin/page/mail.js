@@ -36,7 +36,7 @@ function drawResults() {
   setText($("search-status"), `${found}${since && !next ? ` The history begins ${day(since)}, ${clock(since)}.` : ""}`);
   redraw("search-notes", [
     ...(unanswered.length ? [`No answer from ${unanswered.join(", ")}: mail that was refused there is missing.`] : []),
-    ...problems.map((problem) => `${problem.node}: ${problem.text}`),
+    ...problems.map((problem) => `${problem.node}: ${problem.text}${problem.time ? ` (${moment(problem.time)})` : ""}`),
     ...gaps.map((gap) => `There is no history from ${moment(gap.since)} to ${moment(gap.until)}.`),
   ].map((text) => el("li", {}, text)));
   $("results").hidden = !results.length;
@@ -59,7 +59,7 @@ async function loadWaiting() {
   const rows = answer.messages.map((message) => el("tr", {},
     cell("", {}, button({ class: "id" }, message.id, () => openStory(message.id))), cell("State", {}, statePill(message.is_poison ? "poison" : message.state)),
     cell("From", { class: "clip" }, senderOf(message)), cell("To", { class: "clip" }, ...withMore(message.recipients[0].address, message.recipient_count)),
-    cell("Last reply", { class: "long" }, isolated(message.last_reply || "–")), cell("Age", { class: "num" }, span(Date.now() / 1000 - message.arrival_time))));
+    cell("Last reply", { class: "long" }, isolated(message.last_reply || "–")), cell("Age", { class: "num" }, span((last ? last.time : Date.now() / 1000) - message.arrival_time))));
   redraw("message-rows", rows.length ? rows : [emptyRow(6, "The queue is empty.")]);
 }
 
@@ -76,7 +76,7 @@ function openStory(id, result) {
 }
 async function loadStory() {
   const mine = story, turn = (mine.turn = (mine.turn || 0) + 1);
-  const answer = await talk(`/v1/search?q=${mine.id}`);
+  const about = mine.result?.about, answer = await talk(`/v1/search?q=${mine.id}${about ? `&recipient=${encodeURIComponent(about)}` : ""}`);
   const result = answer.results?.find((one) => one.id === mine.id);
   if (result && mayOperate && isQueued(result) && !mine.headers) mine.headers = (await talk(`/v1/queue/${mine.id}/headers`)).headers;
   if (mine !== story || turn !== mine.turn) return;
@@ -95,7 +95,7 @@ function drawStory() {
   const more = result.recipient_count - result.recipients.length;
   redraw("message-body", [
     pairs([
-      ["State", statePill(result.state)], ["Refused by", foreign(result.rule)],
+      ["State", statePill(result.state)], ["State and story of", foreign(result.about)], ["Refused by", foreign(result.rule)],
       ["Subject", foreign(headers?.find(([name]) => name.toLowerCase() === "subject")?.[1])], ["From", senderOf(result)],
       ["To", result.recipients.length && el("ul", {}, ...result.recipients.map((one) => el("li", {}, isolated(one))), more > 0 ? el("li", {}, `and ${whole(more)} more`) : null)],
       ["Message-ID", foreign(result.message_id)], ["Client", foreign([result.client, result.helo && `(${result.helo})`].filter(Boolean).join(" "))],

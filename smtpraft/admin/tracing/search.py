@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import re
+from collections.abc import Callable
 from typing import Annotated, Final
 
 from aiohttp import web
@@ -13,21 +15,26 @@ from msgspec.structs import asdict, replace
 from smtpraft.admin.answers import ApiError, stream, to_json
 from smtpraft.admin.requests import FieldRule, decimal, empty_as_absent
 from smtpraft.admin.routes import ALL_NODES_S, JSON, AccessRole, Handlers, get
-from smtpraft.admin.tracing.steps import TraceStepView, refusal_step, story_steps
+from smtpraft.admin.tracing.pasted import pasted_address, pasted_domain, pasted_id
+from smtpraft.admin.tracing.steps import TraceStepView, in_wall_time, refusal_step, story_steps
 from smtpraft.admin.tracing.trace import is_received_id
 from smtpraft.admin.views import Cursor, Time, choices, doc
-from smtpraft.history.refusals import RECIPIENTS_MAX, RefusedMail
-from smtpraft.history.scanning import NEWEST, Position
+from smtpraft.history.refusals import RefusedMail
+from smtpraft.history.scanning import NEWEST, SHOWN_RECIPIENTS_MAX, Position, shown_recipients
 from smtpraft.history.search import FILTER_STATES, RESULT_STATES, RESULTS_MAX, FoundMessage, MailSearch, SearchResults
 from smtpraft.mail.messageid import normal_message_id
 from smtpraft.spool.commands import FLAG_BOUNCE
-from smtpraft.spool.selection import NULL_SENDER, MailQuery, address_key
+from smtpraft.spool.selection import NULL_SENDER, MailQuery, address_key, login_key, network_key
 from smtpraft.spool.types import TIME_MAX_MS, id_of_number, number_of, parse_message_id
 from smtpraft.types import node_order
 
 TEXT_CHARS_MAX: Final = 1000
 _TIME_MAX_S: Final = 253_402_300_799  # the year 9999
 _SURROGATE: Final = re.compile("[\ud800-\udfff]")
+_IP_ADDRESS: Final = re.compile(r"(?i)\[?(?:\d+\.\d+\.\d+\.\d+|(?:ipv6:)?(?:[\da-f]*:){2}[\da-f:.]*)\]?(?:/\d+)?")
+_FIELD_NAME: Final = re.compile(r"(?i)^(?:message-id:|(?:message_id|trace|client|sender|recipient)=)\s*")  # of the log
+_MESSAGE_ID: Final = re.compile(r"<[^<>\s]+>")
+_NOBODY: Final = "@<"  # no address has this domain
 _CURSOR: Final = re.compile(r"([0-9]{1,18}):([A-Za-z0-9._-]{0,64}):([0-9]{1,18})")
 
 _Text = Annotated[str, Meta(max_length=TEXT_CHARS_MAX)]
@@ -37,12 +44,14 @@ _LIMIT: Final = FieldRule(f"limit must be 1 to {RESULTS_MAX}", before=lambda tex
 
 
 class FilterView(Struct, kw_only=True, forbid_unknown_fields=True):
-    """Conditions that mail must all meet. Addresses are compared without regard to case."""
+    """Conditions that mail must all meet. `ann@` also matches `ANN@`, `"ann"@` and `ann+shop@`."""
 
     message_id: Annotated[_Text, doc("The Message-ID, with or without angle brackets.")] | UnsetType = UNSET
     sender: Annotated[_Text, doc("An address, `@domain`, or `<>` for the null sender.")] | UnsetType = UNSET
     recipient: Annotated[_Text, doc("An address, or `@domain`.")] | UnsetType = UNSET
     domain: Annotated[_Text, doc("Mail from this domain, and also mail to it.")] | UnsetType = UNSET
+    user: Annotated[_Text, doc("The login with which the mail was sent, whatever its sender.")] | UnsetType = UNSET
+    client: Annotated[_Text, doc("The IP address or network from which it was sent.")] | UnsetType = UNSET
     since: Annotated[_Seconds, doc("Arrived at or after this time, in seconds since 1970."), _TIME] | UnsetType = UNSET
     until: Annotated[_Seconds, doc("Arrived before this time."), _TIME] | UnsetType = UNSET
     state: Annotated[str, choices(*FILTER_STATES), doc("`waiting` is `queued` or `deferred`.")] | UnsetType = UNSET
@@ -62,9 +71,11 @@ class FilterView(Struct, kw_only=True, forbid_unknown_fields=True):
         if self.message_id and not message_id:
             raise ApiError(400, "message_id has nothing between its angle brackets")
         return MailQuery(
-            sender=_address("sender", self.sender) if self.sender else "",
-            recipient=_address("recipient", self.recipient) if self.recipient else "",
-            domain=_domain(self.domain) if self.domain else "",
+            sender=_key("sender", self.sender, lambda text: address_key(pasted_address(text))),
+            recipient=_key("recipient", self.recipient, _recipient_key),
+            domain=_key("domain", self.domain, _domain_key),
+            user=_key("user", self.user, _user_key),
+            client=_key("client", self.client, network_key),
             since_ms=0 if self.since is UNSET else round(self.since * 1000),
             until_ms=TIME_MAX_MS if self.until is UNSET else round(self.until * 1000),
             state=self.state or "",
@@ -75,7 +86,7 @@ class FilterView(Struct, kw_only=True, forbid_unknown_fields=True):
 class SearchQuery(FilterView, kw_only=True):
     """The query of a search. An empty parameter counts as absent."""
 
-    q: Annotated[_Text, doc("A queue id, the id in a `Received:` line, a Message-ID, an address or a domain.")] = ""
+    q: Annotated[_Text, doc("A queue id, a `Received:` id, a Message-ID, an address, a domain or an IP address.")] = ""
     after: Annotated[str, doc("`next` of the previous page.")] = ""
     limit: Annotated[int, Meta(ge=1, le=RESULTS_MAX, description="The maximum number of results."), _LIMIT] = 20
 
@@ -90,7 +101,8 @@ class SearchResultView(Struct, kw_only=True):
     message_id: str | None = None
     received_id: Annotated[str | None, doc("The id in our `Received:` line.")] = None
     sender: str = ""
-    recipients: Annotated[list[str], doc(f"The first {RECIPIENTS_MAX}.")] = []
+    recipients: Annotated[list[str], doc(f"Up to {SHOWN_RECIPIENTS_MAX}; first those that the search names.")] = []
+    about: Annotated[str | None, doc("If set, `state` and `steps` are only those of this address or `@domain`.")] = None
     recipient_count: int = 0
     size_bytes: int | None = None
     client: str = ""
@@ -125,6 +137,7 @@ class SearchView(Struct):
     problems: list[HistoryProblemView]
     gaps: list[HistoryGapView]
     since: Annotated[float | None, doc("The beginning of the history; null if no answering node has any.")]
+    filters: Annotated[list[str], doc("The conditions that were applied. An older release ignores newer ones.")]
     results: list[SearchResultView]
 
 
@@ -139,40 +152,62 @@ class SearchHandlers(Handlers):
     @get("/v1/search", AccessRole.READ, answers={200: {JSON: SearchView}}, timeout_s=ALL_NODES_S)
     async def search_mail(self, request: web.Request, query: SearchQuery) -> web.StreamResponse:
         """Find waiting, held, delivered, returned, deleted and refused mail on all nodes, each with its story."""
-        wanted = _with_text(query.mail_query(FILTER_STATES), query.q.strip())
+        queue = self._search.queue
+        filters = query.mail_query(FILTER_STATES)
+        wanted, doubt = _with_text(queue.in_cluster_time(filters), query.q.strip())
         found = await self._search.search(wanted, query.limit, _position(query.after) if query.after else NEWEST)
-        return await stream(request, await asyncio.to_thread(_encode, found, wanted), JSON)
+        if doubt and not (found.results or found.following or query.after):
+            raise ApiError(400, f"no mail has this Message-ID, and as anything else the text {doubt}")
+        pieces = await asyncio.to_thread(_encode, found, wanted, filters.conditions(), queue.to_wall_ms)
+        return await stream(request, pieces, JSON)
 
 
-def _address(name: str, text: str) -> str:
-    text = text.strip()
-    address = text[1:-1] if text.startswith("<") and text.endswith(">") else text
-    if text == NULL_SENDER and name == "sender":
-        return NULL_SENDER
-    if ("@" not in address and address.lower() != "postmaster") or address.endswith("@"):
-        raise ApiError(400, f"{name} must be an address, or @ and a domain")
-    return address_key(address)
-
-
-def _domain(text: str) -> str:
-    name = text.strip().removeprefix("@").removesuffix(".")
-    if not name or "@" in name:
-        raise ApiError(400, "domain must be a domain, such as example.org")
-    return address_key("@" + name)
-
-
-def _with_text(wanted: MailQuery, text: str) -> MailQuery:
-    """Return `wanted` with the condition that the text of a search box stands for."""
-    if not text:
-        return wanted
-    if is_received_id(text):
-        return replace(wanted, trace=text)
+def _key(name: str, text: str | UnsetType, key_of: Callable[[str], str]) -> str:
     try:
-        return replace(wanted, number=number_of(parse_message_id(text)))
-    except ValueError:
-        address = text[1:-1] if text.startswith("<") and text.endswith(">") else text
-    key = address_key(address if "@" in address or not address else "@" + address.removesuffix("."))
-    return replace(wanted, any_address=key, any_message_id=normal_message_id(text).lower())
+        return key_of(text) if text else ""
+    except ValueError as error:
+        raise ApiError(400, f"{name} {error}") from None
+
+
+def _recipient_key(text: str) -> str:
+    if (key := address_key(pasted_address(text))) == NULL_SENDER:
+        raise ValueError("must be an address, or @ and a domain")
+    return key
+
+
+def _domain_key(text: str) -> str:
+    return address_key("@" + pasted_domain(text))
+
+
+def _user_key(text: str) -> str:
+    return login_key(pasted_address(text) if "@" in text else text)
+
+
+def _with_text(wanted: MailQuery, text: str) -> tuple[MailQuery, str]:
+    """Return `wanted` with the condition that the text of a search box stands for.
+
+    Any text may be a Message-ID. If it can be nothing else, and does not look like one, the second result says why.
+    """
+    if not text:
+        return wanted, ""
+    text = _FIELD_NAME.sub("", text) or text
+    if is_received_id(word := pasted_id(text)):
+        return replace(wanted, trace=word), ""
+    with contextlib.suppress(ValueError):
+        return replace(wanted, number=number_of(parse_message_id(word))), ""
+    if _IP_ADDRESS.fullmatch(text):
+        if wanted.client:
+            raise ApiError(400, "the text to find is a client's address, and so is the filter client: give only one")
+        return replace(wanted, client=_key("the client's address", text, network_key)), ""
+    message_id = normal_message_id(text).lower()
+    try:
+        is_address = "@" in text or "<" in text or text.lower() == "postmaster"
+        address = text[1:] if text.startswith("*@") else text
+        key = address_key(pasted_address(address)) if is_address else _domain_key(text)
+    except ValueError as error:
+        doubt = "" if _MESSAGE_ID.fullmatch(text) else str(error)
+        return replace(wanted, any_address=_NOBODY, any_message_id=message_id), doubt
+    return replace(wanted, any_address=key, any_message_id=message_id), ""
 
 
 def _position(cursor: str) -> Position:
@@ -181,23 +216,31 @@ def _position(cursor: str) -> Position:
     return Position(int(found[1]), found[2], int(found[3]))
 
 
-def _encode(found: SearchResults, wanted: MailQuery) -> list[bytes]:
+def _encode(
+    found: SearchResults, wanted: MailQuery, filters: list[str], to_wall_ms: Callable[[int], int]
+) -> list[bytes]:
     """Return a `SearchView` as JSON. Runs on a thread, and encodes one result at a time to let the loop run."""
+
+    def seconds(cluster_ms: int) -> float:
+        return to_wall_ms(cluster_ms) / 1000
+
     page = SearchView(
         next=None if found.following is None else ":".join(map(str, found.following)),
         unanswered=sorted(found.unanswered, key=node_order),
         problems=[
-            HistoryProblemView(node, problem.text, problem.at_ms / 1000 or None)
+            HistoryProblemView(node, problem.text, seconds(problem.at_ms) or None)
             for node in sorted(found.problems, key=node_order)
             for problem in found.problems[node]
         ],
-        gaps=[HistoryGapView(since / 1000, until / 1000) for since, until in found.gaps if until >= wanted.since_ms],
-        since=found.spans[0].first_ms / 1000 if found.spans else None,
+        gaps=[HistoryGapView(*map(seconds, gap)) for gap in found.gaps if gap[1] >= wanted.since_ms],
+        since=seconds(found.spans[0].first_ms) if found.spans else None,
+        filters=filters,
         results=[],
     )
     pieces = [to_json(page).removesuffix("]}").encode()]
     for position, result in found.results:
         view = _refusal_view(position, result) if isinstance(result, RefusedMail) else _message_view(position, result)
+        view.time, view.steps = seconds(position.at_ms), in_wall_time(view.steps, to_wall_ms)
         pieces.append(b", " * (len(pieces) > 1) + to_json(view).encode())
     return [*pieces, b"]}"]
 
@@ -218,7 +261,8 @@ def _message_view(position: Position, message: FoundMessage) -> SearchResultView
         view.node, view.size_bytes, view.is_bounce = info.accepted_by, info.size_bytes, info.is_bounce
         view.sender, view.client, view.helo, view.user = info.sender, info.client_host, info.helo, info.auth
         recipients = [recipient.address for recipient in info.recipients]
-    view.recipients, view.recipient_count = recipients[:RECIPIENTS_MAX], len(recipients)
+    view.recipients, view.recipient_count = shown_recipients(recipients, story.asked), len(recipients)
+    view.about = story.asked.key if story.asked else None
     return _without_empty_texts(view)
 
 

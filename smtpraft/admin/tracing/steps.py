@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Annotated, Final
 
 from msgspec import UNSET, Struct, UnsetType
 
 from smtpraft.admin.views import Time, doc
-from smtpraft.history.accepted import Acceptance, Story, StoryEvent, original_recipients
+from smtpraft.history.accepted import original_recipients
 from smtpraft.history.refusals import RefusedMail
 from smtpraft.history.scanning import Position
+from smtpraft.history.search import FoundMessage
+from smtpraft.history.story import EVENTS_FIRST, EVENTS_MAX, NAMED_MAX, Acceptance, Story, StoryEvent
 from smtpraft.spool.types import (
     ORDINAL_BITS,
     EndedMessage,
@@ -20,7 +22,6 @@ from smtpraft.spool.types import (
 )
 from smtpraft.types import NodeId
 
-STEP_RECIPIENTS_MAX: Final = 10  # named in one step
 _OPERATOR_TEXTS: Final = {
     "held": "held by an operator",
     "released": "released by an operator",
@@ -40,7 +41,7 @@ class TraceStepView(Struct):
     text: str
     index: Annotated[int, doc("The log entry that recorded the event.")] | UnsetType = UNSET
     attempts: Annotated[int, doc("For a delivery attempt: the number of attempts so far.")] | UnsetType = UNSET
-    recipients: Annotated[list[str], doc(f"Up to {STEP_RECIPIENTS_MAX} that had this result.")] | UnsetType = UNSET
+    recipients: Annotated[list[str], doc(f"Up to {NAMED_MAX} that had this result.")] | UnsetType = UNSET
     server: Annotated[str, doc("The server that was tried, as `name[address]`.")] | UnsetType = UNSET
     tls: Annotated[str, doc("The TLS version, and how the server was verified.")] | UnsetType = UNSET
     status: Annotated[str, doc("The enhanced status code (RFC 3463).")] | UnsetType = UNSET
@@ -49,7 +50,7 @@ class TraceStepView(Struct):
 
 def story_steps(story: Story, info: MessageInfo | None) -> list[TraceStepView]:
     """Return the steps of a message in order. `info` is its state in the queue, which fills gaps of the history."""
-    info = None if story.end else info
+    queued = None if story.end else info
     accepted = story.acceptance
     steps: list[TraceStepView] = []
     addresses: Sequence[str] = ()
@@ -62,18 +63,33 @@ def story_steps(story: Story, info: MessageInfo | None) -> list[TraceStepView]:
         steps.append(_step(info.accepted_ms, "accepted", info.accepted_by, text))
         addresses, owner = [recipient.address for recipient in info.recipients], info.accepted_by
     omitted_count = story.omitted_count
-    for event in story.events:
+    for event in _own_events(story):
         if omitted_count and event.index >= story.omitted_index:
-            steps.append(_step(0, "omitted", None, f"{omitted_count} steps are not shown"))
+            steps += _omitted_steps(omitted_count)
             omitted_count = 0
         if event.epoch > epoch:
             steps += _taken_over_steps(owner, event.node, event.epoch)
             owner, epoch = event.node, event.epoch
         steps.append(_event_step(event, addresses))
-    if info is not None:
-        steps += _taken_over_steps(owner, info.owner, info.epoch)
-        steps += _queued_steps(story, info)
+    if queued is not None:
+        steps += _taken_over_steps(owner, queued.owner, queued.epoch)
+        steps += _queued_steps(story, queued)
     return steps
+
+
+def in_wall_time(steps: list[TraceStepView], to_wall_ms: Callable[[int], int]) -> list[TraceStepView]:
+    """Translate the times of `steps` from cluster time, in place, and return them."""
+    for step in steps:
+        step.time = step.time and to_wall_ms(round(step.time * 1000)) / 1000
+    return steps
+
+
+def _own_events(story: Story) -> Sequence[StoryEvent]:
+    """Return the events without those after the end of the recipients that were asked for."""
+    if not story.is_settled:
+        return story.events
+    last = max((event.index for event in story.events if event.ordinals), default=0)
+    return [event for event in story.events if event.index <= last]
 
 
 def refusal_step(position: Position, refusal: RefusedMail) -> TraceStepView:
@@ -98,8 +114,8 @@ def _accepted_steps(accepted: Acceptance) -> list[TraceStepView]:
 
 
 def _listed(addresses: Sequence[str]) -> str:
-    more = f" and {len(addresses) - STEP_RECIPIENTS_MAX} more" if len(addresses) > STEP_RECIPIENTS_MAX else ""
-    return f"<{'>, <'.join(addresses[:STEP_RECIPIENTS_MAX])}>{more}"
+    more = f" and {len(addresses) - NAMED_MAX} more" if len(addresses) > NAMED_MAX else ""
+    return f"<{'>, <'.join(addresses[:NAMED_MAX])}>{more}"
 
 
 def _client_text(client_host: str, helo: str, tls: str, user: str) -> str:
@@ -120,12 +136,11 @@ def _event_step(event: StoryEvent, addresses: Sequence[str]) -> TraceStepView:
     elif not event.ordinals:
         step.text = event.reply or _OPERATOR_TEXTS[event.what]
     else:
-        shown = event.ordinals[:STEP_RECIPIENTS_MAX]
-        step.recipients = [addresses[at] if at < len(addresses) else f"recipient {at + 1}" for at in shown]
+        step.recipients = [addresses[at] if at < len(addresses) else f"recipient {at + 1}" for at in event.ordinals]
         step.attempts, step.status = event.attempt, event.status
         step.reply = event.reply.removesuffix(f" [{event.tls}]")
         step.server, step.tls = event.server or UNSET, event.tls or UNSET
-        more = f" and {len(event.ordinals) - len(shown)} more" if len(event.ordinals) > len(shown) else ""
+        more = f" and {event.more_count} more" if event.more_count else ""
         server = f" (at {', '.join(filter(None, (event.server, event.tls)))})" if event.server else ""
         reply = _with_status(event.status, step.reply if server else event.reply)
         step.text = f"<{'>, <'.join(step.recipients)}>{more}: {reply}{server}"
@@ -135,26 +150,37 @@ def _event_step(event: StoryEvent, addresses: Sequence[str]) -> TraceStepView:
 def _queued_steps(story: Story, info: MessageInfo) -> list[TraceStepView]:
     """Return what the queue knows of a message beyond its story: last attempts, a hold, and the next attempts."""
     known = {(ordinal, event.attempt) for event in story.events for ordinal in event.ordinals}
+    shared = {event.attempt for event in story.events if event.more_count}
     is_told = story.acceptance is not None
+    recipients = FoundMessage(story, info).queued_recipients
     missing = [
         recipient
-        for recipient in info.recipients
+        for recipient in recipients
         if recipient.last_attempt_ms
+        and recipient.attempts not in shared
         and (recipient.ordinal, recipient.attempts) not in known
         and not (is_told and (story.omitted_count or not recipient.attempts or recipient.state.final))
     ]
-    steps = [_attempt_step(recipient, info.owner) for recipient in sorted(missing, key=lambda r: r.last_attempt_ms)]
+    missing.sort(key=lambda recipient: recipient.last_attempt_ms)
+    steps = [_attempt_step(recipient, info.owner) for recipient in missing[:EVENTS_MAX]]
+    steps += _omitted_steps(len(missing) - EVENTS_MAX)
     due: dict[tuple[int, int], list[str]] = {}
-    for recipient in info.open_recipients:
+    waiting = [recipient for recipient in recipients if not recipient.state.final]
+    for recipient in waiting:
         if recipient.next_attempt_ms and not info.held:
             due.setdefault((recipient.next_attempt_ms, recipient.attempts + 1), []).append(recipient.address)
-    for (at_ms, attempt), addresses in sorted(due.items()):
+    for (at_ms, attempt), addresses in sorted(due.items())[:EVENTS_FIRST]:
         steps.append(_step(at_ms, "next", info.owner, f"{_listed(addresses)}: attempt {attempt} is due"))
+    steps += _omitted_steps(len(due) - EVENTS_FIRST)
     holds = [event.what for event in story.events if event.what in ("held", "released")]
     is_quarantined = not holds and story.acceptance is not None and story.acceptance.header.reason != ""
-    if info.held and holds[-1:] != ["held"] and not is_quarantined:
+    if info.held and waiting and holds[-1:] != ["held"] and not is_quarantined:
         steps.append(_step(0, "held", info.owner, "not delivered until it is released"))
     return steps
+
+
+def _omitted_steps(count: int) -> list[TraceStepView]:
+    return [_step(0, "omitted", None, f"{count} steps are not shown")] if count > 0 else []
 
 
 def ended_steps(ended: EndedMessage) -> list[TraceStepView]:

@@ -22,12 +22,11 @@ from msgspec.structs import asdict
 
 from smtpraft.admin.answers import ApiError, stream, to_json
 from smtpraft.admin.routes import ALL_NODES_S, JSON, AccessRole, Handlers, get
-from smtpraft.admin.tracing.steps import TraceStepView, ended_steps, story_steps
+from smtpraft.admin.tracing.steps import TraceStepView, ended_steps, in_wall_time, story_steps
 from smtpraft.admin.views import MessageView, doc, from_member
 from smtpraft.cluster.base.status import NodeStatus
 from smtpraft.cluster.network.rpc import Arguments
 from smtpraft.errors import NotReplicated
-from smtpraft.history.accepted import Story
 from smtpraft.history.search import FoundMessage, MailSearch
 from smtpraft.spool import commands
 from smtpraft.spool.client import SpoolClient
@@ -35,9 +34,7 @@ from smtpraft.spool.commands import AcceptHeader, ChunkHeader, NewerCommand, Ref
 from smtpraft.spool.selection import MailQuery
 from smtpraft.spool.types import (
     ORDINAL_BITS,
-    EndedMessage,
     MessageId,
-    MessageInfo,
     MessageNotFound,
     id_of_entry,
     id_of_number,
@@ -143,7 +140,12 @@ class Tracing(Handlers):
         if info is None and ended is None and story.acceptance is None and not story.events:
             raise ApiError(404, "neither in the queue nor in the history", "no-such-message")
         shown = await self._client.shown(message, linearizable=False) if info else None
-        return await stream(request, [await asyncio.to_thread(_encode_trace, where, shown, story, info, ended)], JSON)
+
+        def encode() -> bytes:
+            steps = ended_steps(ended) if ended and not (story.acceptance and story.end) else story_steps(story, info)
+            return _encode_trace(where, shown, in_wall_time(steps, self._client.to_wall_ms))
+
+        return await stream(request, [await asyncio.to_thread(encode)], JSON)  # there may be thousands of recipients
 
     async def _resolve(self, text: str) -> MessageId:
         """Return the queue id for `text`, which is a queue id or the id in a `Received:` line.
@@ -211,14 +213,11 @@ class Tracing(Handlers):
         )
 
 
-def _encode_trace(
-    where: WhereView, shown: bytes | None, story: Story, info: MessageInfo | None, ended: EndedMessage | None
-) -> bytes:
-    """Return a `TraceView` as JSON. Runs on a thread: a message may have thousands of recipients, each with steps.
+def _encode_trace(where: WhereView, shown: bytes | None, steps: list[TraceStepView]) -> bytes:
+    """Return a `TraceView` as JSON.
 
     `shown` is the JSON of the message. It replaces the null in the last field without being parsed.
     """
-    steps = ended_steps(ended) if ended and not (story.acceptance and story.end) else story_steps(story, info)
     text = to_json(TraceView(**asdict(where), steps=steps, message=None)).encode()
     return text.removesuffix(b"null}") + (shown or b"null") + b"}"
 

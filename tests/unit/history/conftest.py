@@ -66,15 +66,16 @@ class Member:
         self.stop()
         self.start(limits, **settings)
 
-    def refuse(self, recipient: str) -> None:
+    def refuse(self, *recipients: str, client_host: str = "192.0.2.9", user: str = "") -> None:
         refusal = RefusedMail(
             stage="rcpt",
             reply="550 5.1.1 No",
             rule="recipient",
             sender="eve@example.com",
-            recipients=[recipient],
-            recipient_count=1,
-            client_host="192.0.2.9",
+            recipients=list(recipients),
+            recipient_count=len(recipients),
+            client_host=client_host,
+            user=user,
             helo="eve",
         )
         self.keeper.add_refusal(encode_refusal(refusal))
@@ -103,6 +104,9 @@ class Member:
     def status(self) -> Any:
         return SimpleNamespace(voters=(A, B), peers=())
 
+    def wall_ahead_ms(self) -> int:
+        return self.cluster.wall_ahead_ms
+
     async def read_index(self, *, deadline_s: float = 0.0) -> int:
         return len(self.cluster.journal.items)
 
@@ -120,6 +124,7 @@ class Cluster:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.journal = Journal()
+        self.wall_ahead_ms = 0
         self.members = {name: Member(self, name) for name in (A, B)}
         self.a, self.b = self.members.values()
         self.journal.raised()

@@ -96,17 +96,28 @@ async def test_old_files_are_deleted(cluster: Cluster) -> None:
     assert await cluster.a.find() == files(cluster.a) == files(cluster.a, "refused") == []
 
 
-async def test_a_flood_of_refusals_stays_within_its_own_bytes(cluster: Cluster) -> None:
+async def test_a_flood_of_refusals_stays_within_its_own_bytes_and_says_what_it_pushed_out(cluster: Cluster) -> None:
     cluster.a.restart(refusals_max_bytes=MIB)
     cluster.b.is_up = False
     message = cluster.accept("bob@example.net")
     cluster.report(message, "delivered")
+    cluster.a.refuse("early@example.net")
+    assert await problems(cluster.a) == ""
     for number in range(1500):
+        cluster.journal.stamp += 1000
         cluster.a.refuse(f"{number}@{'x' * 1000}")
     assert await cluster.a.find(recipient=f"0@{'x' * 1000}") == []
     assert len(await cluster.a.find(recipient=f"1499@{'x' * 1000}")) == 1
     assert MIB / 2 < sum(path.stat().st_size for path in files(cluster.a, "refused")) <= MIB
     assert await cluster.a.find(state="delivered") == [message]
+    cluster.a.restart(refusals_max_bytes=MIB)
+    page = await cluster.a.page(recipient="early@example.net")
+    (problem,) = page.problems[A]
+    assert (page.results, problem.text) == ([], keeper.PUSHED_OUT)
+    assert await cluster.a.find(state="refused", until_ms=problem.at_ms) == []
+    assert await cluster.a.find(state="refused", until_ms=problem.at_ms + 2000) != []
+    for wanted in ({"since_ms": problem.at_ms + 1}, {"state": "delivered"}):
+        assert (await cluster.a.page(1, **wanted)).problems == {}
 
 
 async def test_the_queue_does_not_wait_for_a_history_that_hangs(
@@ -156,15 +167,21 @@ async def test_writing_resumes_after_an_error(cluster: Cluster) -> None:
     assert (await cluster.a.find(), cluster.a.keeper.problem, cluster.a.keeper.lost["error"]) == ([message], "", 2)
 
 
-async def test_an_operator_may_delete_the_history_of_a_running_node(cluster: Cluster) -> None:
+@pytest.mark.parametrize("pattern", ["history-a", "history-a/*", "history-a/*/*", "history-a/*/*.db"])
+async def test_an_operator_may_delete_the_history_of_a_running_node(cluster: Cluster, pattern: str) -> None:
     cluster.b.is_up = False
+    cluster.report(cluster.accept("bob@example.net"), "delivered")
+    cluster.a.refuse("early@example.net")
     await cluster.a.page()
-    shutil.rmtree(cluster.a.directory)
-    for _ in range(2):  # the first write finds the directory missing
-        cluster.report(message := cluster.accept("bob@example.net"), "delivered")
-        await cluster.a.page()
-    assert (await cluster.a.find())[0] == message
-    assert (cluster.a.keeper.problem, files(cluster.a) != []) == ("", True)
+    for path in list(cluster.directory.glob(pattern)):
+        shutil.rmtree(path) if path.is_dir() else path.unlink()
+    cluster.report(message := cluster.accept("bob@example.net"), "delivered")
+    cluster.a.refuse("late@example.net")
+    assert (await problems(cluster.a), cluster.a.keeper.problem) == (keeper.REMOVED, "")
+    for kind, size_bytes in cluster.a.keeper.sizes.items():
+        assert size_bytes == sum(path.stat().st_size for path in files(cluster.a, kind))
+    cluster.a.restart()
+    assert await cluster.a.find() == ["late@example.net", message]
 
 
 @pytest.mark.parametrize("damage", ["header", "block", "truncated", "zeroed pages", "newer"])

@@ -2,21 +2,28 @@
 
 from __future__ import annotations
 
+import shutil
+import tracemalloc
+from pathlib import Path
+from typing import Any
+
+import msgspec
 import pytest
 
 from smtpraft.admin.tracing.steps import story_steps
-from smtpraft.history import accepted, scanning
-from smtpraft.history.search import FoundMessage
+from smtpraft.history import accepted, scanning, story
+from smtpraft.history.keeper import NodeFindings
+from smtpraft.history.search import ONE_SPELLING, FoundMessage
 from smtpraft.spool import commands, selection
-from smtpraft.spool.selection import address_key
+from smtpraft.spool.selection import MailQuery, address_key
 from smtpraft.spool.types import DsnRequest, Outcome, RecipientState, Result, id_of_number, index_of, number_of
 from tests.unit.spool.journal import A, B, outcomes_command
 
 from .conftest import Cluster, Member
 
 
-async def steps_of(member: Member, message: str) -> list[tuple[str, str]]:
-    ((_, found),) = (await member.page(number=number_of(message))).results
+async def steps_of(member: Member, message: str, **wanted: str) -> list[tuple[str, str]]:
+    ((_, found),) = (await member.page(number=number_of(message), **wanted)).results
     assert isinstance(found, FoundMessage)
     return [(step.what, step.text) for step in story_steps(*found)]
 
@@ -91,7 +98,7 @@ async def test_a_step_does_not_repeat_the_status_that_the_reply_has(cluster: Clu
 async def test_a_long_story_keeps_its_beginning_its_end_and_its_state(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(accepted, "EVENTS_MAX", 24)
+    monkeypatch.setattr(story, "EVENTS_MAX", 24)
     message = cluster.accept("bob@example.net", "carl@example.net")
     for attempt in range(1, 30):
         cluster.report(message, "deferred", attempt)
@@ -212,3 +219,133 @@ async def test_a_search_reads_only_the_blocks_that_the_index_names(
         decoded.clear()
         assert await cluster.a.find(100, **wanted) == [ids[7]]
         assert len(decoded) <= 5, "of more than 40"
+
+
+def send_as_people(cluster: Cluster) -> list[str]:
+    """Three delivered messages and a refusal. `tests/data/history-69cfb317` is what release 0.2.0 keeps of them."""
+    ids = [
+        cluster.accept("Ann+shop@example.org", sender="shop@example.com", client_host="192.0.2.7"),
+        cluster.accept(
+            "bob@example.net", sender='"ann"@example.org', client_host="2001:db8::7", auth="ann@example.org"
+        ),
+        cluster.accept("anna@example.org", sender="", client_host="192.0.3.7", auth="ann@example.org"),
+    ]
+    for message in ids:
+        cluster.report(message, "delivered")
+    cluster.a.refuse("ann+old@example.org", client_host="192.0.2.8", user="bob@example.org")
+    return [*ids, "ann+old@example.org"]
+
+
+@pytest.mark.parametrize("release", ["this", "0.2.0"])
+async def test_mail_is_found_by_mailbox_login_and_client(cluster: Cluster, release: str) -> None:
+    tagged, quoted, null, refused = send_as_people(cluster)
+    cluster.b.is_up = False
+    if release == "0.2.0":
+        cluster.a.stop()
+        shutil.rmtree(cluster.a.directory)
+        shutil.copytree(Path(__file__).parents[2] / "data" / "history-69cfb317", cluster.a.directory)
+        cluster.a.start()
+    later = cluster.accept("ann+new@example.org", sender="eve@example.com", client_host="198.51.100.1")
+    cluster.report(later, "delivered")
+    find = cluster.a.find
+    assert await find(recipient="ann@example.org") == [later, refused, tagged]
+    assert await find(recipient="ann+shop@example.org") == [tagged]
+    assert await find(sender="ann@example.org") == await find(client="2001:db8::/64") == [quoted]
+    assert await find(any_address="ann@example.org") == [later, refused, quoted, tagged]
+    assert await find(user="ann@example.org") == await find(user="ann@example.org", state="delivered") == [null, quoted]
+    assert await find(user="bob@example.org") == [refused]
+    assert await find(client="192.0.2.7/32") == [tagged]
+    assert await find(client="192.0.2.0/24") == [refused, tagged]
+    assert await find(client="192.0.2.0/23") == [refused, null, tagged]
+    assert await find(client="10.0.0.0/8") == await find(client="10.0.0.0/8", state="returned") == []
+
+
+async def test_a_node_that_ignores_a_filter_adds_no_results(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    _, quoted, null, _ = send_as_people(cluster)
+    answer = cluster.a.search._find
+
+    async def as_older_release(node: str, request: Any) -> NodeFindings:
+        wanted = msgspec.structs.replace(request.scan.wanted, user="", client="")
+        request.scan = msgspec.structs.replace(request.scan, wanted=wanted)
+        return msgspec.structs.replace(await answer(A, request), knows_people=False)
+
+    monkeypatch.setattr(cluster.a.search, "_find", as_older_release)
+    assert await cluster.b.find(user="ann@example.org") == [null, quoted]
+    assert (await cluster.b.page(client="192.0.2.7/32")).unanswered == {A}
+    assert [each.text for each in (await cluster.b.page(sender="ann@example.org")).problems[A]] == [ONE_SPELLING]
+    assert (await cluster.b.page(domain="@example.org")).problems == {}
+
+
+def report_each(cluster: Cluster, message: Any, states: dict[int, str], attempt: int = 1) -> None:
+    """Report a reply of its own for each recipient, as an LMTP server gives them."""
+    results = [Result(at, attempt, RecipientState(states[at]), 5000, "", f"reply to {at}") for at in states]
+    bounce = b"returned" if "failed" in states.values() else b""
+    cluster.do(outcomes_command(Outcome(message, index_of(message), tuple(results), bounce)))
+
+
+@pytest.mark.parametrize("history", ["own", "of another node", "none"])
+async def test_state_and_steps_are_those_of_the_recipient_that_is_asked_for(cluster: Cluster, history: str) -> None:
+    for member in {"own": (), "of another node": (cluster.a,), "none": (cluster.a, cluster.b)}[history]:
+        member.restart(keep_s=0)
+    message = cluster.accept(*(f"r{number}@example.net" for number in range(300)))
+    report_each(cluster, message, dict.fromkeys(range(299), "delivered") | {50: "failed", 60: "deferred"})
+    for number, state, steps in (
+        (49, "delivered", ["delivered"]),
+        (50, "returned", ["failed"] + ["notified"] * (history != "none")),
+        (60, "deferred", ["deferred", "next"]),
+        (299, "queued", []),
+    ):
+        recipient = f"r{number}@example.net"
+        told = (await steps_of(cluster.a, message, recipient=recipient))[1:]
+        assert [what for what, _ in told] == steps
+        assert all(text.startswith(f"<{recipient}>") for what, text in told if what != "notified")
+        for asked in {"queued", "deferred"} | ({"delivered", "returned"} if history != "none" else set()):
+            assert await cluster.a.find(any_address=recipient, state=asked) == [message] * (asked == state)
+
+
+async def test_a_recipient_who_has_the_message_is_not_affected_by_its_deletion(cluster: Cluster) -> None:
+    originals = (("", "rfc822;team@example.org"), ("", "rfc822;team@example.org"), ("", ""))
+    message = cluster.accept("a@example.net", "b@example.net", "c@example.net", dsn=DsnRequest("", "", originals))
+    report_each(cluster, message, {0: "delivered", 1: "delivered", 2: "deferred"})
+    assert await cluster.a.find(recipient="team@example.org", state="waiting") == []
+    cluster.do(commands.encode_operator(commands.DELETE, [number_of(message)]))
+    steps = await steps_of(cluster.a, message, recipient="team@example.org")
+    assert [what for what, _ in steps] == ["accepted", "delivered", "delivered"]
+    assert await cluster.a.find(recipient="team@example.org", state="delivered") == [message]
+    assert await cluster.a.find(recipient="c@example.net", state="deleted") == [message]
+    assert await cluster.a.find(any_address="ann@example.org", state="deleted") == [message], "its sender"
+
+
+async def test_a_waiting_message_is_found_by_its_alias(cluster: Cluster) -> None:
+    message = cluster.accept("bob@example.net", dsn=DsnRequest("", "", (("", "rfc822;team+2Bx@example.org"),)))
+    assert await cluster.a.find(recipient="team@example.org", state="waiting") == [message]
+
+
+async def test_a_refused_message_is_found_by_each_of_its_recipients(cluster: Cluster) -> None:
+    cluster.b.refuse(*(f"r{number}@example.net" for number in range(500)))
+    ((_, refusal),) = (await cluster.a.page(recipient="r400@example.net")).results
+    assert (refusal.recipients[0], len(refusal.recipients), refusal.recipient_count) == ("r400@example.net", 100, 500)
+
+
+async def test_a_story_takes_no_more_memory_for_more_attempts(cluster: Cluster) -> None:
+    cluster.b.stop()
+    message = cluster.accept(*(f"r{number}@example.net" for number in range(200)))
+    peaks = []
+    for attempts in (range(1, 4), range(4, 16)):
+        for attempt in attempts:
+            report_each(cluster, message, dict.fromkeys(range(200), "deferred"), attempt)
+        cluster.a.keeper.stories([]).result()
+        tracemalloc.start()
+        (found,) = cluster.a.keeper.stories([number_of(message)], MailQuery()).result().stories
+        peaks.append(tracemalloc.get_traced_memory()[1])
+        tracemalloc.stop()
+        assert (len(found.events), found.omitted_count) == (200, 200 * (attempts[-1] - 1))
+    assert peaks[1] < 2 * peaks[0]
+
+
+async def test_a_step_names_ten_recipients_and_counts_the_others(cluster: Cluster) -> None:
+    message = cluster.accept(*(f"r{number}@example.net" for number in range(30)))
+    results = tuple(Result(at, 1, RecipientState.DEFERRED, 5000, "", "451 Later") for at in range(30))
+    cluster.do(outcomes_command(Outcome(message, index_of(message), results)))
+    _, (_, text), (last, _) = await steps_of(cluster.a, message)
+    assert (text.endswith("<r9@example.net> and 20 more: 451 Later"), last) == (True, "next")

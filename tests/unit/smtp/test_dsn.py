@@ -64,3 +64,23 @@ async def test_recipients_that_do_not_fit_into_a_log_entry_wait_for_the_next_mes
     assert len(encode_accept(envelope, [])) <= CHUNK_BYTES
     assert codes(await peer.say(MAIL + rcpt)) == [250, 250]
     await peer.finish()
+
+
+@pytest.mark.parametrize(
+    ("rcpts", "given"),
+    [
+        (b"<team@d> ORCPT=rfc822;old@far", {"team@d": [0, 1], "old@far": [0, 1]}),
+        (b"<team@d>|<boss@d>", {"team@d": [0, 1], "boss@d": [1]}),
+        (b"<bob@far>|<boss@d>", {"boss@d": [0]}),
+    ],
+    ids=["the client has an ORCPT", "two aliases have one target", "the target is named too"],
+)
+async def test_every_alias_is_kept_for_the_search(rcpts: bytes, given: dict[str, list[int]]) -> None:
+    people = People()
+    people.aliases["team@d"] = RecipientAnswer(addresses=("ann@far", "bob@far"))
+    people.aliases["boss@d"] = RecipientAnswer(addresses=("bob@far",))
+    peer = Peer(takes_dsn=True, people=people, local_domains=["d"])
+    await peer.say(b"EHLO c\r\n" + MAIL + b"".join(b"RCPT TO:%b\r\n" % each for each in rcpts.split(b"|")) + TEXT)
+    [(envelope, _)] = peer.accepted
+    assert envelope.dsn.given_addresses() == given
+    await peer.finish()
