@@ -20,14 +20,19 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 
 from smtpraft.admin.answers import ApiError
 from smtpraft.admin.requests import FieldRule, PageQuery
-from smtpraft.admin.routes import AccessRole, Handlers, get, post
+from smtpraft.admin.routes import ALL_NODES_S, AccessRole, Handlers, get, post
+from smtpraft.admin.sideeffects import SideEffects
 from smtpraft.admin.views import Cursor, Time, choices, doc
 from smtpraft.config import Config, ListenerRole, parse_listener
-from smtpraft.logins.bans import Ban, BanError, Bans, UnknownBan
-from smtpraft.logins.users import UnknownUser, UserError, UserExists, Users
+from smtpraft.errors import SmtpRaftError
+from smtpraft.logins.bans import BanError, UnknownBan
+from smtpraft.logins.node import NodeLogins
+from smtpraft.logins.users import UnknownUser, UserError, UserExists, account_name
 from smtpraft.mail.mailbox import canonical_address, repaired
-from smtpraft.recipients.aliases import Alias, AliasError, Aliases, UnknownAlias
-from smtpraft.recipients.grants import GrantError, Grants, UnknownGrant
+from smtpraft.recipients.aliases import Alias, AliasError, UnknownAlias
+from smtpraft.recipients.grants import GrantError, UnknownGrant
+from smtpraft.recipients.lookup import AddressBook
+from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.keyvalues import KeyConflict
 from smtpraft.spool.recordclient import LevelTooLow
 
@@ -155,10 +160,35 @@ class SubmissionView(Struct):
     ports: list[SubmissionPortView]
 
 
-class ChangedUserView(Struct):
+class ChangeView(Struct, kw_only=True):
+    """The base of the answers to a change."""
+
+    warnings: Annotated[list[str], doc("Side effects that may need action. Absent if none.")] | UnsetType = UNSET
+
+
+class ChangedUserView(ChangeView):
     """The user that was changed."""
 
     name: str
+
+
+class DeletedUserView(ChangedUserView):
+    """The user that was deleted."""
+
+    only_grants: Annotated[bool, doc("True for a Dovecot user, who can still log in.")] | UnsetType = UNSET
+
+
+class DisabledUserView(ChangedUserView):
+    """The user that was disabled."""
+
+    held: Annotated[int, doc("The number of waiting messages that this request held.")]
+    unconfirmed: Annotated[list[str], doc("Nodes that did not answer. They hold the user's mail too, once it commits.")]
+
+
+class EnabledUserView(ChangedUserView):
+    """The user that was enabled."""
+
+    was_disabled: bool
 
 
 class AddedUserView(ChangedUserView):
@@ -201,9 +231,10 @@ class UserView(Struct):
     has_password: Annotated[bool, doc("If false, only app passwords can log in.")]
     app_passwords: list[AppPasswordView]
     created: Annotated[float | None, doc("Seconds since 1970; null without an account.")]
-    has_account: Annotated[bool, doc("False for a Dovecot user, who is listed only for the grants.")]
+    has_account: Annotated[bool, doc("False for a Dovecot user, who is listed only with grants, or if disabled.")]
     grants: _Grants
     is_imported: Annotated[bool, doc("True until the first login replaces an imported password hash.")]
+    is_disabled: bool
 
 
 class AliasView(Struct):
@@ -211,6 +242,13 @@ class AliasView(Struct):
 
     name: Annotated[str, doc("A full address, or @domain for all otherwise unknown addresses of a domain.")]
     targets: Annotated[list[str], doc("Addresses; or one @domain, which makes the name an alias domain.")]
+
+
+class ChangedAliasView(ChangeView):
+    """The alias after a change. It has no targets if it was deleted."""
+
+    name: str
+    targets: list[str]
 
 
 class BanView(Struct):
@@ -251,35 +289,39 @@ class PeopleHandlers(Handlers):
 
     def __init__(
         self,
-        users: Users,
-        aliases: Aliases,
-        grants: Grants,
-        bans: Bans,
+        logins: NodeLogins,
+        book: AddressBook,
+        queue: SpoolClient,
         *,
         catch_up: Callable[[], Awaitable[None]],
+        catch_up_all: Callable[[], Awaitable[list[str]]],
         submission: Callable[[], SubmissionView],
-        elsewhere: str = "",
     ) -> None:
         """`catch_up` returns once this node has applied all changes that were committed before the call.
 
-        `elsewhere` is the value of `auth.users` if accounts are kept outside the cluster, and otherwise empty.
+        `catch_up_all` waits for that on all members, and returns those that did not confirm it.
         """
-        self._users = users
-        self._aliases = aliases
-        self._grants = grants
-        self._bans = bans
+        self._users = logins.users
+        self._disabled = logins.disabled
+        self._bans = logins.bans
+        self._elsewhere = logins.elsewhere
+        self._book = book
+        self._aliases = book.aliases
+        self._grants = book.grants
+        self._queue = queue
+        self._effects = SideEffects(logins.users, book.aliases)
         self._sorted = {kind: SortedNames() for kind in ("users", "aliases", "bans")}
         self._catch_up = catch_up
+        self._catch_up_all = catch_up_all
         self._submission = submission
-        self._elsewhere = elsewhere
 
     # ---- users ------------------------------------------------------------------------------------------------------
 
     @get("/v1/users", AccessRole.OPERATE)
     async def list_users(self, query: PeopleQuery) -> UserPageView:
-        """List the users. Dovecot users are listed if they have a grant."""
+        """List the users. Dovecot users are listed if they have a grant, or are disabled."""
         await self._catch_up_if_asked(query)
-        names = (self._users.names(), self._grants.names())
+        names = (self._users.names(), self._grants.names(), self._disabled.names())
         return UserPageView(*await self._page(query, "users", names, self._user_view))
 
     @post("/v1/users/add", errors=(404, 409))
@@ -289,7 +331,7 @@ class PeopleHandlers(Handlers):
             self._check_accounts_are_here()
             await self._users.add(body.name, body.password)
         log.info("user added name=%r", body.name)
-        return AddedUserView(body.name, self._submission())
+        return AddedUserView(body.name, self._submission(), warnings=self._login_warnings(body.name, is_new=True))
 
     @post("/v1/users/import", errors=(404, 409))
     async def import_user(self, body: ImportUserRequest) -> ChangedUserView:
@@ -299,7 +341,7 @@ class PeopleHandlers(Handlers):
             await self._users.add_imported(body.name, body.hash, dry_run=body.dry_run)
         if not body.dry_run:
             log.info("user imported name=%r", body.name)
-        return ChangedUserView(body.name)
+        return ChangedUserView(body.name, warnings=self._login_warnings(body.name, is_new=True))
 
     @post("/v1/users/password", errors=(404, 409))
     async def change_password(self, body: PasswordRequest) -> ChangedUserView:
@@ -308,20 +350,58 @@ class PeopleHandlers(Handlers):
             self._check_accounts_are_here()
             await self._users.change_password(body.name, body.password)
         log.info("user has another password name=%r", body.name)
-        return ChangedUserView(body.name)
+        return ChangedUserView(body.name, warnings=self._login_warnings(body.name))
 
     @post("/v1/users/delete", errors=(404, 409))
-    async def delete_user(self, body: UserRequest) -> ChangedUserView:
-        """Delete a user and the user's grants."""
+    async def delete_user(self, body: UserRequest) -> DeletedUserView:
+        """Delete a user and the user's grants. Aliases that lead to the user stay, and so does the user's mail."""
+        name = body.name
         with _api_errors():
             try:
-                await self._users.delete(body.name)
+                await self._users.delete(name)
             except UnknownUser:
-                if not self._grants.of(body.name):
+                if not self._grants.of(name):
                     raise
-                await self._grants.revoke_all(body.name)  # of a Dovecot user, the cluster stores only grants
-        log.info("user deleted name=%r", body.name)
-        return ChangedUserView(body.name)
+                await self._grants.revoke_all(name)  # of a Dovecot user, the cluster stores only grants
+            if not self._elsewhere and name in self._disabled:
+                await self._disabled.enable(name)  # a later account of this name is somebody else
+        log.info("user deleted name=%r", name)
+        if self._elsewhere:
+            return DeletedUserView(name, only_grants=True)
+        return DeletedUserView(name, warnings=await self._effects.of_deletion(name) or UNSET)
+
+    @post("/v1/users/disable", errors=(404, 409), timeout_s=None)  # each step has a limit; the queue may be long
+    async def disable_user(self, body: UserRequest) -> DisabledUserView:
+        """Refuse a user's logins on all nodes, end the open sessions, and hold the mail that the user has sent."""
+        name = body.name
+        with _api_errors():
+            account_name(name)
+            await self._catch_up()
+            if self._lacks_account(name):
+                raise UnknownUser(f"there is no user {name}. To hold a deleted user's mail: `queue hold --user {name}`")
+            await self._disabled.disable(name)
+        log.info("user disabled name=%r", name)
+        try:
+            held = await self._queue.hold_user(name)
+        except SmtpRaftError as error:
+            text = f"{name} is disabled, but some of the waiting mail may not be held: repeat the command ({error})"
+            raise ApiError(503, text, "outcome-unknown") from None
+        view = DisabledUserView(name, held, await self._catch_up_all())
+        if self._elsewhere:
+            view.warnings = [f"Dovecot was not asked if {name} exists, and still serves its mail: lock it there too"]
+        return view
+
+    @post("/v1/users/enable", errors=(404, 409), timeout_s=ALL_NODES_S)
+    async def enable_user(self, body: UserRequest) -> EnabledUserView:
+        """Let a disabled user log in again, with all of the account's passwords. Held mail stays held."""
+        with _api_errors():
+            was_disabled = await self._disabled.enable(body.name)
+            if not was_disabled and self._lacks_account(body.name):
+                raise UnknownUser(f"there is no user {body.name}")
+        if was_disabled:
+            log.info("user enabled name=%r", body.name)
+            await self._catch_up_all()
+        return EnabledUserView(body.name, was_disabled)
 
     @post("/v1/users/app-passwords/add", errors=(404, 409), headers={"Cache-Control": "no-store"})
     async def add_app_password(self, body: AppPasswordRequest) -> AddedAppPasswordView:
@@ -331,7 +411,8 @@ class PeopleHandlers(Handlers):
             self._check_accounts_are_here()
             password = await self._users.add_app_password(body.name, label)
         log.info("app password added name=%r label=%r", body.name, label)
-        return AddedAppPasswordView(body.name, label, password, self._submission())
+        warnings = self._login_warnings(body.name)
+        return AddedAppPasswordView(body.name, label, password, self._submission(), warnings=warnings)
 
     @post("/v1/users/app-passwords/delete", errors=(404, 409))
     async def delete_app_password(self, body: AppPasswordRequest) -> ChangedAppPasswordView:
@@ -363,7 +444,17 @@ class PeopleHandlers(Handlers):
         with _api_errors():
             revoked = await self._grants.revoke(body.name, body.address)
         log.info("grant revoked name=%r address=%r", body.name, revoked)
-        return ChangedGrantView(body.name, revoked, [*self._grants.of(body.name)])
+        view = ChangedGrantView(body.name, revoked, [*self._grants.of(body.name)])
+        if not revoked.startswith("@") and self._book.is_own_address(body.name, revoked):
+            view.warnings = [f"{body.name} may still send as {revoked}: as its owner, by an alias or by another grant"]
+        return view
+
+    def _login_warnings(self, name: str, *, is_new: bool = False) -> list[str] | UnsetType:
+        """Return what keeps a user with a new password from logging in, and a new user from getting mail."""
+        warnings = self._effects.of_shared_name(name) if is_new else []
+        if name in self._disabled:
+            warnings.append(f"{name} is disabled, and cannot log in before `smtpraft user enable {name}`")
+        return warnings or UNSET
 
     def _lacks_account(self, name: str) -> bool:
         """True if `name` has no account. Always False with Dovecot, whose accounts the cluster does not know."""
@@ -388,17 +479,17 @@ class PeopleHandlers(Handlers):
         return DomainList(await asyncio.to_thread(lambda: list(filter(self._aliases.serves, body.domains))))
 
     @post("/v1/aliases/put", errors=(404, 409))
-    async def put_alias(self, body: AliasRequest) -> AliasView:
+    async def put_alias(self, body: AliasRequest) -> ChangedAliasView:
         """Create an alias, or replace its targets."""
         return await self._change_alias(body.name, lambda _: body.targets)
 
     @post("/v1/aliases/add", errors=(404, 409))
-    async def add_to_alias(self, body: AliasRequest) -> AliasView:
+    async def add_to_alias(self, body: AliasRequest) -> ChangedAliasView:
         """Create an alias, or add targets to it."""
         return await self._change_alias(body.name, lambda targets: [*targets, *body.targets])
 
     @post("/v1/aliases/delete", errors=(404, 409))
-    async def delete_alias(self, body: DeleteAliasRequest) -> AliasView:
+    async def delete_alias(self, body: DeleteAliasRequest) -> ChangedAliasView:
         """Delete an alias, or some of its targets."""
         if body.targets is UNSET:
             return await self._change_alias(body.name, lambda _: [])
@@ -413,7 +504,7 @@ class PeopleHandlers(Handlers):
 
         return await self._change_alias(body.name, without)
 
-    async def _change_alias(self, name: str, change: Callable[[Sequence[str]], list[str]]) -> AliasView:
+    async def _change_alias(self, name: str, change: Callable[[Sequence[str]], list[str]]) -> ChangedAliasView:
         """Replace the alias's targets by `change(targets)`. If none are left, delete the alias."""
         with _api_errors():
             for _ in range(TRIES):
@@ -428,9 +519,12 @@ class PeopleHandlers(Handlers):
                 except KeyConflict as conflict:  # another client changed the alias since it was read
                     refused = conflict
                     continue
+                key = canonical_address(alias.name) if alias is not None else None
                 alias = self._aliases.get(name) or Alias(name, [])
                 log.info("alias changed name=%r targets=%d", alias.name, len(alias.targets))
-                return AliasView(alias.name, alias.targets)
+                key = key or canonical_address(alias.name)
+                warnings = self._effects.of_shared_name(key) if targets else await self._effects.of_deletion(key)
+                return ChangedAliasView(alias.name, alias.targets, warnings=warnings or UNSET)
             raise refused
 
     # ---- bans -------------------------------------------------------------------------------------------------------
@@ -440,7 +534,12 @@ class PeopleHandlers(Handlers):
         """List the networks that are banned for guessing passwords."""
         await self._catch_up_if_asked(query)
         bans = {ban.network: ban for ban in await asyncio.to_thread(self._bans.list)}
-        return BanPageView(*await self._page(query, "bans", (tuple(bans),), lambda network: _ban_view(bans[network])))
+
+        def view(network: str) -> BanView:
+            ban = bans[network]
+            return BanView(network, self._time(ban.since_ms), self._time(ban.until_ms), ban.failures, ban.times)
+
+        return BanPageView(*await self._page(query, "bans", (tuple(bans),), view))
 
     @post("/v1/bans/delete", errors=(404, 409))
     async def delete_ban(self, body: BannedNetwork) -> BannedNetwork:
@@ -466,33 +565,37 @@ class PeopleHandlers(Handlers):
     ) -> tuple[list[_Item], str | None]:
         """Return the views of one page of `names`, and the cursor of the next page.
 
-        `texts` returns the texts of an entry that `query.match` is searched in.
+        `texts` returns the texts of an entry that `query.match` is searched in. `view` returns None to skip a name.
         """
         limit, match = query.limit, query.match.lower()
 
         def page() -> tuple[list[_Item], str | None]:
             later = self._sorted[kind].after(query.after, names)
             matching = (name for name in later if not match or any(match in text.lower() for text in texts(name)))
-            found = list(islice(matching, limit + 1))
-            views = [one for one in map(view, found[:limit]) if one is not None]  # None: deleted a moment ago
-            return views, found[limit - 1] if len(found) > limit else None
+            views = ((name, one) for name in matching if (one := view(name)) is not None)
+            found = list(islice(views, limit + 1))
+            return [one for _, one in found[:limit]], found[limit - 1][0] if len(found) > limit else None
 
         return await asyncio.to_thread(page)  # there may be 100,000 names
 
     def _user_view(self, name: str) -> UserView | None:
         person, grants = self._users.get(name), self._grants.of(name)
-        if person is None and not grants:
+        if person is None and not grants and name not in self._disabled:
             return None
         apps = person.app_passwords if person else []
         return UserView(
             name=name,
             has_password=person is not None and person.has_password,
-            app_passwords=[AppPasswordView(one.label, one.created_ms / 1000) for one in apps],
-            created=person.created_ms / 1000 if person else None,
+            app_passwords=[AppPasswordView(one.label, self._time(one.created_ms)) for one in apps],
+            created=self._time(person.created_ms) if person else None,
             has_account=person is not None,
             grants=[*grants],
             is_imported=person is not None and person.is_imported,
+            is_disabled=name in self._disabled,
         )
+
+    def _time(self, cluster_ms: int) -> float:
+        return self._queue.to_wall_ms(cluster_ms) / 1000
 
     def _alias_view(self, name: str) -> AliasView | None:
         alias = self._aliases.get(name)
@@ -530,10 +633,6 @@ def _api_errors() -> Iterator[None]:
         raise ApiError(409, "somebody else changed it at this moment: look at it, and try again", "conflict") from None
     except (UserError, AliasError, GrantError, BanError) as error:
         raise ApiError(400, str(error)) from None
-
-
-def _ban_view(ban: Ban) -> BanView:
-    return BanView(ban.network, ban.since_ms / 1000, ban.until_ms / 1000, ban.failures, ban.times)
 
 
 class SortedNames:

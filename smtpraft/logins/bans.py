@@ -110,10 +110,14 @@ class Bans:
             BanError: `network` is invalid or not banned.
             LevelTooLow, NotReplicated, OutcomeUnknown, Stopped: see `Records.write`.
         """
+        text = network.strip()
         try:
-            network = network_of(network.strip().partition("/")[0])
+            network = network_of(text.partition("/")[0])
+            is_wider = ipaddress.ip_network(text, strict=False).prefixlen < ipaddress.ip_network(network).prefixlen
         except ValueError:
-            raise BanError(f"{network!a} is not an IP address: write it as in 192.0.2.1 or 2001:db8::/64") from None
+            raise BanError(f"{text!a} is not an IP address: write it as in 192.0.2.1 or 2001:db8::/64") from None
+        if is_wider:
+            raise BanError(f"{text} is wider than a ban: name one network as `smtpraft ban list` shows it")
         await self._records.catch_up()
         known = self._uncommitted.pop(network, None) is not None
         if network in self._records.of(Space.BANS):

@@ -12,6 +12,7 @@ from smtpraft.config import Config, ConfigError, parse_address
 from smtpraft.logins.bans import Bans
 from smtpraft.logins.cluster import ClusterLogins
 from smtpraft.logins.conversation import Logins
+from smtpraft.logins.disabled import DisabledLogins, EnabledOnly
 from smtpraft.logins.dovecot import DovecotLogins
 from smtpraft.logins.dovecot_link import Place
 from smtpraft.logins.failed_logins import FailedLogins
@@ -53,7 +54,8 @@ class NodeLogins:
         self._cluster = ClusterLogins(
             records, self._hashing, failed_logins, default_domain=lambda: self._default_domain
         )
-        self.logins: Logins = self._dovecot or self._cluster
+        self.disabled = DisabledLogins(records)
+        self.logins: Logins = EnabledOnly(self._dovecot or self._cluster, self.disabled)
         if not places and config.has_certificate:  # without a certificate nobody can log in
             try:
                 check_argon2()

@@ -191,7 +191,7 @@ class Users:
             raise LevelTooLow(_IMPORT_NEEDS_UPGRADE)
 
     def _new_name(self, text: str) -> str:
-        name = _name(text)
+        name = account_name(text)
         domain = split(name)[1]
         if not self._serves(domain):
             raise UserError(f"{name}: {domain} is not served here: add it to smtp.local_domains first")
@@ -221,7 +221,7 @@ class Users:
 
         If `password` is empty, only app passwords can log in afterwards.
         """
-        name = _name(name)
+        name = account_name(name)
         _check_password(password)
         account, _ = await self._account(name)
         kept = await self._hashed(password, account.scram_salt, account.scram_rounds)
@@ -239,11 +239,11 @@ class Users:
 
     async def delete(self, name: str) -> None:
         """Delete the account and its grants. Open sessions end at their next MAIL; queued mail is delivered."""
-        await self._change(_name(name), lambda _: None)
+        await self._change(account_name(name), lambda _: None)
 
     async def add_app_password(self, name: str, label: str) -> str:
         """Create and return an app password for one device of a user. It cannot be retrieved later."""
-        name, label = _name(name), label.strip()
+        name, label = account_name(name), label.strip()
         if not label or len(label) > LABEL_CHARS_MAX or not label.isprintable():
             raise UserError(f"an app password needs a label of 1 to {LABEL_CHARS_MAX} characters, as in 'phone'")
         account, _ = await self._account(name)
@@ -269,7 +269,7 @@ class Users:
 
     async def delete_app_password(self, name: str, label: str) -> None:
         """Revoke the app password with this label."""
-        name, label = _name(name), label.strip()
+        name, label = account_name(name), label.strip()
 
         def change(newest: Account) -> Account:
             revoked = next((app for app in newest.apps if app.label == label), None)
@@ -400,7 +400,8 @@ def _person(name: str, value: bytes) -> Person:
     return Person(name, is_imported or account.password is not None, apps, account.created_ms, is_imported)
 
 
-def _name(text: str) -> str:
+def account_name(text: str) -> str:
+    """Return the canonical form of a user's name, or raise UserError if no user can have it."""
     try:
         name = canonical_address(repaired(text))
     except ValueError as error:

@@ -9,9 +9,12 @@ from typing import Final
 
 from smtpraft.admin.people import PeopleHandlers, submission_of
 from smtpraft.admin.routes import Route
+from smtpraft.cluster.network.rpc import Arguments
+from smtpraft.cluster.node import Node
 from smtpraft.config import Config
 from smtpraft.delivery.routes import Routes
 from smtpraft.delivery.smtp.mailboxes import Mailboxes
+from smtpraft.errors import SmtpRaftError
 from smtpraft.limits.interface import Limits
 from smtpraft.logins.node import NodeLogins
 from smtpraft.recipients.confirmed import ConfirmedBook
@@ -19,8 +22,12 @@ from smtpraft.recipients.lookup import AddressBook
 from smtpraft.smtp import People
 from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.recordclient import Records
+from smtpraft.types import node_order
 
 BANNED_S: Final = 5.0  # bans expire without a notification, so the list is refreshed this often
+CATCH_UP: Final = "catch-up"
+"""The `member_facts` query that a node answers once it has applied all that was committed before it."""
+CATCH_UP_S: Final = 2.0
 
 
 class Accounts:
@@ -35,15 +42,20 @@ class Accounts:
         *,
         client_facing_name: Callable[[str], str],
         is_known_elsewhere: Callable[[str], bool],
+        members: Node | None = None,
     ) -> None:
         """`client_facing_name` returns the server name for mail clients, given this node's hostname.
 
-        For `is_known_elsewhere`, see `ConfirmedBook`.
+        For `is_known_elsewhere`, see `ConfirmedBook`. `members` is the node through which all members are asked.
 
         Raises:
             ConfigError: `auth.users` is invalid, or a delivery route is.
         """
         self._config = config
+        self._records = records
+        self._members = members
+        if members is not None:
+            members.member_facts.answer(CATCH_UP, self._catch_up)
         self.logins = NodeLogins(config, records, now_ms=client.now_ms)
         self.mailboxes = Mailboxes(
             config.delivery,
@@ -61,14 +73,27 @@ class Accounts:
         self._listing: asyncio.Future[frozenset[str]] | None = None
         self.logins.bans.subscribe(self._bans_changed)
         self._handlers = PeopleHandlers(
-            self.logins.users,
-            self.book.aliases,
-            self.book.grants,
-            self.logins.bans,
+            self.logins,
+            self.book,
+            client,
             catch_up=records.catch_up,
+            catch_up_all=self._catch_up_all,
             submission=lambda: submission_of(self._config, client_facing_name(self._config.smtp.hostname)),
-            elsewhere=self.logins.elsewhere,
         )
+
+    async def _catch_up_all(self) -> list[str]:
+        """Wait until every member has applied all that is committed. Return those that did not confirm it in time."""
+        if self._members is None:
+            return []
+        answers = await self._members.ask_members(CATCH_UP, {}, timeout_s=CATCH_UP_S)
+        return [node for node in sorted(answers, key=node_order) if not answers[node]]
+
+    async def _catch_up(self, _: Arguments) -> bool:
+        try:
+            await self._records.catch_up(deadline_s=CATCH_UP_S)
+        except SmtpRaftError:
+            return False
+        return True
 
     def routes(self) -> Sequence[Route]:
         """Return the admin API's routes for users, aliases and bans."""

@@ -108,6 +108,7 @@ async def test_only_operators_see_people_and_nobody_sees_a_secret(
             "has_account",
             "grants",
             "is_imported",
+            "is_disabled",
         }
         assert [app.keys() for app in user["app_passwords"]] == [{"label", "created"}]
         assert node.accounts.logins.users.list()[0].name == ANN
@@ -293,3 +294,35 @@ async def test_what_is_typed_at_one_node_holds_at_the_others(
         status, output, errors = await typed(capsys, "user", "list", *third)
         assert (status, "no majority" in errors) == (Exit.TEMPFAIL, True)
         await stage.restart(outage)
+
+
+async def test_a_change_says_what_it_does_to_other_users_and_aliases(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    async with daemon(tmp_path) as (node, _):
+        at = ("--endpoints", "{}:{}".format(*node.admin.address))
+
+        async def warning(command: str) -> str:
+            status, _, errors = await typed(capsys, *command.replace("@", "@example.org").split(), *at)
+            assert status == 0, errors
+            return errors.replace("@example.org", "@")
+
+        assert await warning("user add ann@ --no-password") == await warning("alias add sales@ Ann+x@") == ""
+        assert await warning("alias add all@ sales@ ann@") == await warning("user grant ann@ sales@") == ""
+        assert "ann@ may still send as sales@" in await warning("user revoke ann@ sales@")
+        assert "the user ann@ gets no mail" in await warning("alias add ann@ bob@")
+        assert await warning("alias add ann@ ann@") == await warning("alias delete ann@") == ""
+        assert "the user all@ gets no mail" in await warning("user add all@ --no-password")
+        assert await warning("user disable ann@") == ""
+        assert "ann@ is disabled" in await warning("user app add ann@ phone")
+        assert "ann@ is still a target of all@, sales@." in await warning("user delete ann@")
+        assert "sales@ is still a target of all@." in await warning("alias delete sales@")
+        assert await warning("user add ann@ --no-password") == "", "a new account is not disabled"
+        for command, status in (
+            ("user disable nobody@example.org", Exit.NO_SUCH),
+            ("user enable nobody@example.org", Exit.NO_SUCH),
+            ("user disable ann", Exit.USAGE),
+            ("ban delete 192.0.2.0/24", Exit.USAGE),
+            ("ban delete 192.0.2.1/all", Exit.USAGE),
+        ):
+            assert (await typed(capsys, *command.split(), *at))[0] == status, command

@@ -65,6 +65,15 @@ def _operate(tmp_path: Path, address: str) -> None:
         _close(page)
         assert "not shown again" not in page.run("document.body.textContent")
 
+        _click(page, "Disable: ann@example.org")
+        _submit(page)
+        page.wait("document.getElementById('change-fields').textContent.includes('0 waiting messages were held')")
+        _close(page)
+        page.wait("document.getElementById('user-rows').textContent.includes('disabled')")
+        _click(page, "Enable: ann@example.org")
+        _confirm(page)
+        page.wait("!document.getElementById('user-rows').textContent.includes('disabled')")
+
         _click(page, "Grant: ann@example.org")
         _fill(page, address="@example.org")
         _confirm(page)

@@ -43,11 +43,12 @@ function userRow(user) {
   const passwordActs = user.has_account ? [act("Change password", user.name, () => changePassword(user)), act("New app password", user.name, () => addApp(user))] : [];
   return el("tr", {},
     told("", el("b", {}, user.name)),
-    told("Password", user.has_password ? "yes" : el("span", { class: "soft" }, user.has_account ? "none" : "no account here")),
+    told("Password", user.is_disabled ? pill("bad", "disabled") : user.has_password ? "yes" : el("span", { class: "soft" }, user.has_account ? "none" : "no account here")),
     told("App passwords", apps.length ? el("ul", { class: "apps" }, ...apps) : "–"),
     told("Also sends as", grants.length ? el("ul", { class: "apps" }, ...grants) : "–"),
     told("Added", user.has_account ? day(user.created) : "–"),
-    el("td", { class: "acts" }, ...passwordActs, act("Grant", user.name, () => grant(user.name)), user.has_account ? act("Delete", user.name, () => deleteUser(user)) : ""),
+    el("td", { class: "acts" }, ...passwordActs, act("Grant", user.name, () => grant(user.name)),
+      user.is_disabled ? act("Enable", user.name, () => enableUser(user)) : act("Disable", user.name, () => disableUser(user.name)), user.has_account ? act("Delete", user.name, () => deleteUser(user)) : ""),
   );
 }
 function aliasRow(alias) {
@@ -60,7 +61,13 @@ function banRow(ban) {
 }
 
 // ---- changes ----
-const change = (options) => askToChange({ ...options, after: showPeople });
+const warningsOf = (answer) => (answer.warnings || []).map((text) => el("p", {}, "Done, but ", ...withCode(text), "."));
+function change({ done = () => [], ...options }) {
+  askToChange({ ...options, after: showPeople, done: (answer) => {
+    const shown = [...done(answer), ...warningsOf(answer)];
+    return shown.length ? shown : null;
+  } });
+}
 
 function mailProgram(answer, password) {
   const { server, ports } = answer.submission;
@@ -93,6 +100,19 @@ function changePassword(user) {
 }
 function deleteUser(user) {
   change({ title: `Delete ${user.name}?`, note: "Nobody can log in under this name any more. Where only accounts tell who exists, mail for it is refused, too.", button: "Delete", run: () => talk("/v1/users/delete", { name: user.name }) });
+}
+// Prompts for the name if none is given: a Dovecot user has no row.
+function disableUser(name) {
+  change({
+    title: name ? `Disable ${name}?` : "Disable a login", button: "Disable",
+    note: "Its password and app passwords stop working, its sessions end, and the mail that it has sent and that still waits is held.",
+    fields: name ? [] : [{ name: "name", label: "Login", required: "", autocomplete: "off" }],
+    run: (values) => talk("/v1/users/disable", { name, ...values }),
+    done: (answer) => [el("p", {}, `${answer.name} is disabled, on all nodes. ${counted(answer.held, "waiting message was", "waiting messages were")} held.`)],
+  });
+}
+function enableUser(user) {
+  change({ title: `Enable ${user.name}?`, note: "All its passwords work again, so replace stolen ones first. Its held mail stays held.", button: "Enable", run: () => talk("/v1/users/enable", { name: user.name }) });
 }
 function addApp(user) {
   change({
@@ -147,6 +167,7 @@ function liftBan(ban) {
 
 $("add-user").addEventListener("click", addUser);
 $("add-grant").addEventListener("click", () => grant());
+$("disable-user").addEventListener("click", () => disableUser());
 $("add-alias").addEventListener("click", addAlias);
 $("people").addEventListener("toggle", () => { if ($("people").open) showPeople(); });
 $("login").addEventListener("close", () => { if ($("people").open) showPeople(); });

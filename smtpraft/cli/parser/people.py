@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from smtpraft.cli.parser.declaration import Commands
-from smtpraft.cli.parser.options import remote
+from smtpraft.cli.parser.options import remote, slow_remote
 
 
 def user(commands: Commands) -> None:
@@ -21,7 +21,8 @@ def user(commands: Commands) -> None:
         details="It prints the settings for a mail program. It does not create a mailbox in the mail store.",
         examples=["smtpraft user add ann@example.org", "smtpraft user add shop@example.org --password-file shop.txt"],
     )
-    add.add_argument("--no-password", action="store_true", help="allow only app passwords")
+    source = add.add_mutually_exclusive_group()
+    source.add_argument("--no-password", action="store_true", help="allow only app passwords")
     passwd = actions.add(
         "passwd",
         "cli.people.commands:change_password",
@@ -30,9 +31,9 @@ def user(commands: Commands) -> None:
         details="Sessions that logged in with the old password end.",
         examples=["smtpraft user passwd ann@example.org"],
     )
-    for parser in (add, passwd):
+    for parser, group in ((add, source), (passwd, passwd)):
         parser.add_argument("name", metavar="NAME", help="the full address, as in ann@example.org")
-        parser.add_argument("--password-file", metavar="FILE", help="file with the password in one line; - reads stdin")
+        group.add_argument("--password-file", metavar="FILE", help="file with the password in one line; - reads stdin")
     actions.add(
         "list",
         "cli.people.commands:list_users",
@@ -45,9 +46,11 @@ def user(commands: Commands) -> None:
         "cli.people.commands:delete_user",
         "delete an account",
         remote,
-        details="Its app passwords and grants are deleted too, and its sessions end. Its mailbox is not touched.",
+        details="Its app passwords and grants are deleted too, and its sessions end. Its mailbox, the "
+        "aliases that lead to it, and the mail that it has sent are not touched.",
         examples=["smtpraft user delete ann@example.org"],
     ).add_argument("name", metavar="NAME", help="the full address, as in ann@example.org")
+    _add_disable_and_enable(actions)
     _add_app_passwords(actions)
     for action, summary in (("grant", "let a user send as another address, too"), ("revoke", "revoke a grant")):
         example = f"smtpraft user {action} ann@example.org sales@example.org"
@@ -67,6 +70,26 @@ def user(commands: Commands) -> None:
     files.add_argument("--domain", metavar="DOMAIN", help="domain for bare names: ann becomes ann@DOMAIN")
     files.add_argument("--scheme", metavar="SCHEME", help="scheme of hashes that name none, as in Dovecot's scheme=")
     files.add_argument("--dry-run", action="store_true", help="only print what would be added")
+
+
+def _add_disable_and_enable(actions: Commands) -> None:
+    actions.add(
+        "disable",
+        "cli.people.commands:disable_user",
+        "stop a stolen account, and hold its mail",
+        slow_remote(300.0),
+        details="Its password and app passwords stop working on all nodes, its sessions end, and all waiting mail that "
+        "was sent with this login is held. Mail to the account still arrives. It works for Dovecot's users too.",
+        examples=["smtpraft user disable ann@example.org"],
+    ).add_argument("name", metavar="NAME", help="the login, as in ann@example.org")
+    actions.add(
+        "enable",
+        "cli.people.commands:enable_user",
+        "let a disabled account log in again",
+        slow_remote(15.0),
+        details="All its passwords work again, so replace stolen ones first. Its held mail stays held.",
+        examples=["smtpraft user enable ann@example.org"],
+    ).add_argument("name", metavar="NAME", help="the login, as in ann@example.org")
 
 
 def _add_app_passwords(actions: Commands) -> None:

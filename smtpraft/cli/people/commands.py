@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import time
 from argparse import Namespace
 from dataclasses import replace
@@ -58,6 +59,7 @@ def list_users(client: ApiClient, arguments: Namespace) -> int:
         apps = [str(app["label"]) for app in _objects(user, "app_passwords")]
         has = "yes" if user["has_password"] else "no" if user.get("has_account", True) else "-"
         has = "imported" if user.get("is_imported") else has
+        has = "disabled" if user.get("is_disabled") else has
         grants = user.get("grants", [])  # a node of an older release has neither field
         assert isinstance(grants, list)
         granted = ", ".join(map(str, grants))
@@ -81,18 +83,38 @@ def revoke(client: ApiClient, arguments: Namespace) -> int:
 
 
 def _change_grant(client: ApiClient, action: str, arguments: Namespace) -> Json:
-    answer = client.request_once("POST", f"/v1/users/{action}", {"name": arguments.name, "address": arguments.address})
-    if answer.status == 404 and answer.code() != "not-there":  # the route itself is unknown
-        raise CommandError(Exit.TEMPFAIL, f"{answer.endpoint} runs an older release, without grants: upgrade all nodes")
-    if answer.status != 200:
-        fail(answer)
-    return answer.json()
+    return _change(client, f"/v1/users/{action}", {"name": arguments.name, "address": arguments.address}, "grants")
 
 
 def delete_user(client: ApiClient, arguments: Namespace) -> int:
     """Delete an account."""
     facts = _change(client, "/v1/users/delete", {"name": arguments.name})
-    _print_done(facts, arguments, f"{facts['name']} cannot log in any more, on any node.")
+    if facts.get("only_grants"):
+        text = "has no grants any more. Dovecot keeps the account: delete it there, or use `smtpraft user disable`."
+    else:
+        text = "cannot log in any more, on any node."
+    _print_done(facts, arguments, f"{facts['name']} {text}")
+    return Exit.OK
+
+
+def disable_user(client: ApiClient, arguments: Namespace) -> int:
+    """Stop an account's logins and sessions, and hold its waiting mail."""
+    facts = _change(client, "/v1/users/disable", {"name": arguments.name}, "`user disable`")
+    name, held, silent = facts["name"], facts["held"], facts["unconfirmed"]
+    assert isinstance(silent, list)
+    if silent:
+        warn([f"no answer from {', '.join(map(str, silent))}: any mail of {name} that is accepted there is held too"])
+    count = f"{held} waiting message{' was' if held == 1 else 's were'} held"
+    _print_done(facts, arguments, f"{name} is disabled, on all nodes. {count}: smtpraft queue list --user {name}")
+    return Exit.OK
+
+
+def enable_user(client: ApiClient, arguments: Namespace) -> int:
+    """Let a disabled account log in again."""
+    facts = _change(client, "/v1/users/enable", {"name": arguments.name}, "`user enable`")
+    name = facts["name"]
+    text = f"can log in again, on all nodes. Held mail stays held: smtpraft queue list --user {name}"
+    _print_done(facts, arguments, f"{name} {text if facts['was_disabled'] else 'was not disabled.'}")
     return Exit.OK
 
 
@@ -185,11 +207,23 @@ def delete_ban(client: ApiClient, arguments: Namespace) -> int:
 # ---- helpers ---------------------------------------------------------------------------------------------------------
 
 
-def _change(client: ApiClient, path: str, body: Json) -> Json:
+def _change(client: ApiClient, path: str, body: Json, feature: str = "") -> Json:
+    """Make a change, and print the node's warnings. `feature` names what an older release lacks, if it may."""
     answer = client.request_once("POST", path, body)
+    if feature and answer.status == 404 and answer.code() != "not-there":  # the route itself is unknown
+        text = f"{answer.endpoint} runs an older release, without {feature}: upgrade all nodes"
+        raise CommandError(Exit.TEMPFAIL, text)
     if answer.status != 200:
         fail(answer)
-    return answer.json()
+    facts = answer.json()
+    warn(facts.get("warnings"))
+    return facts
+
+
+def warn(warnings: JsonValue) -> None:
+    """Print the `warnings` of an answer, if it has any."""
+    for text in warnings if isinstance(warnings, list) else ():
+        print(f"smtpraft: warning: {printable(str(text))}", file=sys.stderr)
 
 
 def listed(client: ApiClient, path: str, kind: str, match: str = "") -> tuple[list[Json], Exit]:
@@ -216,7 +250,7 @@ def fail(answer: HttpResponse) -> NoReturn:
     """Raise the CommandError for a refused request."""
     if answer.status in _STATUSES:
         raise CommandError(_STATUSES[answer.status], answer.error())
-    raise CommandError(Exit.UNAVAILABLE, f"{answer.endpoint}: {answer.error()}")
+    raise answer.failure()
 
 
 def _print_done(facts: Json, arguments: Namespace, text: str) -> None:

@@ -9,7 +9,7 @@ from itertools import chain
 from typing import Final
 
 from smtpraft.cli.people.aliasfile import read_aliases
-from smtpraft.cli.people.commands import fail, listed
+from smtpraft.cli.people.commands import fail, listed, warn
 from smtpraft.cli.people.passwdfile import read_passwd
 from smtpraft.cli.people.textfile import read_text
 from smtpraft.client.api import ApiClient, Json
@@ -40,6 +40,7 @@ def import_users(client: ApiClient, arguments: Namespace) -> int:
         answer = client.request_once("POST", "/v1/users/import", body)
         if answer.status == 200:
             added.append(name)
+            warn(answer.json().get("warnings"))
         elif answer.code() == "exists":
             existing.append(name)
         elif answer.status == 400:
@@ -76,6 +77,7 @@ def import_aliases(client: ApiClient, arguments: Namespace) -> int:
             raise AliasError(answer.error())
         if answer.status != 200:
             fail(answer)
+        warn(answer.json().get("warnings"))
 
     put: Callable[[str, Sequence[str]], None] = _draft(client, addresses).put if arguments.dry_run else write
     written: Json = {}
@@ -109,8 +111,7 @@ def _draft(client: ApiClient, addresses: Iterable[str]) -> AliasDraft:
         users = {str(user["name"]) for user in listed(client, "/v1/users", "users")[0] if user["created"] is not None}
         local = _local_domains(client, chain(addresses, aliases, *aliases.values()))
     except CommandError as error:
-        warning = f"not checked against the cluster's domains and aliases: {error}"
-        print(f"smtpraft: warning: {printable(warning)}", file=sys.stderr)
+        warn([f"not checked against the cluster's domains and aliases: {error}"])
         return AliasDraft(lambda domain: True)
     return AliasDraft(lambda domain: canonical_domain(domain) in local, aliases, users)
 

@@ -27,6 +27,7 @@ from smtpraft.spool import commands
 from smtpraft.spool import machine as spool_machine
 from smtpraft.spool.journal import JournalBatch
 from smtpraft.spool.machine import SpoolMachine
+from smtpraft.spool.records import Space
 from smtpraft.spool.types import (
     Changes,
     DsnRequest,
@@ -61,6 +62,7 @@ UNUSUAL: Final = (
     replace(FULL, dsn=DsnRequest("HDRS", "id", (("SUCCESS", ""),))),
     replace(FULL, forwarded=Forwarded("SRS0=x@example.com", (0,))),
 )
+LOGGED_IN: Final = replace(FULL, auth="alice")
 REPLIES: Final = (
     *("250 2.0.0 Ok: queued as 4F", "250 ok", "", '250 "done" \\o/'),
     *("250 first\n250 second", "250 Grüße", "x" * 700),
@@ -101,7 +103,7 @@ class Writer:
         return self.put(envelope.encode_command(self.sessions[node], seq, max(0, seq - 3), command))
 
     def accept(self, node: NodeId, mail: Envelope | None = None) -> None:
-        mail = mail or self.random.choice((PLAIN, FULL))
+        mail = mail or self.random.choice((PLAIN, FULL, LOGGED_IN))
         body = self.random.randbytes(self.random.choice((0, 1, 300)))
         self.under_way.append(id_of_entry(self.say(node, commands.encode_accept(mail, [body]))))
 
@@ -158,6 +160,7 @@ class Writer:
                 self.accept(node)
             case 12:
                 self.say(node, commands.encode_record(1, f"user{chance.randrange(5)}", b"value"))
+                self.say(node, commands.encode_record(Space.DISABLED, LOGGED_IN.auth, chance.choice((b"\x01", b""))))
             case 13:
                 self.say(node, commands.encode_key(commands.KEY_PUT, f"key{chance.randrange(5)}", None, b"value"))
             case 14:

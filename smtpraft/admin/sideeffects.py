@@ -1,0 +1,65 @@
+"""Warnings about what a change of a user or an alias does to other users and aliases.
+
+These changes are not refused: an operator who reorganises addresses passes through such states.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+from smtpraft.logins.users import Users
+from smtpraft.mail.mailbox import canonical_address
+from smtpraft.recipients.aliases import Aliases
+from smtpraft.recipients.expansion import ExpansionError, without_tag
+
+NAMED_MAX: Final = 10  # aliases in one warning
+
+
+class SideEffects:
+    """Each method returns the warnings for a change that has been made."""
+
+    def __init__(self, users: Users, aliases: Aliases) -> None:
+        self._users = users
+        self._aliases = aliases
+
+    async def of_deletion(self, name: str) -> list[str]:
+        """Name the aliases that still lead to the deleted user or alias with the canonical `name`."""
+        if name.startswith("@") or self._exists(name):
+            return []
+        names = self._aliases.names()
+        found = await asyncio.to_thread(lambda: sorted(alias for alias in names if self._has_target(alias, name)))
+        if not found:
+            return []
+        more = f" and {len(found) - NAMED_MAX} more" if len(found) > NAMED_MAX else ""
+        text = (
+            f"{name} is still a target of {', '.join(found[:NAMED_MAX])}{more}. Unless it has a mailbox that somebody"
+            f" reads, that mail is refused, returned or never read: see `smtpraft alias list {name}`"
+        )
+        return [text]
+
+    def of_shared_name(self, name: str) -> list[str]:
+        """Warn if `name` is both a user and an alias, and the alias does not lead to the user."""
+        if name not in self._aliases or self._users.get(name) is None:
+            return []
+        try:
+            reached = self._aliases.reached(name)
+        except ExpansionError:
+            reached = ()
+        if any(self._is_address_of(name, address) for address in reached):
+            return []
+        remedy = f"To keep a copy: `smtpraft alias add {name} {name}`"
+        return [f"the user {name} gets no mail, because the alias of that name leads elsewhere. {remedy}"]
+
+    def _has_target(self, alias: str, name: str) -> bool:
+        try:
+            return any(self._is_address_of(name, target) for target in self._aliases.targets(alias))
+        except KeyError:
+            return False  # deleted a moment ago
+
+    def _is_address_of(self, name: str, address: str) -> bool:
+        key = canonical_address(address)
+        return key == name or (without_tag(key) == name and not self._exists(key))
+
+    def _exists(self, name: str) -> bool:
+        return name in self._aliases or self._users.get(name) is not None
