@@ -81,7 +81,7 @@ spec:
             - {name: SMTPRAFT_SMTP__HOSTNAME, value: $(POD_NAME).smtpraft-nodes}
             - {name: SMTPRAFT_SMTP__LISTEN, value: "0.0.0.0:2525"}
             - {name: SMTPRAFT_SMTP__DRAIN_DELAY_S, value: "5"}
-            - {name: SMTPRAFT_SMTP__RELAY_NETWORKS, value: "10.0.0.0/8"}
+            - {name: SMTPRAFT_SMTP__RELAY_NETWORKS, value: "10.0.0.0/8,127.0.0.1/32"}
             - {name: SMTPRAFT_CLUSTER__NAME, value: smtpraft}
             - {name: SMTPRAFT_CLUSTER__LISTEN, value: "0.0.0.0:5001"}
             - {name: SMTPRAFT_CLUSTER__ADVERTISE, value: "$(POD_NAME).smtpraft-nodes:5001"}

@@ -132,7 +132,7 @@ FAULTS: Final = {
         _store_stopped, "CRITICAL delivery the mail store lmtp://10.0.0.9:24 takes no mail", "start it"
     ),
     "the mail store cuts the domain off": Fault(
-        _store_cuts_the_domain_off, "CRITICAL delivery the mail store lmtp://10.0.0.9:24 knows no", "20-lmtp.conf"
+        _store_cuts_the_domain_off, "CRITICAL delivery the mail store lmtp://10.0.0.9:24 knows none", "20-lmtp.conf"
     ),
     "a milter does not run": Fault(
         _edited("mx1", r'/^\[smtp\]/a milters = ["127.0.0.1:11332"]', reloads=False),

@@ -15,18 +15,33 @@ from .releases import ROOT_SHELL
 ON_THE_STORE: Final = "# on the store\n"
 LMTP_SETTINGS: Final = "/etc/dovecot/conf.d/20-lmtp.conf"
 
-_MAILDIR: Final = {
-    12: "mail_location = maildir:~/Maildir\n",
-    13: "mail_driver = maildir\nmail_path = ~/Maildir\nmail_inbox_path =\n",
+# These take the place of the system's users, and of their mailboxes. All else is as Debian installs it.
+_ACCOUNTS: Final = {
+    12: """\
+mail_location = maildir:~/Maildir
+passdb {
+  driver = passwd-file
+  args = username_format=%u /etc/dovecot/users
 }
-# Debian's own example of a passwd-file takes the place of the system's users. That of Debian 13 is commented out.
-_PASSWD_FILE: Final = f"""\
-cd /etc/dovecot/conf.d
-sed -E 's/^#(passdb|userdb|}}|  (auth_username_format|passwd_file_path))/\\1/' auth-passwdfile.conf.ext \\
-    | awk '!/^}}/ || open-- > 0; /^[a-z].*{{/ {{ open = 1 }}' > auth-system.conf.ext
-cp {LMTP_SETTINGS} {LMTP_SETTINGS}.debian
-install -d -o nobody /srv/mail
-"""
+userdb {
+  driver = passwd-file
+  args = username_format=%u /etc/dovecot/users
+}
+""",
+    13: """\
+mail_driver = maildir
+mail_path = ~/Maildir
+mail_inbox_path =
+passdb passwd-file {
+  auth_username_format = %{user}
+  passwd_file_path = /etc/dovecot/users
+}
+userdb passwd-file {
+  auth_username_format = %{user}
+  passwd_file_path = /etc/dovecot/users
+}
+""",
+}
 
 
 class Store:
@@ -35,8 +50,11 @@ class Store:
     def __init__(self, made: Machine, release: int, users: Iterable[str]) -> None:
         self.machine = made
         self.release = release
-        made.run("sh", "-ec", _PASSWD_FILE)
-        made.write("/etc/dovecot/local.conf", _MAILDIR[release])
+        made.run("cp", LMTP_SETTINGS, f"{LMTP_SETTINGS}.debian")
+        made.run("install", "-d", "-o", "nobody", "/srv/mail")
+        made.write("/etc/dovecot/conf.d/auth-system.conf.ext", "")
+        made.write("/etc/dovecot/conf.d/10-ssl.conf", "ssl = no\n")  # this machine may lack the certificate
+        made.write("/etc/dovecot/local.conf", _ACCOUNTS[release])
         made.write("/etc/dovecot/users", "".join(f"{user}:x:65534:65534::/srv/mail/{user}::\n" for user in users))
         self.start()
         self.follow_page()
@@ -48,7 +66,8 @@ class Store:
 
     def start(self) -> None:
         """Start Dovecot."""
-        self.machine.run("systemctl", "start", "dovecot")
+        done = self.machine.run("systemctl", "start", "dovecot", check=False)
+        assert done.returncode == 0, self.machine.journal("dovecot")
 
     def stop(self) -> None:
         """Stop Dovecot."""
