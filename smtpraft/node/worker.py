@@ -47,7 +47,7 @@ log = logging.getLogger(__name__)
 
 BEGIN_S: Final = 30.0
 END_S: Final = GOODBYE_S + 2.0
-WATCH_S: Final = 1.0
+WATCH_S: Final = 4.0  # even ten busy threads do not use up `SPIN_S` in this time
 SPIN_S: Final = 40.0  # above `pool.SILENT_S`, after which a running node kills the worker and logs why
 
 

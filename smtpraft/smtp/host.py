@@ -46,6 +46,8 @@ class SessionHost:
         self.buffer = memoryview(bytearray(BUFFER_BYTES))
         """All sessions receive their commands here. Each must consume its input before it returns to the loop."""
         self.draining = False
+        self.activity = asyncio.Event()
+        """Set by each connection, and by whatever changes `statistics` without one. See `wait_activity`."""
         self.tls: TlsServer | None = None
         self._listeners = listeners
         self._domains = ClusterDomains()
@@ -68,6 +70,7 @@ class SessionHost:
         self._renew_filter_process()
         self._renew_handler()
         self._follow_cluster()
+        self.activity.set()
         self.greeting = f"220 {settings.hostname} ESMTP smtpraft\r\n".encode()
         self.helo_reply = f"250 {settings.hostname}\r\n".encode()
 
@@ -113,6 +116,12 @@ class SessionHost:
 
             self._filter_process = FilterProcess(self.settings, self.services.nameservers, self.statistics)
 
+    async def wait_activity(self) -> None:
+        """Return at once while a session is open, else at the next `activity`. Periodic work sleeps here."""
+        if not self.admission.sessions:
+            self.activity.clear()
+            await self.activity.wait()
+
     def role_of(self, listener: str) -> ListenerRole:
         """Return the role of the listener with this name."""
         return self._roles.get(listener, ListenerRole.ANY)
@@ -120,6 +129,7 @@ class SessionHost:
     def admit(self, session: OpenSession, peer: Any) -> Client | str:
         """Admit a connection and return its client, or return the reply that denies it."""
         self.statistics.connections_total += 1
+        self.activity.set()
         if self.draining:
             return self.admission.deny("draining", f"421 4.3.2 {self.settings.hostname} Service shutting down")
         address = client_address(peer[0]) if peer else None

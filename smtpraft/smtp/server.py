@@ -215,6 +215,7 @@ class SmtpServer:
         settings, admission = self.host.settings, self.host.admission
         interval_s = max(SWEEP_S_MIN, min(SWEEP_S_MAX, settings.command_timeout_s / 4, settings.data_timeout_s / 4))
         while True:
+            await self.host.wait_activity()
             await asyncio.sleep(interval_s)
             stressed = admission.is_stressed(settings)
             now = self._loop.time()

@@ -33,6 +33,7 @@ from smtpraft.smtp.workers.frames import (
     Configuration,
     FrameKind,
     NodeState,
+    decode_report,
     encode,
     frame,
 )
@@ -444,8 +445,8 @@ sys.exit(worker.main(sys.argv[1:]))
 class Node:
     """The other end of a worker's line."""
 
-    def __init__(self, directory: Path, *, stuck: bool = False, **settings: Any) -> None:
-        """`stuck`: told to drain, its loop comes to nothing any more."""
+    def __init__(self, directory: Path, *, stuck: bool = False, early: bytes = b"", **settings: Any) -> None:
+        """`stuck`: told to drain, its loop comes to nothing any more. `early`: frames that follow BEGIN at once."""
         self.listening = socket.socket()
         self.listening.bind(("127.0.0.1", 0))
         self.port = self.listening.getsockname()[1]
@@ -474,6 +475,10 @@ class Node:
         )
         self.line.sendall(frame(FrameKind.RELEASE, RELEASE.encode()))
         self.say(FrameKind.BEGIN, begin)
+        if early:
+            self.listening.listen()
+            self.first_client = socket.create_connection(("127.0.0.1", self.port), LIMIT_S)
+            self.line.sendall(early)
         self.hear(FrameKind.READY)
         os.close(connection_counts.fd)
         os.close(generation.fd)
@@ -540,6 +545,28 @@ def test_nothing_is_said_of_what_was_handed_over_when_the_line_is_lost(start_wor
     assert in_the_middle.getreply()[0] == 421
     assert node.process.wait(LIMIT_S) == 0
     assert "the node is gone" in node.log_path.read_text()
+
+
+def test_a_worker_serves_its_first_client_with_the_settings_that_came_while_it_started(start_worker: Any) -> None:
+    domains = [f"domain-{number}.example" for number in range(20_000)]  # more than one read
+    reloaded = Configuration(SmtpSettings(hostname="new.example", local_domains=domains), [], None)
+    node = start_worker(hostname="old.example", early=frame(FrameKind.SETTINGS, encode(reloaded)))
+    with node.first_client as client:
+        assert client.recv(100).startswith(b"220 new.example ")
+
+
+def test_an_idle_worker_wakes_for_little_but_its_heartbeat(start_worker: Any) -> None:
+    def wake_ups() -> int:
+        threads = Path(f"/proc/{node.process.pid}/task").glob("*/status")
+        return sum(int(status.read_text().split("\nvoluntary_ctxt_switches:")[1].split()[0]) for status in threads)
+
+    node = start_worker()
+    node.hear(FrameKind.REPORT)
+    before = wake_ups()
+    node.hear(FrameKind.REPORT)
+    assert wake_ups() - before <= 10
+    with node.client():
+        assert decode_report(node.hear(FrameKind.REPORT)).connections == 1
 
 
 def test_a_worker_whose_loop_is_stuck_ends_with_its_node(start_worker: Any) -> None:

@@ -206,6 +206,11 @@ class FrameReader:
         self._begin = self._end = 0
         self._wanted = 0
 
+    @property
+    def has_partial_frame(self) -> bool:
+        """True if a frame has begun to arrive, and is not complete."""
+        return self._begin != self._end
+
     def room(self) -> memoryview:
         """Return the buffer to receive into. It has room for at least one byte."""
         begin, end, view = self._begin, self._end, self._view

@@ -10,7 +10,9 @@ would promise that the message is not delivered (RFC 5321 §4.2.5). All other cl
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
+import select
 import socket
 from collections import deque
 from collections.abc import Callable
@@ -56,6 +58,7 @@ log = logging.getLogger("smtpraft.smtp.worker")
 
 REPORT_S: Final = 0.25
 HEARTBEAT_S: Final = 5.0  # well below `pool.SILENT_S`
+CATCH_UP_S: Final = 0.001
 GOODBYE_S: Final = 1.0  # for sending 421 to the clients after the link to the node is lost
 
 
@@ -85,6 +88,13 @@ class LinkToNode(WorkerLink):
         self._last_number = 0
         self._waiting: dict[int, Submission] = {}
         self._long: deque[bytes] = deque()
+
+    async def wait_caught_up(self, line: socket.socket) -> None:
+        """Wait until the frames that have come on `line`, the link's socket, are handled."""
+        unread = select.poll()
+        unread.register(line, select.POLLIN)
+        while not self.lost and (self._reader.has_partial_frame or unread.poll(0)):  # noqa: ASYNC110
+            await asyncio.sleep(CATCH_UP_S)
 
     def submit(self, mail: Submission) -> None:
         """Send a message to the node. `mail.done` is called with the result."""
@@ -254,6 +264,7 @@ class Worker:
         if self._deliverer is not None:
             await self._deliverer.start()
         await loop.create_unix_connection(lambda: link, sock=self._socket)
+        await link.wait_caught_up(self._socket)  # BEGIN may be old, and a session keeps its first settings
         await server.start()
         link.send(frame(FrameKind.READY))
         reports = loop.create_task(self._report(link), name="worker-reports")
@@ -293,10 +304,15 @@ class Worker:
         sent, sent_at = b"", 0.0
         while True:
             report = report_frame(self._server.statistics)
-            if report != sent or loop.time() - sent_at >= HEARTBEAT_S:
+            has_changed = report != sent
+            if has_changed or loop.time() - sent_at >= HEARTBEAT_S:
                 link.send(report)
                 sent, sent_at = report, loop.time()
-            await asyncio.sleep(REPORT_S)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout_at(sent_at + HEARTBEAT_S):
+                    if not has_changed:
+                        await self._server.host.wait_activity()
+                    await asyncio.sleep(REPORT_S)
 
     def _reports_ended(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled() and (error := task.exception()) is not None and not self._drain_s.done():
