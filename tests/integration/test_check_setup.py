@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import json
 import signal
+import ssl
 import subprocess
 import sys
 import tempfile
@@ -15,6 +16,7 @@ from typing import Final
 
 import pytest
 import trustme
+from aiohttp import web
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
@@ -187,6 +189,7 @@ async def plant_faults(site: Site) -> None:
                     await site.expect(0)
                     await faults_of_servers(site, store, outside)
                     await faults_in_dns(site)
+                    await fault_of_the_policy(site)
                     await faults_of_nodes(site)
     assert not store.received
     assert not outside.received
@@ -235,6 +238,20 @@ async def faults_in_dns(site: Site) -> None:
         ("CRITICAL ports port 465 of mx3.example.test", "refused; open the port in the firewall"),
         ("CRITICAL ports port 587 of mx3.example.test", "refused; open the port in the firewall"),
     )
+    site.publish()
+
+
+async def fault_of_the_policy(site: Site) -> None:
+    async def policy(_: web.BaseRequest) -> web.Response:
+        return web.Response(
+            text="version: STSv1\nmode: enforce\nmax_age: 1\nmx: mx1.example.test\nmx: mx9.example.test"
+        )
+
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    site.root.issue_cert("mta-sts.example.test").configure_cert(context)
+    site.publish("mx1 TXT", f'mx1 TXT "v=spf1 a -all"\nmta-sts A {OUTSIDE}\n_mta-sts TXT "v=STSv1; id=1"')
+    async with await asyncio.get_running_loop().create_server(web.Server(policy), OUTSIDE, 443, ssl=context):
+        await site.expect(2, ("CRITICAL dns TXT _mta-sts", "lacks mx2.example.test, mx3", "names mx9.example.test"))
     site.publish()
 
 

@@ -21,9 +21,9 @@ from smtpraft.config import Config, RouteSettings
 from smtpraft.delivery.attempt import MAIL, Answer, Verdict
 from smtpraft.delivery.routes import Destination, RouteKind, Routes
 from smtpraft.delivery.smtp.mailboxes import SMTP_PROBES_MAX, meaning
-from smtpraft.mail.mailbox import canonical_address, canonical_domain, split
+from smtpraft.mail.mailbox import canonical_address, canonical_domain, split, without_tag
 from smtpraft.mail.mailboxstate import MailboxState
-from smtpraft.recipients.expansion import ExpansionError, expanded, without_tag
+from smtpraft.recipients.expansion import ExpansionError, expanded
 
 LMTP_PROBES_MAX: Final = 100
 SHOWN_MAX: Final = 3

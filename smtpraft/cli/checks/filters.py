@@ -9,6 +9,7 @@ import asyncio
 import contextlib
 import secrets
 import sys
+from collections.abc import Awaitable, Callable
 from email.utils import formatdate
 from typing import Final
 
@@ -80,7 +81,7 @@ async def _transact(session: FilterSession, address: str, *, with_message: bool)
         mail.content = _MESSAGE.format(address=address, date=formatdate(), id=mail.id).encode()
         return await session.message(mail)
 
-    steps = {
+    steps: dict[str, Callable[[], Awaitable[Decision]]] = {
         "the connection": session.connect,
         "EHLO": session.hello,
         "MAIL": lambda: session.mail(mail),

@@ -246,11 +246,11 @@ class _Checkup:
         return [*found, *(members.destination_findings(view) if view else ())]
 
     async def _filters(self) -> Findings:
-        found, view = await asyncio.gather(asyncio.to_thread(filter_findings, self._config), self._ask("/v1/overview"))
+        found = await asyncio.to_thread(filter_findings, self._config)
         if worst_level(found) is CheckLevel.CRITICAL:
             return found
         # A filter that works for this command may fail for the node's own user, or on another machine.
-        return members.trouble_findings(view, "filter") or found
+        return members.trouble_findings(await self._ask("/v1/overview"), "filter") or found
 
     async def _people(self) -> KnownAddresses:
         """Return the first users and aliases. A token that may not read them does not spoil the other checks."""
