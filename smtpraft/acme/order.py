@@ -12,11 +12,12 @@ from http import HTTPStatus
 from typing import Final
 from urllib.parse import urljoin
 
-import josepy
 import msgspec
 import requests
 from acme import challenges, messages
 from cryptography import x509
+from josepy.json_util import encode_b64jose, field
+from josepy.jwk import JWK
 
 from smtpraft.acme.authority import Authority, ErrorResponse, asked_wait_s
 from smtpraft.acme.failures import STATUS_REMEDY, OrderEnded, challenge_problem, refusal
@@ -86,7 +87,7 @@ class _OrderState(msgspec.Struct):
 
 
 class _NewOrder(messages.NewOrder):
-    replaces: str | None = josepy.field("replaces", omitempty=True)
+    replaces: str | None = field("replaces", omitempty=True)
 
 
 class Order:
@@ -96,7 +97,7 @@ class Order:
         """`report` returns when the node has acted on the message."""
         self._request = request
         self._report = report
-        self._key = josepy.JWK.load(request.account_key)
+        self._key = JWK.load(request.account_key)
         self._csr = x509.load_pem_x509_csr(request.csr)
         self._authority = Authority(request.directory, roots, self._key)
         self._url = request.resume
@@ -192,7 +193,7 @@ class Order:
 
     def _key_authorization(self, challenge: _Challenge) -> str:
         """RFC 8555 §8.1. The token is used as it stands: it need not decode to whole bytes."""
-        return f"{challenge.token}.{josepy.encode_b64jose(self._key.thumbprint())}"
+        return f"{challenge.token}.{encode_b64jose(self._key.thumbprint())}"
 
     def _answer(self, challenge: _Challenge) -> None:
         try:

@@ -92,7 +92,7 @@ class NodeCertificates(Handlers):
     tag = "look"
 
     def __init__(
-        self, node: AskingNode, own: Callable[[], JsonObject], renew: Callable[[], Awaitable[str | None]] | None = None
+        self, node: AskingNode, own: Callable[[], JsonObject], renew: Callable[[], Awaitable[str | None]]
     ) -> None:
         """`own` returns the fields of this node's `CertificateReport`.
 
@@ -123,7 +123,7 @@ class NodeCertificates(Handlers):
         """
         try:
             async with asyncio.timeout(RENEW_S):
-                problem = await self._renew() if self._renew is not None else None
+                problem = await self._renew()
             result = "failed" if problem else "issued"
         except TimeoutError:
             problem, result = None, "ordering"

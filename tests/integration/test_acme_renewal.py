@@ -20,7 +20,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
 from msgspec import structs
 
-from smtpraft.acme import challenges
+from smtpraft.acme import challenges, process
 from smtpraft.acme.messages import (
     ORDER_S,
     ChallengeProblem,
@@ -36,6 +36,8 @@ from smtpraft.acme.messages import (
 from smtpraft.acme.process import Report
 from smtpraft.acme.renewal import Renewal
 from smtpraft.acme.store import new_key
+from smtpraft.admin.answers import ApiError
+from smtpraft.admin.certificates import NodeCertificates
 from smtpraft.cluster.network.member_facts import MemberFacts
 from smtpraft.cluster.network.rpc import Arguments, Declined
 from smtpraft.config import AcmeSettings, Config, ConfigError, NodeSettings, SmtpSettings, TlsSettings
@@ -432,6 +434,31 @@ async def test_requests_to_renew_share_one_order_and_last_until_it_succeeds(scen
         scene.failure = None
         await asyncio.sleep(DAY_S)
         assert (len(scene.issued), renewal.problem) == (3, "")
+
+
+@virtual_time
+async def test_the_route_that_renews_says_how_the_order_has_ended(
+    scene: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shown, members = ServerCertificates(scene.config.tls, None), Members()
+    route = NodeCertificates(members, shown.facts, shown.renew).renew_certificate
+    with pytest.raises(ApiError, match=r"has no \[acme\]"):
+        await route()
+
+    scene.lifetime_s = 36_500 * DAY_S  # `shown` reads the real clock
+    monkeypatch.setattr(process, "run_order", lambda _, *arguments: scene._order(*arguments))
+    monkeypatch.setattr(process, "ask_window", lambda _, request: scene._ask_window(request))
+    shown.prepare_acme(scene.config, members)
+    async with asyncio.TaskGroup() as tasks:
+        watching = tasks.create_task(shown.watch(lambda: None))
+        issued = await route()
+        assert (issued.result, issued.problem, issued.certificate.since) == ("issued", "", int(scene.ordered_at[0]))
+        words = "ü" * 1500 + "; the remedy"
+        scene.failure = OrderFailure(FailureKind.REFUSED, words)
+        assert await route() == structs.replace(issued, result="failed", problem=words)
+        scene.validation_problem = words[1:]
+        assert await route() == structs.replace(issued, result="ordering", problem=words[1:])
+        watching.cancel()
 
 
 async def test_the_challenges_of_members_are_checked_limited_and_forgotten() -> None:
