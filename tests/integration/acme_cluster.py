@@ -77,8 +77,10 @@ def trusting_client() -> ssl.SSLContext:
     return context
 
 
-async def presented(port: int, context: ssl.SSLContext, *, implicit: bool = False) -> x509.Certificate:
-    """Return the certificate that a mail client gets on `port` when it asks for the shared name."""
+async def presented(
+    port: int, context: ssl.SSLContext, *, implicit: bool = False, name: str | None = SHARED_NAME
+) -> x509.Certificate:
+    """Return the certificate that a mail client gets on `port` when it asks for `name`."""
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     with contextlib.closing(writer):
         if not implicit:
@@ -87,7 +89,7 @@ async def presented(port: int, context: ssl.SSLContext, *, implicit: bool = Fals
             await reader.readline()
             writer.write(b"STARTTLS\r\n")
             assert (await reader.readline()).startswith(b"220 ")
-        await writer.start_tls(context, server_hostname=SHARED_NAME)
+        await writer.start_tls(context, server_hostname=name)
         return x509.load_der_x509_certificate(writer.get_extra_info("ssl_object").getpeercert(binary_form=True))
 
 

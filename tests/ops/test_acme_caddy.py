@@ -1,0 +1,158 @@
+"""A node with Caddy as its authority, in a network of their own; and the operator's commands."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import ssl
+import subprocess
+import sys
+from collections.abc import AsyncIterator, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final
+
+import pytest
+import trustme
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import rsa
+
+from smtpraft.demo.nodes import DemoNode
+from tests.fault.cluster import Stage, log_of
+from tests.integration.acme_cluster import DOMAIN, SHARED_NAME, presented, trusting_client
+from tests.internet.namespace import own_network
+from tests.manual import blocks
+from tests.waiting import until
+
+from .caddy import Caddy, caddy
+
+pytestmark = [pytest.mark.ops, pytest.mark.nodes, pytest.mark.timeout(300)]
+
+ADDRESS: Final = "127.0.0.11"
+ELSEWHERE: Final = f"old.{DOMAIN}"
+RSA_ONLY: Final = "ECDHE-RSA-AES128-GCM-SHA256"
+WITHOUT_FORWARD_SECRECY: Final = "AES128-SHA"
+
+
+@pytest.fixture
+def authority(tmp_path: Path) -> Iterator[Caddy]:
+    hosts = f"{ADDRESS} node-1.{DOMAIN} {SHARED_NAME}\n127.0.0.12 {ELSEWHERE}\n"
+    with own_network([]), caddy(tmp_path / "caddy", hosts) as started:
+        yield started
+
+
+@dataclass
+class OneNode:
+    stage: Stage
+    authority: Caddy
+    node: DemoNode
+    settings: str
+
+    def configure(self, *names: str, tls: str = "") -> None:
+        (self.node.directory / "smtpraft.toml").write_text(f"""{self.settings}
+[tls]
+{tls}
+
+[acme]
+enabled = true
+accept_terms = true
+contact = "postmaster@{DOMAIN}"
+names = {json.dumps([SHARED_NAME, *names])}
+directory = "{self.authority.directory}"
+ca_file = "{self.authority.ca_file}"
+listen = ["{ADDRESS}:80"]
+""")
+
+    async def state(self, field: str) -> Any:
+        return json.loads(await self.stage.cluster.ask(self.node, "/v1/certificates"))["nodes"][0]["acme"][field]
+
+    async def command(self, *words: str) -> subprocess.CompletedProcess[str]:
+        command = [sys.executable, "-m", "smtpraft", *words, "--config", str(self.node.directory / "smtpraft.toml")]
+        return await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, timeout=120)
+
+    def client(self) -> ssl.SSLContext:
+        return ssl.create_default_context(cafile=self.authority.ca_file)
+
+
+@contextlib.asynccontextmanager
+async def one_node(folder: Path, authority: Caddy, *names: str) -> AsyncIterator[OneNode]:
+    async with Stage(folder, count=1, start=False, forks=False) as stage:
+        stage.cluster._environ["no_proxy"] = "*"
+        [node] = stage.cluster.nodes
+        one = OneNode(stage, authority, node, (node.directory / "smtpraft.toml").read_text())
+        one.configure(*names)
+        await stage.cluster.start()
+        yield one
+
+
+async def test_a_node_gets_its_certificate_and_one_command_renews_it(tmp_path: Path, authority: Caddy) -> None:
+    async with one_node(tmp_path, authority) as one:
+        await until(lambda: one.state("issued"), lambda: log_of(one.node), 60)
+        first = await presented(one.node.smtp_port, one.client())
+
+        done = await one.command("cert", "renew")
+        assert (done.returncode, done.stderr) == (0, "")
+        second = await presented(one.node.smtp_port, one.client())
+        assert second.serial_number != first.serial_number
+        assert second.public_key() == first.public_key()
+        assert f"renewed; fingerprint {second.fingerprint(hashes.SHA256()).hex()[:16]}" in done.stdout
+        checked = await one.command("check", "cert")
+        assert checked.returncode == 0, checked.stdout
+
+
+async def test_the_operator_reads_why_a_challenge_fails(tmp_path: Path, authority: Caddy) -> None:
+    """Caddy leaves the challenge pending, with the error inside."""
+    async with one_node(tmp_path, authority, ELSEWHERE) as one:
+        await until(lambda: one.state("failures"), lambda: log_of(one.node), 90)
+        problem = await one.state("problem")
+        print(problem)
+        assert f"could not validate {ELSEWHERE}: connection: The server could not connect" in problem
+        assert "port 80" in problem
+        assert "acme.directory" not in problem
+        assert problem in (await one.command("check", "cert")).stdout
+        done = await one.command("cert", "renew")
+        assert (done.returncode != 0, problem in done.stderr) == (True, True), done.stderr
+
+        one.configure()
+        assert (await one.command("reload")).returncode == 0
+        await until(lambda: one.state("issued"), lambda: log_of(one.node), 60)
+        await presented(one.node.smtp_port, one.client())
+
+
+async def test_both_ways_of_the_manual_let_a_client_connect_that_has_only_rsa(tmp_path: Path, authority: Caddy) -> None:
+    async def shown(ciphers: str, name: str | None = SHARED_NAME) -> str:
+        """Return the type of the key that a client of TLS 1.2 gets, or "" if its handshake fails."""
+        context = trusting_client()
+        context.maximum_version = ssl.TLSVersion.TLSv1_2
+        context.set_ciphers(ciphers)
+        try:
+            key = (await presented(one.node.smtp_port, context, name=name)).public_key()
+        except (ssl.SSLError, ConnectionError):
+            return ""
+        return "RSA" if isinstance(key, rsa.RSAPublicKey) else "EC"
+
+    async def reload(tls: str) -> None:
+        one.configure(tls=tls)
+        assert (done := await one.command("reload")).returncode == 0, done.stderr
+
+    async with one_node(tmp_path, authority) as one:
+        await until(lambda: one.state("issued"), lambda: log_of(one.node), 60)
+        assert await shown(RSA_ONLY) == ""
+        await until(lambda: "no shared cipher" in log_of(one.node), lambda: log_of(one.node))
+
+        own = trustme.CA().issue_cert(f"node-1.{DOMAIN}", SHARED_NAME, key_type=trustme.KeyType.RSA)
+        (pair := tmp_path / "own.pem").touch(0o600)
+        own.private_key_and_cert_chain_pem.write_to_path(pair)
+        await reload(f'more = [{{ cert_file = "{pair}", key_file = "{pair}" }}]')
+        assert [await shown(RSA_ONLY), await shown(RSA_ONLY, None), await shown("DEFAULT")] == ["RSA", "RSA", "EC"]
+
+        [block] = [each for each in blocks("certificates.md") if "genpkey" in each.text]
+        await asyncio.to_thread(subprocess.run, ["sh", "-ec", block.text], cwd=tmp_path, check=True)
+        await reload(key := f'key_file = "{tmp_path}/tls-rsa.pem"')
+        await until(lambda: shown(RSA_ONLY), lambda: log_of(one.node), 60)
+        assert isinstance((await presented(one.node.smtp_port, one.client())).public_key(), rsa.RSAPublicKey)
+
+        assert await shown(WITHOUT_FORWARD_SECRECY) == ""
+        await reload(f'{key}\nmin_version = "1.0"')
+        assert await shown(WITHOUT_FORWARD_SECRECY) == "RSA"
