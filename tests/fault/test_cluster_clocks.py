@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import smtplib
 from collections import Counter
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import pytest
 
 from smtpraft.client.api import ApiClient
 from smtpraft.demo.nodes import DemoNode
 from tests.integration.sinks import OK, Sink
+from tests.integration.test_admin_site import daemon
 from tests.waiting import until
 
 from .cluster import Stage, log_of
@@ -139,3 +141,56 @@ async def test_no_wall_clock_makes_mail_older(directory: Path) -> None:
         for node in nodes:
             assert "Expiration" not in log_of(node)
     assert len(sink.received) == count
+
+
+async def test_a_message_has_one_age_on_all_nodes_after_an_outage_and_after_the_clocks_are_set(directory: Path) -> None:
+    """The clocks are two hours behind from the first start on, and all machines are off for a day."""
+
+    async def ages_in_hours() -> set[int]:
+        ages = []
+        for node in nodes:
+            read = ApiClient([f"127.0.0.1:{node.admin_port}"], timeout_s=10.0).read
+            page: Any = (await asyncio.to_thread(read, "/v1/queue"))[0].json()
+            overview: Any = (await asyncio.to_thread(read, "/v1/overview"))[0].json()
+            ages += [page["time"] - page["messages"][0]["arrival_time"], overview["queue"]["oldest_age_s"] or 0]
+        return {round(age_s / HOUR_S) for age_s in ages}
+
+    async def is_a_day_old() -> bool:
+        return await ages_in_hours() == {24}
+
+    async with Stage(directory, start=False) as stage, Sink(lambda *_: "450 4.2.0 not now") as sink:
+        nodes = stage.cluster.nodes
+        clocks = Clocks(stage, directory)
+        for node in nodes:
+            file = node.directory / "smtpraft.toml"
+            text = file.read_text().replace(f"127.0.0.1:{stage.witness.port}", f"127.0.0.1:{sink.port}")
+            file.write_text(text.replace("retry_s = [1]", f"retry_s = [1, {2 * DAY_S}]"))
+            clocks.set(node, -DAY_S - 2 * HOUR_S)
+        await clocks.start(*nodes)
+        await asyncio.to_thread(send, nodes[0], "b@example.net")
+        await due_after_two_tries(stage, 1)
+        await until(lambda: all(any(node.directory.rglob("clock.json")) for node in nodes))
+        stage.kill(*nodes)
+        for node in nodes:
+            [note] = node.directory.rglob("clock.json")
+            note.write_text(json.dumps(json.loads(note.read_text()) | {"boot": "an earlier one"}))
+            clocks.set(node, -2 * HOUR_S)
+        await clocks.start(*nodes)
+        await until(is_a_day_old)
+        for node in nodes:
+            clocks.set(node, 0)
+        await until(is_a_day_old)
+        port = nodes[1].admin_port
+        assert "Deleted: 0" in (await typed(port, "queue", "delete", "--until", "25h"))[1]
+        assert "Deleted: 1" in (await typed(port, "queue", "delete", "--until", "23h"))[1]
+
+
+async def test_the_queue_of_an_idle_node_learns_how_long_its_machine_was_off(tmp_path: Path) -> None:
+    """Refusals and bans are dated by the queue's time, also before any mail has come."""
+    async with daemon(tmp_path):
+        pass
+    [note] = tmp_path.rglob("clock.json")
+    kept = json.loads(note.read_text())
+    note.write_text(json.dumps(kept | {"boot": "an earlier one", "wall_ms": kept["wall_ms"] - 1000 * DAY_S}))
+    async with daemon(tmp_path) as (node, _):
+        await until(lambda: node.client.now_ms() >= kept["cluster_ms"] + 1000 * DAY_S)

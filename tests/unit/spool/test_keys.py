@@ -11,6 +11,7 @@ import pytest
 from smtpraft.errors import NotReplicated
 from smtpraft.spool import commands, queue
 from smtpraft.spool.commands import KEY_DELETE, KEY_PUT, Refusal, encode_key
+from smtpraft.spool.errors import SpoolDamaged
 from smtpraft.spool.keyclient import KeyValues
 from smtpraft.spool.keyvalues import (
     ABSENT,
@@ -185,6 +186,16 @@ def test_nodes_agree_whatever_their_batches_and_restarts(tmp_path: Path, seed: i
     counts = one.counts()
     sizes = [len(str(key).encode()) + len(value) for key, value, *_ in rows if isinstance(value, bytes)]
     assert (counts["keys"], counts["key_bytes"]) == (len(rows), sum(sizes))
+
+
+@pytest.mark.parametrize("damage", ["key = 'kx'", "revision = 7", "value = x'00'"])
+def test_a_list_of_keys_notices_a_damaged_row(bench: Bench, tmp_path: Path, damage: str) -> None:
+    bench.do(encode_key(KEY_PUT, "k", None, b"a"))
+    connection = apsw.Connection(str(tmp_path / "spool.db"))
+    connection.execute(f"UPDATE keys SET {damage}").fetchall()  # noqa: S608
+    connection.close()
+    with pytest.raises(SpoolDamaged, match="not what was written"):
+        bench.machine.reader.keys("k", "", 10)
 
 
 def test_the_digest_tells_what_a_command_did(tmp_path: Path) -> None:
