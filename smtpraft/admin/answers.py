@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections.abc import Mapping, Sequence
 from typing import Annotated, Final
@@ -78,5 +79,6 @@ async def stream(request: web.Request, parts: Sequence[bytes], content_type: str
         if piece_bytes >= PIECE_BYTES:
             await response.write(b"".join(piece))
             piece, piece_bytes = [], 0
+            await asyncio.sleep(0)  # `write` does not yield while the client keeps up, and heartbeats would wait
     await response.write(b"".join(piece))
     return response

@@ -7,6 +7,7 @@ import logging
 import time
 from collections import Counter
 from collections.abc import AsyncIterator
+from itertools import chain, repeat
 from typing import Annotated, Final, Literal
 
 from aiohttp import web
@@ -165,11 +166,9 @@ class QueueHandlers(Handlers):
                 if query.total == "1":
                     more += b', "total": %d' % sum([len(part) async for part, _ in self._select(wanted, 0, before)])
         following = b"null" if found.following is None else b'"%s"' % found.following.encode()
-        first, *others = found.messages or [b""]
-        pieces = [b'{"messages": [', first, *(b", " + message for message in others)]
-        return await stream(
-            request, [*pieces, b'], "next": %s, "time": %.3f%s}' % (following, time.time(), more)], JSON
-        )
+        pieces = [*chain.from_iterable(zip(repeat(b", "), found.messages))][1:]  # megabytes: copy none here
+        end = b'], "next": %s, "time": %.3f%s}' % (following, time.time(), more)
+        return await stream(request, [b'{"messages": [', *pieces, end], JSON)
 
     async def _filtered(
         self, wanted: MailQuery, after: MessageId | None, before: int, limit: int, recipients_max: int

@@ -8,7 +8,6 @@ stall the event loop. Times are wall-clock time in seconds since the epoch; null
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Collection, Sequence
 from typing import Final, NamedTuple
 
@@ -44,8 +43,6 @@ _MESSAGES: Final = (
 )
 _ALL: Final = _MESSAGES.format("")
 _NUMBERED: Final = _MESSAGES.format("id IN (SELECT value FROM json_each(:only)) AND")
-
-_NOT_ASCII: Final = re.compile("[^\0-\x7f]+")
 
 
 class Listing(NamedTuple):
@@ -132,8 +129,13 @@ def _message(
             "recipients": msgspec.Raw(recipients.encode()),
         }
     )
-    return text if text.isascii() else _NOT_ASCII.sub(_escaped, text.decode()).encode()
+    return text if text.isascii() else _in_ascii(text)
 
 
-def _escaped(text: re.Match[str]) -> str:
-    return json.dumps(text[0])[1:-1]
+def _in_ascii(text: bytes) -> bytes:
+    """Return JSON with escapes for what is not ASCII, without a call of Python for each address.
+
+    `json.dumps` also escapes the text's own quotes and backslashes, which is undone. JSON never contains a raw NUL.
+    """
+    escaped = json.dumps(text.decode())[1:-1].encode()
+    return escaped.replace(b"\\\\", b"\0").replace(b'\\"', b'"').replace(b"\0", b"\\")

@@ -10,8 +10,11 @@ from pathlib import Path
 from types import FrameType
 
 import aiohttp
+import pytest
+from aiohttp import web
 
 import smtpraft
+from smtpraft.admin import answers
 from smtpraft.spool.types import Changes, Envelope
 from tests.integration.test_admin_site import daemon
 from tests.waiting import LIMIT_S
@@ -72,6 +75,32 @@ async def test_looking_at_messages_of_many_recipients_takes_little_from_the_loop
             _, work = await ask(session, path)
             assert 0 < work.lines < RECIPIENTS, path
             assert work.json_characters < RECIPIENTS, path
+
+
+async def test_a_long_list_lets_the_loop_run_between_its_pieces(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A client on the same machine never makes the node wait, so flow control alone would not."""
+    envelope = Envelope("", tuple(f'"zo\\"ë\\\\\U0001f4ee{number}"@y.example' for number in range(RECIPIENTS)))
+    write = web.StreamResponse.write
+    writes_in_pass: list[None] = []
+    counts: list[int] = []
+
+    async def counted(response: web.StreamResponse, data: bytes) -> None:
+        writes_in_pass.append(None)
+        counts.append(len(writes_in_pass))
+        asyncio.get_running_loop().call_soon(writes_in_pass.clear)
+        await write(response, data)
+
+    monkeypatch.setattr(web.StreamResponse, "write", counted)
+    monkeypatch.setattr(answers, "PIECE_BYTES", 1000)
+    async with daemon(tmp_path) as (node, session):
+        for _ in range(4):
+            await node.client.accept(envelope, [b"\r\n"], deadline_s=LIMIT_S)
+        page, _ = await ask(session, "/v1/queue?recipients=20")
+    assert counts == [1] * 5
+    listed = json.loads(page.decode("ascii"))["messages"][-1]["recipients"]
+    assert tuple(recipient["address"] for recipient in listed) == envelope.recipients[:20]
 
 
 async def test_changing_all_messages_goes_in_pieces_that_delivery_can_follow(tmp_path: Path) -> None:
