@@ -429,8 +429,8 @@ def _remedy(reason: Reason | None, *, replaces: bool) -> str:
     """Return the sentence to append when a new node cannot be asked, or "" if its refusal says enough."""
     match reason:
         case None:
-            how = "with an empty data directory" if replaces else "with cluster.join set to the address of a member"
-            return f". Start it first, {how}. If it runs, see its log, its cluster.listen and the firewall"
+            how = ", with an empty data directory" if replaces else ": smtpraft serve --join HOST:PORT of a member"
+            return f". Start it first{how}. If it runs, see its log, its cluster.listen and the firewall"
         case Reason.GARBAGE:
             return ". Name the address of its cluster.listen, not that of SMTP or of the admin API"
         case Reason.SECRET:
