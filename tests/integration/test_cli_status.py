@@ -170,10 +170,9 @@ async def test_a_message_is_traced_by_the_id_of_its_received_line(
             for command in ("trace", "where"):
                 status, output, errors = await typed(capsys, command, known, *at)
                 assert (status, output.split()[0]) == (0, message), errors
-        status, _, errors = await typed(capsys, "trace", "0123abcd-1", *at)
-        assert (status, "no such message" in errors, "IP address" in errors) == (Exit.NO_SUCH, True, False)
-        status, _, errors = await typed(capsys, "trace", "192.0.2.7", *at)
-        assert (status, "does not search by a client's IP address" in errors) == (Exit.NO_SUCH, True)
+        for text in ("0123abcd-1", "192.0.2.7"):
+            status, _, errors = await typed(capsys, "trace", text, *at)
+            assert (status, "no such message" in errors) == (Exit.NO_SUCH, True), errors
         status, _, errors = await typed(capsys, "queue", "suspend", "example.net", *at)
         assert (status, "smtpraft queue hold DOMAIN" in errors) == (Exit.NO_SUCH, True), "no route says mx:"
 
