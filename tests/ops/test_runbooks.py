@@ -12,19 +12,21 @@ import shlex
 import subprocess
 import sys
 import tomllib
-from collections.abc import Iterator
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Final
 
 import pytest
 
 from tests.manual import AT_ONE_NODE, CLONE, FROM_THE_START, README, ROOT, WITHOUT_THE_PACKAGE, blocks, read, to_type
+from tests.waiting import until_blocking
 
 from .network import Network, network
 from .programs import fetching, needed
 
 pytestmark = [pytest.mark.ops, pytest.mark.timeout(400)]
 
+UNIT: Final = "/etc/systemd/system/smtpraft@.service"
 APT_GET: Final = """\
 #!/bin/sh
 for name; do case $name in /*.deb) dpkg --install "$name" || exit ;; esac; done
@@ -33,8 +35,13 @@ SYSTEMCTL: Final = """\
 #!/bin/bash
 set -eu
 action=$1 signal=TERM; shift
+mkdir -p /run/enabled
 case "$action $*" in
-    "enable --now "*) action=start; shift ;;
+    "daemon-reload "*) exit ;;
+    "is-active "*) exit 3 ;;
+    "enable --now "*) action=start; shift; touch "/run/enabled/$1" ;;
+    "enable "*) touch "/run/enabled/$1"; exit ;;
+    "disable --now "*) action=stop; shift; rm -f "/run/enabled/$1" ;;
     "kill -s KILL "*) signal=KILL; shift 2 ;;  # and it is started again, as Restart= says
 esac
 for unit; do
@@ -80,22 +87,56 @@ def written(path: str, text: str) -> str:
     return f"mkdir -p {path.rpartition('/')[0]}; cat > {path} <<'END OF FILE'\n{text}\nEND OF FILE\nchmod 755 {path}\n"
 
 
-@pytest.fixture
-def machines(tmp_path: Path) -> Iterator[Network]:
-    """Four machines with the program, the unit and the secrets; three of them have a node."""
-    with network(tmp_path, 4) as made:
-        made.run(1, "smtpraft setup; cp -r /etc/smtpraft /backup/etc")
-        unit = (ROOT / "deploy/systemd/smtpraft@.service").read_text()
-        for number in range(1, made.count + 1):
-            script = "cp -r /backup/etc/. /etc/smtpraft\n" + written("/root/bin/systemctl", SYSTEMCTL)
-            script += written("/etc/systemd/system/smtpraft@.service", unit)
-            if number < 4:
-                file = f"/etc/smtpraft/node-{number}.toml"
-                script += written(file, settings_of(number))
-                script += f"smtpraft config check {file}\nsystemctl start smtpraft@node-{number}"
-            made.run(number, script)
-        made.run(1, "rm -r /backup/etc; until smtpraft check quorum; do sleep 0.2; done")
-        yield made
+SHORT_LOG: Final = {"cluster.max_log_entries": 10, "cluster.snapshot_threshold": 10, "cluster.segment_bytes": 1 << 20}
+"""A node that is added, replaced or restored then begins with a snapshot, as it does in any cluster that has run."""
+
+
+def _prepare(made: Network) -> None:
+    unit = (ROOT / "deploy/systemd/smtpraft@.service").read_text()
+    for number in range(1, made.count + 1):
+        made.run(number, written("/root/bin/systemctl", SYSTEMCTL) + written(UNIT, unit))
+
+
+def start_relay(made: Network) -> None:
+    """Start three nodes with the files of docs/three-machines.md, and give the secrets to the fourth machine."""
+    _prepare(made)
+    made.run(1, "smtpraft setup; cp -r /etc/smtpraft /backup/etc")
+    short = "".join(f"{name.partition('.')[2]} = {value}\n" for name, value in SHORT_LOG.items())
+    for number in range(1, made.count + 1):
+        script = "cp -r /backup/etc/. /etc/smtpraft\n"
+        if number < 4:
+            file = f"/etc/smtpraft/node-{number}.toml"
+            script += written(file, settings_of(number).replace("[cluster]\n", f"[cluster]\n{short}"))
+            script += f"smtpraft config check {file}\nsystemctl enable --now smtpraft@node-{number}"
+        made.run(number, script)
+    made.run(1, "rm -r /backup/etc; until smtpraft check quorum; do sleep 0.2; done")
+
+
+def start_domain(made: Network, settings: Mapping[str, object] = SHORT_LOG) -> None:
+    """Start three nodes from the folders that `setup` writes. Store, name server and authority are on machine 4."""
+    _prepare(made)
+    own = {"delivery.nameservers": '["10.0.0.4"]', "smtp.relay_networks": '["127.0.0.0/8", "10.0.0.0/24"]'}
+    words = ["smtpraft", "setup", "/backup/setup", "--domain", "example.org", "--mailboxes", "lmtp://10.0.0.4:24"]
+    words += [f"--node=node-{number}=203.0.113.{number},10.0.0.{number}" for number in (1, 2, 3)]
+    words += ["--acme=https://10.0.0.4/directory", *(f"--set={name}={x}" for name, x in {**own, **settings}.items())]
+    made.run(1, shlex.join(words))
+    for number in (1, 2, 3):
+        script = f"ip addr add 203.0.113.{number}/32 dev wire; mkdir -p /run/systemd/system\n"
+        made.run(number, f"{script}smtpraft setup --install /backup/setup/node-{number}")
+    made.run(1, "until smtpraft check quorum; do sleep 0.2; done")
+
+
+def type_runbook(made: Network, name: str, node: str = "node-2") -> None:
+    """Type a runbook's blocks on the machines that they name. `node` stands in the place of node-2."""
+    for block in (each.replace("node-2", node) for each in to_type("runbooks.md", name)):
+        named = re.match(r"# on (?:(each machine)|node-(\d)'s machine)\n", block)
+        for number in (1,) if named is None else (1, 2, 3) if named[1] else (int(named[2]),):
+            made.run(number, given() + block)
+
+
+def given() -> str:
+    """Return what the runbooks define for all their blocks."""
+    return to_type("runbooks.md", "")[0].partition("smtpraft status")[0]
 
 
 RUNBOOKS: Final = (
@@ -117,23 +158,83 @@ def test_all_commands_of_the_runbooks_are_run_here() -> None:
     assert re.findall(r"^## (.*)", read("runbooks.md"), re.MULTILINE) == list(RUNBOOKS)
 
 
-@pytest.mark.parametrize("name", RUNBOOKS)
+SEND: Final = "echo hello | smtpraft sendmail --servers 127.0.0.1:25 -i {}\n"
+COMPACT: Final = """\
+first_index() { smtpraft status -w json | grep -o '"first_index": *[0-9]*' | grep -o '[0-9]*$' | sort -n | head -n 1; }
+for round in $(seq 20); do
+    [ "$(first_index)" -le 1 ] || exit 0
+    for number in $(seq 5); do head -c 65000 /dev/zero | smtpraft kv put filler -; done
+done
+exit 1
+"""
+TAKE_MAIL: Final = {"Add a node": (1, 2, 3, 4), "A majority is lost for good": (1,)}
+"""The machines with a node afterwards, if they are not the first three."""
+
+
+@pytest.mark.parametrize(
+    ("start", "name"),
+    [
+        *((start_relay, name) for name in RUNBOOKS),
+        *((start_domain, name) for name in ("Restore", "A majority is lost for good")),
+    ],
+)
 @pytest.mark.nodes
-def test_a_runbook_does_what_it_says_from_its_first_line(machines: Network, name: str) -> None:
-    """With a message in the queue, which is still there in the end."""
-    (first,) = to_type("runbooks.md", "")
-    machines.run(1, "echo hello | smtpraft sendmail --servers 127.0.0.1:25 -i b@example.net")
-    machines.run(1, first)
-    given = first.partition("smtpraft status")[0]
-    if name == "A majority is lost for good":
-        for number in (2, 3):
-            machines.run(number, f"kill -9 $(cat /run/node-{number}.pid); rm -r /var/lib/smtpraft/node-{number}")
-    for block in to_type("runbooks.md", name):
-        named = re.match(r"# on (?:(each machine)|node-(\d)'s machine)\n", block)
-        where = (1,) if named is None else (1, 2, 3) if named[1] else (int(named[2]),)
-        for number in where:
-            machines.run(number, given + block)
-    assert "b@example.net" in machines.run(1, f"{given}smtpraft queue list")
+def test_a_runbook_does_what_it_says_from_its_first_line(
+    tmp_path: Path, start: Callable[[Network], None], name: str
+) -> None:
+    """With a compacted log, and a message in the queue. In the end that is still there, and each node takes mail."""
+    with network(tmp_path, 4) as made:
+        start(made)
+        made.run(1, SEND.format("b@example.net") + to_type("runbooks.md", "")[0] + COMPACT)
+        if name == "A majority is lost for good":
+            for number in (2, 3):
+                made.run(number, f"kill -9 $(cat /run/node-{number}.pid); rm -r /var/lib/smtpraft/node-{number}")
+        type_runbook(made, name)
+        machines = TAKE_MAIL.get(name, (1, 2, 3))
+        for number in machines:
+            made.run(number, SEND.format(f"at-{number}@example.net"))
+            assert made.run(number, "ls /run/enabled").count("smtpraft@") == 1, "one node starts after a reboot"
+        queue = made.run(1, f"{given()}smtpraft queue list")
+        assert all(f"{each}@example.net" in queue for each in ("b", *(f"at-{number}" for number in machines)))
+
+
+@pytest.mark.timeout(1200)
+@pytest.mark.nodes
+def test_each_node_in_turn_is_wiped_and_replaced_under_load(tmp_path: Path) -> None:
+    """From `setup`, with the default thresholds. The new node takes and delivers mail without a restart."""
+
+    def lines(name: str) -> list[list[str]]:
+        path = tmp_path / "backup" / name
+        return [line.split() for line in path.read_text().split("\n")[:-1]] if path.exists() else []
+
+    def wait_more(name: str, count: int, node: str = "") -> None:
+        """Wait for `count` further lines, a hundred at a time, so that only a standstill is a failure."""
+
+        def counted() -> int:
+            return sum(node in ("", address) for address, _ in lines(name))
+
+        before = counted()
+        for wanted in range(before + 100, before + count + 1, 100):
+            until_blocking(lambda wanted=wanted: counted() >= wanted, f"{wanted} messages are {name} {node}")
+
+    with network(tmp_path, 4) as made:
+        start_domain(made, {})
+        load = "python -m tests.ops.steady_mail /backup 10.0.0.1 10.0.0.2 10.0.0.3"
+        made.run(4, f"cd {shlex.quote(str(ROOT))}; setsid -f {load} < /dev/null > /backup/load.log 2>&1")
+        wait_more("acknowledged", 20_000)
+        for number in (1, 2, 3):
+            type_runbook(made, "Replace a node", f"node-{number}")
+            wait_more("acknowledged", 200, f"10.0.0.{number}")
+            wait_more("delivered", 200, f"10.0.0.{number}")
+            log = made.run(number, f"grep -E 'installed a snapshot| serving |Traceback' /root/node-{number}.log")
+            assert len(log.splitlines()) == 3, log  # the command itself, one start, and one snapshot
+        made.run(4, "touch /backup/stop; until [ -e /backup/stopped ]; do sleep 0.2; done")
+
+        def lost() -> set[str]:
+            return {number for _, number in lines("acknowledged")} - {number for _, number in lines("delivered")}
+
+        while count := len(lost()):
+            until_blocking(lambda count=count: len(lost()) < count, f"{count} messages are not delivered")
 
 
 def packages(directory: Path) -> str:
