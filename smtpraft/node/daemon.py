@@ -255,6 +255,7 @@ class Daemon:
                 self.records,
                 self.client,
                 self.limits,
+                members=self.node,
                 client_facing_name=self._certificates.client_facing_name,
                 is_known_elsewhere=lambda address: self.delivery.routes.is_known_elsewhere(address),
             )
