@@ -54,9 +54,9 @@ async def test_a_message_is_found_followed_and_reported_without_secrets(
         assert "\x1b" not in output, "a stranger's control characters do not reach the terminal"
         status, output, _ = await typed(capsys, "trace", message, "-w", "json")
         assert json.loads(output)["steps"][0]["what"] == "accepted"
-        for text in ("0000ZZZZZ000", "../status", ""):
+        for text, expected in (("0000ZZZZZ000", Exit.NO_SUCH), ("../status", Exit.USAGE), ("", Exit.NO_SUCH)):
             status, _, errors = await typed(capsys, "trace", text)
-            assert status == Exit.NO_SUCH, text
+            assert status == expected, text
             assert errors.startswith("smtpraft: ")
 
         status, output, _ = await typed(capsys, "events", "--recent", "--count", "2", "-w", "json")
