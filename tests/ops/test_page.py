@@ -152,6 +152,19 @@ def test_a_search_says_when_it_is_wrong_and_when_there_is_nothing_or_more(page: 
     assert page.count("#result-rows tr") == 21
 
 
+def test_a_search_is_limited_to_a_client_or_a_login(page: Page, watched: Watched) -> None:
+    open_story(page, deferred(watched))
+    page.click("#message-close")
+    page.wait("!document.getElementById('message').open")
+    for name, value, status in (
+        ("client", "192.0.2.0/24", "Nothing found"),
+        ("client", "127.0.0.0/8", "1 result"),
+        ("user", "ann@example.org", "Nothing found"),
+    ):
+        page.enter(f"#search [name={name}]", value)
+        page.wait_text("#search-status", status)
+
+
 def test_a_search_is_limited_to_the_chosen_time(page: Page, watched: Watched) -> None:
     name = deferred(watched)
     page.run("document.querySelector('#search [name=since]').value = '3600'")

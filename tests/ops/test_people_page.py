@@ -102,7 +102,9 @@ def _operate(tmp_path: Path, address: str) -> None:
         _confirm(page)
         _click(page, "Delete: bert@example.org")
         page.photograph(where / "people-delete-phone.png")
-        _confirm(page)
+        _submit(page)
+        page.wait("document.getElementById('change-fields').textContent.includes('a target of sales@example.org')")
+        _close(page)
         page.wait("!document.getElementById('user-rows').textContent.includes('bert@example.org')")
         assert page.run("window.hacked") is None
         assert page.dialogs == 0

@@ -1,4 +1,4 @@
-"""The search and the queue's filters beside a node of the previous release."""
+"""The search and the queue's filters beside a node of an earlier release."""
 
 from __future__ import annotations
 
@@ -9,11 +9,12 @@ from pathlib import Path
 import pytest
 
 from smtpraft.client.exits import Exit
+from smtpraft.demo.nodes import DemoNode
 from tests.fault.cluster import PATIENT, Stage
 from tests.fault.test_search import run, search, send
 from tests.waiting import until
 
-from .previous import RELEASES, unbuilt
+from .previous import unbuilt
 
 pytestmark = [pytest.mark.ops, pytest.mark.nodes, pytest.mark.timeout(180)]
 
@@ -21,7 +22,7 @@ pytestmark = [pytest.mark.ops, pytest.mark.nodes, pytest.mark.timeout(180)]
 async def test_an_older_node_is_named_and_is_never_asked_to_ignore_a_filter(
     tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
-    release = unbuilt(max(RELEASES, key=RELEASES.__getitem__), tmp_path_factory)
+    release = unbuilt("d13857e", tmp_path_factory)
     settings = {**PATIENT, "DELIVERY__RETRY_S": "[3600]"}
     async with Stage(tmp_path, start=False, settings=settings) as stage:
         old, *new = stage.cluster.nodes
@@ -47,3 +48,32 @@ async def test_an_older_node_is_named_and_is_never_asked_to_ignore_a_filter(
         assert (await run(old, "queue", "delete", "ALL", "--dry-run"))[1].endswith("would apply to 2 messages\n")
         assert (await run(old, "trace", ids[0]))[0] == Exit.OK
         assert await are_deferred()
+
+
+async def test_a_node_that_knows_no_logins_or_clients_adds_no_wrong_results(
+    tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    release = unbuilt("69cfb317", tmp_path_factory)
+    settings = {**PATIENT, "DELIVERY__RETRY_S": "[3600]", "SMTP__LOCAL_DOMAINS": '["example.org"]'}
+    async with Stage(tmp_path, start=False, settings=settings) as stage:
+        old, *new = stage.cluster.nodes
+        stage.witness.arrived = lambda *_: None  # this mail is not in the journal
+        old.start(os.environ | release | {f"SMTPRAFT_{name}": value for name, value in settings.items()})
+        stage.cluster.launch(new[0], HISTORY__KEEP_S="0")  # it gets each story from the others
+        stage.cluster.launch(new[1])
+        for node in (old, *new):
+            await stage.cluster.wait_ready(node)
+        message = (await send(old, '"eve"@example.com', "bob+x@demo.example", "<1@a>")).split()[-1]
+
+        async def found(node: DemoNode, query: str) -> list[str]:
+            return [result["id"] for result in await search(stage, node, f"{query}&state=delivered")]
+
+        await until(lambda: found(new[0], "q=bob@demo.example"), "the delivery")
+        assert await found(new[0], "client=127.0.0.0/8") == await found(old, "sender=eve@example.com") == [message]
+        assert await found(new[0], "client=192.0.2.0/24") == await found(new[1], "user=eve@example.com") == []
+        status, out, errors = await run(old, "trace", "--user", "eve@example.com")
+        assert (status, out, "upgrade that node" in errors) == (Exit.UNAVAILABLE, "", True)
+        assert (await run(new[0], "user", "add", "ann@example.org", "--no-password"))[0] == Exit.OK
+        for node in (old, new[0]):
+            status, _, errors = await run(node, "user", "disable", "ann@example.org")
+            assert (status, "older release" in errors) == (Exit.TEMPFAIL, True)

@@ -68,5 +68,5 @@ def test_text_that_names_no_mail_is_refused(text: str) -> None:
 
 def test_a_filter_does_not_guess_at_a_wildcard() -> None:
     """Filters also delete mail."""
-    with pytest.raises(ApiError, match="@example.org for a domain"):
+    with pytest.raises(ApiError, match=r"@example\.org for a domain"):
         FilterView(recipient="*@example.com").mail_query(())

@@ -10,6 +10,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from smtpraft.admin.tracing.search import _encode
 from smtpraft.admin.tracing.steps import story_steps
 from smtpraft.history import accepted, scanning, story
 from smtpraft.history.keeper import NodeFindings
@@ -349,3 +350,13 @@ async def test_a_step_names_ten_recipients_and_counts_the_others(cluster: Cluste
     cluster.do(outcomes_command(Outcome(message, index_of(message), results)))
     _, (_, text), (last, _) = await steps_of(cluster.a, message)
     assert (text.endswith("<r9@example.net> and 20 more: 451 Later"), last) == (True, "next")
+
+
+async def test_an_answer_has_wall_clock_times(cluster: Cluster) -> None:
+    cluster.wall_ahead_ms = 7_200_000
+    cluster.report(cluster.accept("bob@example.net"), "deferred")
+    cluster.a.refuse("nobody@example.net")
+    page = msgspec.json.decode(b"".join(_encode(await cluster.a.page(), MailQuery(), [], cluster.a.client.to_wall_ms)))
+    times = [page["since"], *(each["time"] for result in page["results"] for each in (result, *result["steps"]))]
+    assert len(times) == 7
+    assert all(abs(time - 7200 - cluster.journal.stamp / 1000) <= 5 for time in times)
