@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from smtpraft.demo.nodes import DemoNode
+from smtpraft.spool.machine import COMPILED
 from tests.integration.test_cli_status import typed
 from tests.waiting import until
 
@@ -65,13 +66,14 @@ async def test_one_command_stops_a_stolen_login(
             return line
 
         async def held() -> dict[str, bool]:
+            await cluster.ask(third, "/v1/queue?limit=1")  # it catches up for this
             return {str(message["id"]): message["state"] == "held" for message in await cluster.queue(third)}
 
         async def traced(*filters: str) -> set[str]:
             found = await run(third, "trace", *filters, "--limit", "100000", "-w", "json")
             return {result["id"] for result in found["results"] if result["id"]}
 
-        relay = f"smtp://127.0.0.1:{cluster.sink_port}"
+        relay = f"smtp://127.0.0.1:{town.stage.witness.port}"
         await town.change(first, "destinations/suspend", destination=relay)
         town.stage.witness.arrived = lambda *_: None  # this mail is not in the journal
         for name in (ANN, BOB):
@@ -88,6 +90,12 @@ async def test_one_command_stops_a_stolen_login(
         async with Line("127.0.0.1", first.smtp_port) as printer:
             others.append(await send(printer, ANN))
         assert all(stolen + others)
+
+        async def took_the_fast_path() -> bool:
+            return await cluster.metric(third, "smtpraft_messages_in_lane_total") > 0
+
+        if COMPILED:
+            await until(took_the_fast_path)
 
         async def flood(line: Line) -> None:
             for _ in range(5000):
