@@ -42,7 +42,7 @@ class Accounts:
         *,
         client_facing_name: Callable[[str], str],
         is_known_elsewhere: Callable[[str], bool],
-        members: Node | None = None,
+        members: Node,
     ) -> None:
         """`client_facing_name` returns the server name for mail clients, given this node's hostname.
 
@@ -54,8 +54,7 @@ class Accounts:
         self._config = config
         self._records = records
         self._members = members
-        if members is not None:
-            members.member_facts.answer(CATCH_UP, self._catch_up)
+        members.member_facts.answer(CATCH_UP, self._catch_up)
         self.logins = NodeLogins(config, records, now_ms=client.now_ms)
         self.mailboxes = Mailboxes(
             config.delivery,
@@ -83,8 +82,6 @@ class Accounts:
 
     async def _catch_up_all(self) -> list[str]:
         """Wait until every member has applied all that is committed. Return those that did not confirm it in time."""
-        if self._members is None:
-            return []
         answers = await self._members.ask_members(CATCH_UP, {}, timeout_s=CATCH_UP_S)
         return [node for node in sorted(answers, key=node_order) if not answers[node]]
 

@@ -128,7 +128,7 @@ async def test_the_story_of_a_message_outlives_the_node_that_took_it(directory: 
         strict = {"SMTP__RELAY_NETWORKS": "[]", "SMTP__LOCAL_DOMAINS": '["example.org"]'}
         cluster.launch(second, **strict, SMTP__HANDLERS=f'[{{use = "{directory}/picky.py:Picky"}}]')
         await cluster.wait_ready(second)
-        assert (await send(second, "eve@example.com", "carl@example.net", "<1@eve>")).startswith("5")
+        assert (await send(second, "eve@example.com", "carl@example.net", "<1@eve>")).startswith("451")
         assert (await send(second, "eve@example.com", "ann@example.org", "<\x1b[2J@eve>")).startswith("554")
         await until(lambda: search(stage, third, "state=refused&recipient=ann@example.org"), "the refusal")
         refusals = await search(stage, third, "q=eve@example.com")
