@@ -160,12 +160,13 @@ def test_all_commands_of_the_runbooks_are_run_here() -> None:
 
 SEND: Final = "echo hello | smtpraft sendmail --servers 127.0.0.1:25 -i {}\n"
 COMPACT: Final = """\
-first_index() { smtpraft status -w json | grep -o '"first_index": *[0-9]*' | grep -o '[0-9]*$' | sort -n | head -n 1; }
-for round in $(seq 20); do
-    [ "$(first_index)" -le 1 ] || exit 0
-    for number in $(seq 5); do head -c 65000 /dev/zero | smtpraft kv put filler -; done
-done
-exit 1
+python - <<'END'
+import smtplib
+with smtplib.SMTP("127.0.0.1", 25, "client.example") as client:
+    for _ in range(40):
+        client.sendmail("a@example.org", "filler@bench.invalid", b"\\r\\n" + b"a line\\r\\n" * 12_000)
+END
+while smtpraft status -w json | grep -E '"first_index": ?1\\b'; do sleep 0.2; done
 """
 TAKE_MAIL: Final = {"Add a node": (1, 2, 3, 4), "A majority is lost for good": (1,)}
 """The machines with a node afterwards, if they are not the first three."""
