@@ -58,8 +58,7 @@ class Host:
         self.id = node
         self.number = number
         self.random = world.random
-        self.disk = SimulatedDisk(self.random.getrandbits(32))
-        self.disk.make_directory(PROMISES)
+        self.format_disk()
         self.directory = os.path.join(world.directory, node)
         """A real directory, for the few files that are not on the simulated disk."""
         os.mkdir(self.directory)
@@ -68,8 +67,7 @@ class Host:
         self.process: Process | None = None
         self.conf_state = conf_state
         self.conf_index = 0
-        self.identity = self._identify()
-        self.member = self._new_member()
+        self.read_identity()
         self.applied = 0
         self.replays_to = 0
         """Entries up to this index are applied again, because the log lost some that the state machine has."""
@@ -116,8 +114,15 @@ class Host:
         wanted = Facts(self.world.cluster_id, self.id, ELECTION_RAFT)
         return Identity(-1, self.disk, PROMISES, claim_directory(self.disk, PROMISES, wanted))
 
-    def _new_member(self) -> Member:
-        return Member(self.id, self.identity.facts.incarnation, "127.0.0.1", 1000 + self.number)
+    def format_disk(self) -> None:
+        """Give this machine a disk with an empty data directory."""
+        self.disk = SimulatedDisk(self.random.getrandbits(32))
+        self.disk.make_directory(PROMISES)
+
+    def read_identity(self) -> None:
+        """Take the identity of a new data directory, and the member that the node is with it."""
+        self.identity = self._identify()
+        self.member = Member(self.id, self.identity.facts.incarnation, "127.0.0.1", 1000 + self.number)
 
     def found(self, founders: Mapping[NodeId, Member]) -> None:
         """Initialise the disk as that of a founding member which has met all `founders`."""
@@ -476,12 +481,10 @@ class Host:
         """Delete the data directory. The node comes back with its name and nothing else."""
         self.crash("wipe", power=False)
         old = self.mirror
-        self.disk = SimulatedDisk(self.random.getrandbits(32))
-        self.disk.make_directory(PROMISES)
+        self.format_disk()
         self.spool.wipe()
         self.mirror = Mirror(lost={**old.lost, **old.durable}, lost_base=max(old.base, old.lost_base))
-        self.identity = self._identify()
-        self.member = self._new_member()
+        self.read_identity()
         self.conf_state = ConfState()
         self.conf_index = self.applied = self.replays_to = 0
         self.vouched = self.received = ("", 0)

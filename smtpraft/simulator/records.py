@@ -10,6 +10,9 @@ from smtpraft.fastlog import ENTRY_HEADER_BYTES, ENTRY_NORMAL
 
 _RECORD: Final = struct.Struct(">IIQQQB")  # crc | size | term | index | stamp | kind
 
+RESTORED: Final = -1
+"""The kind of the synthetic entry with which a restored cluster begins. It is in no log, and removes all members."""
+
 Span = bytes | memoryview
 
 

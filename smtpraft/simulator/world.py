@@ -18,6 +18,7 @@ from smtpraft.simulator.mail.poison_drill import PoisonDrill
 from smtpraft.simulator.mail.traffic import MailTraffic
 from smtpraft.simulator.plan import Plan
 from smtpraft.simulator.ready import check_ready
+from smtpraft.simulator.restore import restore_cluster
 from smtpraft.simulator.timeline import S
 from smtpraft.simulator.violation import Violation
 from smtpraft.simulator.workload import Workload
@@ -51,7 +52,9 @@ class World(Cluster):
         """
         core: list[Host] = []
         self._found()
-        for _ in range(self.plan.rounds):
+        for done in range(self.plan.rounds):
+            if done == 1 and self.plan.has("wipe"):
+                restore_cluster(self)
             self.calm = False
             self.faults.start()
             self.workload.start()

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple, Protocol
 from smtpraft.cluster.base.status import NodeStatus
 from smtpraft.spool.queue import DETAILS
 
-log = logging.getLogger("smtpraft.admin.readiness")
+log = logging.getLogger(__name__)
 
 LEVEL_WAIT_S: Final = 3.0  # the level rises within a second of the last member's start, unless a member is older
 

@@ -19,7 +19,7 @@ from smtpraft.cluster.snapshot.format import FILE_HEADER, INFO_BYTES_MAX, Snapsh
 from smtpraft.cluster.state.members import Members
 from smtpraft.cluster.state.sessions import Sessions
 from smtpraft.errors import NewerFormat, SmtpRaftError
-from smtpraft.storage import Facts, HardState, RealDisk, Wal, adopt_directory
+from smtpraft.storage import Disk, Facts, HardState, RealDisk, Wal, adopt_directory
 
 STATE_FILE: Final = "restoring.snap"
 HARMLESS: Final = frozenset({"lost+found"})
@@ -95,26 +95,34 @@ def restore(
     disk.make_directory(options.data_dir)
     state = os.path.join(options.data_dir, STATE_FILE)
     _extract(path, start, state)
-    machine = make_machine()
+    index, term = install_state(info, state, make_machine())
+    begin_log(disk, options.data_dir, options, index, term)
+    return info, index
+
+
+def install_state(info: SnapshotInfo, state: str, machine: StateMachine) -> tuple[int, int]:
+    """Move the file `state` into an unopened machine; return the index and term after which the new log starts."""
     machine.install_snapshot(state)
     if os.path.exists(state):
         os.unlink(state)
-    index, term = _reset_members(info, machine)
+    return _reset_members(info, machine)
+
+
+def begin_log(disk: Disk, directory: str, options: NodeOptions, index: int, term: int) -> None:
+    """Write an empty log that follows `index`, and then the identity of a restored node."""
     wal, _ = Wal.open(
         disk,
-        os.path.join(options.data_dir, "wal"),
+        os.path.join(directory, "wal"),
         cluster_id=options.cluster_id,
         node_id=options.node_id,
         log=fastlog.Log(),
         segment_bytes=options.segment_bytes,
         background=False,
-        promises=options.data_dir,
+        promises=directory,
     )
     wal.restart(index, term, HardState(term, "", index))
     wal.close()
-    wanted = Facts(options.cluster_id, options.node_id, options.election, options.cluster_name)
-    adopt_directory(disk, options.data_dir, wanted)
-    return info, index
+    adopt_directory(disk, directory, Facts(options.cluster_id, options.node_id, options.election, options.cluster_name))
 
 
 def _extract(path: str, start: int, target: str) -> None:

@@ -23,7 +23,7 @@ from smtpraft.consensus.leader import _lease_stands as lease_stands
 from smtpraft.consensus.messages import SnapshotMeta
 from smtpraft.fastlog import Log
 from smtpraft.simulator.checkers.facts import LogWrite, Machine, Mirror, Process, StateBeforeVote
-from smtpraft.simulator.records import Committed, Mark
+from smtpraft.simulator.records import RESTORED, Committed, Mark
 from smtpraft.simulator.violation import Violation
 from smtpraft.storage import HardState
 from smtpraft.types import NO_NODE, NodeId
@@ -285,6 +285,14 @@ class Invariants:
         mirror.log_last = mirror.log_base = mirror.base
         mirror.log_base_term = mirror.base_term
 
+    def restored(self, index: int, term: int) -> None:
+        """Record that all nodes were restored from a backup of all that was committed, and begin after `index`."""
+        assert index == self.commit_index + 1 == self.applied_index + 1
+        self.committed.append(Mark(term, 0))
+        self._committed_by.append(Membership())
+        self._committed_in.append(term)
+        self._applied[index] = Committed(index, Mark(term, 0), 0, RESTORED, b"")
+
     # Messages.
 
     def sent(self, process: Process, message: Message) -> None:
@@ -403,7 +411,10 @@ class Invariants:
         membership = process.core.raft.tracker.membership
         for voters in (membership.incoming, membership.outgoing):
             known, founders = process.roster.members, process.host.identity.facts.founders
-            directories = {node: known[node].incarnation or founders.get(node, 0) for node in voters}
+            directories = {
+                node: known[node].incarnation or founders.get(node) or self._hosts[node].member.incarnation
+                for node in voters
+            }
             granted = sum(self.votes.get((term, node, directories[node])) == process.id for node in voters)
             if voters and granted <= len(voters) // 2:
                 raise Violation("R14", f"{process.id} leads term {term} by {granted} votes of {len(voters)} voters")

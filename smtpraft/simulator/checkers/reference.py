@@ -14,8 +14,10 @@ from typing import TYPE_CHECKING, Final
 import apsw
 
 from smtpraft.cluster.base.machine import Item, Skipped
+from smtpraft.cluster.state.members import Members
 from smtpraft.cluster.state.sessions import Sessions
 from smtpraft.fastlog import ENTRY_NORMAL
+from smtpraft.simulator.records import RESTORED
 from smtpraft.simulator.spoolfile import close_without_checkpoint
 from smtpraft.simulator.violation import Violation
 from smtpraft.spool.machine import SpoolMachine
@@ -61,9 +63,13 @@ class Reference:
                 (term, crc), stamp = entry.mark, entry.stamp
                 if entry.kind == ENTRY_NORMAL:
                     items.append(self._sessions.admit(at, term, stamp, crc, entry.payload))
+                    continue
+                if entry.kind == RESTORED:
+                    self._sessions.members = Members()
+                    self._sessions = Sessions.decode(self._sessions.encode())  # Without members, the level is 1.
                 else:
                     self._sessions.change_members(at, entry.kind, entry.payload)
-                    items.append(Skipped(at, term, stamp, crc))
+                items.append(Skipped(at, term, stamp, crc))
             self._sessions.changes.clear()
             self._machine.apply(items, self._sessions.encode())
             self.index = index
