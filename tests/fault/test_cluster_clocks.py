@@ -13,6 +13,7 @@ from typing import Any, Final
 import pytest
 
 from smtpraft.client.api import ApiClient
+from smtpraft.cluster.base.level import LEVEL
 from smtpraft.demo.nodes import DemoNode
 from tests.integration.sinks import OK, Sink
 from tests.integration.test_admin_site import daemon
@@ -187,9 +188,9 @@ async def test_a_message_has_one_age_on_all_nodes_after_an_outage_and_after_the_
 
 async def test_the_queue_of_an_idle_node_learns_how_long_its_machine_was_off(tmp_path: Path) -> None:
     """Refusals and bans are dated by the queue's time, also before any mail has come."""
-    async with daemon(tmp_path):
-        pass
-    [note] = tmp_path.rglob("clock.json")
+    async with daemon(tmp_path) as (node, _):
+        await until(lambda: node.node.status().level == LEVEL)  # or that entry would come after the restart
+    note = tmp_path / "clock.json"
     kept = json.loads(note.read_text())
     note.write_text(json.dumps(kept | {"boot": "an earlier one", "wall_ms": kept["wall_ms"] - 1000 * DAY_S}))
     async with daemon(tmp_path) as (node, _):
