@@ -16,7 +16,7 @@ from functools import partial
 from time import monotonic
 from typing import TYPE_CHECKING, Final, Protocol
 
-from smtpraft.config import ENGINE_AIOSMTPD, SmtpSettings
+from smtpraft.config import ENGINE_AIOSMTPD, SmtpSettings, configured_filters
 from smtpraft.errors import NotReplicated, OutcomeUnknown, Stopped
 from smtpraft.history.refusals import RECIPIENTS_MAX, RefusedMail, encode_refusal
 from smtpraft.mail.benchdomain import BENCH_ADDRESS, DISCARDED, LEVEL_TOO_LOW
@@ -132,6 +132,7 @@ class MailHandler:
         )
         self._settings = settings
         self._terms = Terms.of(settings)
+        self._filters_for_all = {entry.use for _, entry in configured_filters(settings) if entry.applies_to(False)}
         self._services = services
         self._recipients = services.people.recipients
         self._statistics = statistics
@@ -176,7 +177,7 @@ class MailHandler:
 
     def refusal_in_cluster(self, client: Client, reply: str, rule: str, size_bytes: int = 0) -> str:
         """Return the refusal `reply`, or a deferral in its place if the settings of another node allow the mail."""
-        if not reply.startswith("5"):
+        if not reply.startswith("5") or rule in self._filters_for_all:
             return reply
         is_stranger = not (client.rights.relay or client.needs_login)
         stranger = client_address(client.client_host.removeprefix("IPv6:")) if is_stranger else None

@@ -115,6 +115,7 @@ class SessionHost:
             from smtpraft.smtp.external.process import FilterProcess
 
             self._filter_process = FilterProcess(self.settings, self.services.nameservers, self.statistics)
+            self._filter_process.on_statistics = self.activity.set
 
     async def wait_activity(self) -> None:
         """Return at once while a session is open, else at the next `activity`. Periodic work sleeps here."""

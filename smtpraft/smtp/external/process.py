@@ -21,7 +21,7 @@ import subprocess
 import sys
 import time
 from collections import Counter, deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
 from smtpraft import __version__
@@ -204,6 +204,8 @@ class FilterProcess:
         self._session_numbers = itertools.count(1)
         self._is_retired = False
         self._entries = [entry for _, entry in configured_filters(settings)]
+        self.on_statistics: Callable[[], None] = lambda: None
+        """Called when the statistics may have changed without a client."""
         self._health = FilterHealth()
         self._has_failed = asyncio.Event()
         self._watching: asyncio.Task[None] | None = None
@@ -305,6 +307,7 @@ class FilterProcess:
     def _publish_health(self) -> None:
         if not self._is_retired:
             self._statistics.broken_filters = Counter(self._health.broken(time.monotonic()).items())
+            self.on_statistics()
 
     def _stop_if_unused(self) -> None:
         link = self._link
@@ -327,6 +330,7 @@ class FilterProcess:
                 await loop.create_unix_connection(lambda: link, sock=ours)
                 process = _spawn(theirs, type(loop).__module__.partition(".")[0])
             self._statistics.filter_processes += 1
+            self.on_statistics()
             level = min(logging.getLogger().level, logging.INFO)
             link.send(value_frame(FilterSetup(self._settings, self._nameservers, level, is_eager, self._is_trial)))
             with contextlib.suppress(TimeoutError):

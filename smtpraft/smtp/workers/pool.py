@@ -316,8 +316,11 @@ class SmtpWorkers:
 
     @property
     def is_listening(self) -> bool:
-        """True if at least one worker is listening."""
-        return any(slot.listens for slot in self._slots)
+        """True if at least one worker is listening. The node's state is sent first: a client may follow the answer."""
+        if not any(slot.listens for slot in self._slots):
+            return False
+        self._send_state()
+        return True
 
     def view(self) -> list[dict[str, object]]:
         """Return one row per worker for `/v1/status`."""
