@@ -47,6 +47,26 @@ async def test_forwarded_mail_arrives_and_its_notifications_come_back(tmp_path: 
         assert back.sender == ""
 
 
+@pytest.mark.parametrize(
+    "how", [{"SMTP__RECIPIENTS": "any"}, {"SMTP__RECIPIENTS": "known", "SMTP__WORKERS": "1"}], ids=str
+)
+async def test_mail_that_needs_smtputf8_is_refused_if_its_store_lacks_that(tmp_path: Path, how: dict[str, str]) -> None:
+    def offer(node: Served) -> list[int]:
+        codes = []
+        with smtplib.SMTP("127.0.0.1", node.serving()[0], timeout=30) as client:
+            client.ehlo()
+            for sender in (STRANGER, "jörg@far.example", "joerg@bücher.example"):
+                assert client.mail(sender, ["SMTPUTF8"])[0] == 250
+                codes += [client.rcpt(address)[0] for address in (ANNA, "anna@example.net")]
+                client.rset()
+        return codes
+
+    async with Sink(knows_anna, lmtp=True, extensions=("PIPELINING",)) as store, Sink(lmtp=True) as modern:
+        routes = f"example.org={store.url},example.net={modern.url}"
+        with served(tmp_path, SMTP__LOCAL_DOMAINS="example.org,example.net", DELIVERY__ROUTES=routes, **how) as node:
+            assert await asyncio.to_thread(offer, node) == [250, 250, 553, 250, 250, 250]
+
+
 def mail(node: Served, store: Sink, world: Sink) -> None:
     """Send what a stranger sends, and then what the next server would."""
     port, admin = node.serving()
