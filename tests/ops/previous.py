@@ -14,7 +14,7 @@ from .programs import fetching, needed
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 
-RELEASES: Final = {"4d336be": 1, "d13857e": 2}
+RELEASES: Final = {"4d336be": 1, "d13857e": 2, "69cfb317": 3}
 """Their commits, oldest first, each with the level that it knows."""
 FIRST: Final = "4d336be"
 

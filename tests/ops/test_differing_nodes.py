@@ -10,6 +10,7 @@ from typing import Final
 import pytest
 
 from tests.fault.cluster import PATIENT, Stage
+from tests.fault.test_cluster_settings import STRANGER, offer
 from tests.waiting import until
 
 from .browser import browser
@@ -21,7 +22,7 @@ pytestmark = [pytest.mark.ops, pytest.mark.nodes, pytest.mark.timeout(120)]
 TEXT: Final = 'smtp.local_domains differs: node-2 lacks "example.net", unlike node-1'
 
 
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", [release for release, level in RELEASES.items() if level < 3])
 async def test_an_older_release_is_unknown_and_the_others_are_compared(
     tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, release: str
 ) -> None:
@@ -41,6 +42,19 @@ async def test_an_older_release_is_unknown_and_the_others_are_compared(
         # The old node alone is enough for a restarted one to become ready.
         _, outage = stage.kill(first, second)
         await stage.restart(outage)
+
+
+async def test_a_node_defers_what_a_node_of_release_0_2_0_allows(
+    tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    async with Stage(tmp_path, count=2, settings=PATIENT, start=False) as stage:
+        old, new = stage.cluster.nodes
+        launch_previous(old, unbuilt("69cfb317", tmp_path_factory), SMTP__RELAY_NETWORKS=f"{STRANGER}/32")
+        stage.cluster.launch(new, SMTP__RELAY_NETWORKS="[]")
+        for node in (old, new):
+            await stage.cluster.wait_ready(node)
+        assert [await offer(node, "ann@example.com") for node in (old, new)] == ["250", "451"]
+        assert await offer(new, "ann@example.com", "127.0.7.2") == "550"
 
 
 async def test_the_page_names_the_setting_and_the_nodes(tmp_path: Path) -> None:

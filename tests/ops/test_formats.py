@@ -13,14 +13,18 @@ import smtplib
 from pathlib import Path
 
 import pytest
+from cryptography.x509 import load_pem_x509_certificate
 
-from smtpraft import __version__
 from smtpraft.client.api import ApiClient
 from smtpraft.demo.nodes import DemoNode
 from tests.fault.cluster import Stage
+from tests.fault.test_search import search, send
+from tests.fault.town import Line
+from tests.integration.acme_cluster import acme_cluster, presented
 from tests.waiting import LIMIT_S, until
 
 from .previous import RELEASES, ROOT, unbuilt
+from .test_upgrade import launch_previous, wait_level
 
 pytestmark = [pytest.mark.ops, pytest.mark.timeout(120)]
 
@@ -30,6 +34,7 @@ WRITERS = {
     "01005d8": "queue 3, notes 2",
     "4d336be": "the first release",
     "d13857e": "level 2, notes 3, commands 3",
+    "69cfb317": "level 3, commands 4; the first history, charts, member settings and ACME files",
 }
 """Among them are all that the table in docs/reliability.md names."""
 ALIAS = {"name": "sales@example.org", "targets": ["ann@y.example"]}
@@ -56,7 +61,7 @@ async def test_what_an_older_release_wrote_is_opened(
         await stage.witness.close()  # so that mail waits
         node.start(os.environ | old | {f"SMTPRAFT_{name}": value for name, value in settings.items()})
         await stage.cluster.wait_ready(node)
-        assert (node.status() or {})["version"] != __version__
+        assert has_records or "level" not in (node.status() or {})
         if has_records:
             await until(lambda: (node.status() or {}).get("level") == RELEASES[commit], "the level has risen")
             assert ApiClient([]).ask(f"127.0.0.1:{node.admin_port}", "POST", "/v1/aliases/put", ALIAS).status == 200
@@ -75,6 +80,79 @@ async def test_what_an_older_release_wrote_is_opened(
         await stop(node)
 
 
+@pytest.mark.quick
+@pytest.mark.nodes
+async def test_the_first_history_and_charts_are_read_and_continued(
+    tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    settings = {"SMTP__RELAY_NETWORKS": "127.0.0.1/32", "SMTP__LOCAL_DOMAINS": "example.org"}
+    async with Stage(tmp_path, count=1, start=False, settings=settings) as stage:
+        cluster, (node,) = stage.cluster, stage.cluster.nodes
+
+        async def send_and_refuse(name: str) -> None:
+            assert (await send(node, "ann@example.net", f"{name}@example.org", f"<{name}@x>")).startswith("250")
+            async with Line("127.0.7.1", node.smtp_port) as stranger:
+                await stranger.say("MAIL FROM:<eve@example.net>")
+                assert (await stranger.say(f"RCPT TO:<{name}@example.com>")).startswith("550")
+
+            async def is_empty() -> bool:
+                return not await cluster.queue(node)
+
+            await until(is_empty, "the message is delivered")
+
+        launch_previous(node, unbuilt("69cfb317", tmp_path_factory), **settings)
+        await cluster.wait_ready(node)
+        await wait_level(cluster, 3)
+        await until(lambda: offers_dsn(node), "that release uses its level, which it samples once a second")
+        await send_and_refuse("before")
+        await stop(node)
+        assert (node.directory / "data" / "charts.json").exists()
+
+        await cluster.restart(node)
+        await send_and_refuse("after")
+
+        async def found(query: str) -> list[tuple[str, list[str]]]:
+            return [(each["state"], each["recipients"]) for each in await search(stage, node, query)]
+
+        assert await found("q=%3Cbefore@x%3E") == [("delivered", ["before@example.org"])]
+        assert await found("sender=ann@example.net") == [
+            ("delivered", [f"{x}@example.org"]) for x in ("after", "before")
+        ]
+        assert await found("sender=eve@example.net") == [("refused", [f"{x}@example.com"]) for x in ("after", "before")]
+
+        async def counts_both() -> bool:
+            chart = json.loads(await cluster.ask(node, "/v1/charts?period=week"))
+            return [sum(chart[series]) for series in ("accepted", "delivered", "refused")] == [2, 2, 2]
+
+        await until(counts_both, "the charts have the mail of both releases")
+
+
+@pytest.mark.nodes
+async def test_the_first_acme_files_are_used_without_a_new_order(
+    tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    async with acme_cluster(tmp_path) as acme:
+        cluster, client = acme.stage.cluster, await acme.verifying_client()
+        for node in cluster.nodes:
+            launch_previous(node, unbuilt("69cfb317", tmp_path_factory) | {"no_proxy": "*"})
+        for node in cluster.nodes:
+            await until((node.directory / "data/acme/certificate.pem").exists, f"{node.id} has a certificate", 90)
+        for node in cluster.nodes:
+            await stop(node)
+            folder = node.directory / "data" / "acme"
+            before = {name: (folder / name).read_bytes() for name in ("account.key", "certificate.pem")}
+            await cluster.restart(node)
+            assert await acme.state(node, "issued")
+            assert await presented(node.smtp_port, client) == load_pem_x509_certificate(before["certificate.pem"])
+            assert before == {name: (folder / name).read_bytes() for name in before}
+        assert acme.pebble.issued == 3
+
+
+async def offers_dsn(node: DemoNode) -> bool:
+    async with Line("127.0.0.1", node.smtp_port) as line:
+        return "DSN" in line.offers
+
+
 async def waits(stage: Stage, node: DemoNode) -> bool:
     return [message["state"] for message in await stage.cluster.queue(node)] == ["deferred"]
 
@@ -85,5 +163,5 @@ def test_the_table_of_formats_names_one_commit_that_runs_here_for_each_version()
     rows = [line.split("|") for line in section.splitlines() if line.startswith("|")][2:]
     assert rows
     for row in rows:
-        (commit,) = re.findall(r"\b[0-9a-f]{7}\b", row[3])
+        (commit,) = re.findall(r"\b[0-9a-f]{7,8}\b", row[3])
         assert any(writer.startswith(commit) for writer in WRITERS), row

@@ -14,7 +14,6 @@ from pathlib import Path
 
 import pytest
 
-from smtpraft import __version__
 from smtpraft.client.api import ApiClient
 from smtpraft.client.exits import Exit
 from smtpraft.cluster.base.level import LEVEL
@@ -57,13 +56,18 @@ def launch_previous(node: DemoNode, previous: Environment, **settings: str) -> N
     node.start(os.environ | previous | {f"SMTPRAFT_{name}": value for name, value in (PATIENT | settings).items()})
 
 
-async def start_previous(cluster: Cluster, previous: Environment) -> None:
+def level_shown(release: str) -> int | None:
+    """Return the level in the status of a cluster of `release`. The first knows of none."""
+    return None if release == FIRST else RELEASES[release]
+
+
+async def start_previous(cluster: Cluster, release: str, previous: Environment) -> None:
     """Start all nodes with an earlier release; return when they work."""
     for node in cluster.nodes:
         launch_previous(node, previous)
     for node in cluster.nodes:
         await cluster.wait_ready(node)
-    assert __version__ not in {status["version"] for _, status in await cluster.statuses() if status is not None}
+    await wait_level(cluster, level_shown(release))  # nodes of this release would go on to a higher one
 
 
 async def stop(stage: Stage, node: DemoNode) -> None:
@@ -104,7 +108,7 @@ def encryption(node: DemoNode) -> dict[str, bool | None]:
     return {name: peer["encrypted"] for name, peer in (node.status() or {}).get("peers", {}).items()}
 
 
-async def wait_level(cluster: Cluster, level: int = LEVEL) -> None:
+async def wait_level(cluster: Cluster, level: int | None = LEVEL) -> None:
     """Return when all nodes work at `level`."""
 
     async def risen() -> bool:
@@ -137,9 +141,7 @@ async def upgrade(tmp_path: Path, release: str, previous: Environment, first: st
     """
     async with Stage(tmp_path, settings=PATIENT, start=False) as stage:
         cluster, journal = stage.cluster, stage.journal
-        await start_previous(cluster, previous)
-        if release != FIRST:
-            await wait_level(cluster, RELEASES[release])
+        await start_previous(cluster, release, previous)
         async with stage.load(clients_per_node=2) as load:
             await works(cluster, load, messages)
             old, new = list(cluster.nodes), list[DemoNode]()
@@ -158,7 +160,7 @@ async def upgrade(tmp_path: Path, release: str, previous: Environment, first: st
                     await lead(cluster, node)
                     await works(cluster, load, messages)
                 if old:
-                    expected = {peer.id: peer in new for peer in cluster.others(victim)}
+                    expected = {peer.id: peer in new or RELEASES[release] >= 3 for peer in cluster.others(victim)}
                     await until(lambda node=victim, expected=expected: encryption(node) == expected, f"{expected}")
                     assert await levels(cluster) == ({None, 1} if release == FIRST else {RELEASES[release]})
             await wait_level(cluster)
@@ -316,9 +318,7 @@ async def test_what_is_new_waits_for_the_last_old_node(
     files = shop.files(HOME)
     async with Stage(tmp_path, settings=PATIENT, start=False) as stage:
         cluster, journal, town = stage.cluster, stage.journal, Town(stage, shop, 0)
-        await start_previous(cluster, previous)
-        if release != FIRST:
-            await wait_level(cluster, RELEASES[release])
+        await start_previous(cluster, release, previous)
         clients: dict[Modern, asyncio.Task[None]] = {}
         async with stage.load(clients_per_node=2) as load:
             old = list(cluster.nodes)
@@ -362,11 +362,13 @@ async def test_what_is_new_waits_for_the_last_old_node(
 
 
 @pytest.mark.parametrize("release", RELEASES)
-async def test_an_old_node_that_comes_back_is_told_to_upgrade(tmp_path: Path, previous: Environment) -> None:
+async def test_an_old_node_that_comes_back_is_told_to_upgrade(
+    tmp_path: Path, release: str, previous: Environment
+) -> None:
     """With the directory that this release has worked in, and with the old one, from before the upgrade."""
     async with Stage(tmp_path, settings=PATIENT, start=False, expected=(" ERROR ",)) as stage:
         cluster = stage.cluster
-        await start_previous(cluster, previous)
+        await start_previous(cluster, release, previous)
         for node in cluster.nodes:
             await stop(stage, node)
             if node is cluster.nodes[-1]:

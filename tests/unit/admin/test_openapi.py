@@ -1,4 +1,4 @@
-"""The generated API description is valid OpenAPI, and has everything that release d13857e described."""
+"""The generated API description is valid OpenAPI, and has everything that earlier releases described."""
 
 from __future__ import annotations
 
@@ -8,11 +8,12 @@ from functools import cache
 from pathlib import Path
 from typing import Any, Final
 
+import pytest
 from openapi_spec_validator import OpenAPIV31SpecValidator, validate
 
 from smtpraft.admin.openapi import all_handlers, describe
 
-RELEASED: Final = Path(__file__).parents[2] / "data" / "api-d13857e.txt"
+DATA: Final = Path(__file__).parents[2] / "data"
 
 
 @cache
@@ -30,10 +31,12 @@ def test_every_operation_has_a_summary_of_one_line() -> None:
             assert len(operation["summary"].splitlines()) == 1, path
 
 
-def test_released_operations_keep_their_ids_codes_parameters_and_fields() -> None:
+@pytest.mark.parametrize(("release", "count"), [("d13857e", 54), ("69cfb317", 65)])
+def test_released_operations_keep_their_ids_codes_parameters_and_fields(release: str, count: int) -> None:
     now = outline(description())
-    lines = [line.split() for line in RELEASED.read_text().splitlines() if not line.startswith("#")]
-    assert len(lines) == 54
+    text = (DATA / f"api-{release}.txt").read_text()
+    lines = [line.split() for line in text.splitlines() if not line.startswith("#")]
+    assert len(lines) == count
     missing = {(method, path): set(words) - set(now.get((method, path), ())) for method, path, *words in lines}
     assert {operation: words for operation, words in missing.items() if words} == {}
 
@@ -53,7 +56,7 @@ def test_only_these_reads_are_public_or_need_an_operator() -> None:
 
 
 def outline(document: dict[str, Any]) -> dict[tuple[str, str], list[str]]:
-    """Return each operation as a list of words, in the notation of the file `RELEASED`."""
+    """Return each operation as a list of words, in the notation of the files `api-*.txt`."""
     found = {}
     for path, methods in document["paths"].items():
         for method, operation in methods.items():
