@@ -34,9 +34,8 @@ from smtpraft.history.scanning import NEWEST, Position
 from smtpraft.history.search import RESULTS_MAX, MailSearch
 from smtpraft.spool import commands
 from smtpraft.spool.client import RECIPIENTS_WHOLE, SpoolClient
-from smtpraft.spool.holds import stays_held
 from smtpraft.spool.listing import Listing
-from smtpraft.spool.selection import STATES_IN_QUEUE, MailQuery
+from smtpraft.spool.selection import STATES_IN_QUEUE, MailQuery, stays_held
 from smtpraft.spool.types import NUMBER_END, MessageId, MessageNotFound, id_of_number, number_of, parse_message_id
 
 log = logging.getLogger(__name__)

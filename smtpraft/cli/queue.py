@@ -334,7 +334,7 @@ def _dry_run(client: ApiClient, arguments: Namespace, filters: dict[str, str], i
 
 def _releasable(messages: Iterable[Json], filters: dict[str, str], skipped: Counter[str]) -> Iterator[Json]:
     """Yield the messages that a release by `filters` does not skip, and count the others."""
-    from smtpraft.spool.holds import stays_held  # not at the top: it loads SQLite
+    from smtpraft.spool.selection import stays_held  # not at the top: it loads SQLite
 
     for message in messages:
         reason = message.get("held_as")

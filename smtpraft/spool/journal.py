@@ -6,9 +6,12 @@ so making one decodes and encodes nothing. `queue.py` and `_fastapply.pyx` make 
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 import msgspec
+
+EXPIRED: Final = b"x"
+"""The `effects` of a DELETE that stands for EXPIRE_QUARANTINE."""
 
 
 class JournalRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -30,7 +33,7 @@ class JournalRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
     size_bytes: int = 0
     """For ACCEPT: the size of the message."""
     effects: bytes = b""
-    """For OUTCOMES: the `EFFECT_` bits of each outcome; 0 if it was ignored."""
+    """For OUTCOMES: the `EFFECT_` bits of each outcome; 0 if it was ignored. For DELETE: maybe `EXPIRED`."""
     cause: int = 0
     """For a notification: the number of the message that it is about."""
 

@@ -15,9 +15,9 @@ import apsw
 import msgspec
 
 from smtpraft.spool.commands import FLAG_BOUNCE, STATES
-from smtpraft.spool.holds import IS_QUARANTINED, hold_reason
 from smtpraft.spool.message import HELD_AS_POISON
 from smtpraft.spool.records import disabled_logins
+from smtpraft.spool.selection import IS_QUARANTINED, hold_reason
 from smtpraft.spool.types import ORDINAL_BITS, MessageId, id_of_number
 
 _OPEN_BELOW: Final = next(number for number, state in enumerate(STATES) if state.final)

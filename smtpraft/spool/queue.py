@@ -54,7 +54,7 @@ from smtpraft.spool.commands import (
 )
 from smtpraft.spool.counters import Counters
 from smtpraft.spool.database.store import HISTORY_MESSAGES, HistoryRow, Store, recipient_row
-from smtpraft.spool.journal import JournalRecord
+from smtpraft.spool.journal import EXPIRED, JournalRecord
 from smtpraft.spool.keyvalues import ABSENT, KEYS_MAX, MAP_BYTES_MAX, VALUE_BYTES_MAX, KeyResult, key_problem
 from smtpraft.spool.message import HELD_AS_POISON, QueuedMessage
 from smtpraft.spool.records import Space, change_record, disabled_logins
@@ -343,6 +343,7 @@ class Queue:
         else:
             numbers = list(dict.fromkeys(header.numbers))
         self._fetch(numbers)
+        effects = EXPIRED if op == EXPIRE_QUARANTINE else b""
         if op == EXPIRE_QUARANTINE:  # an operator may have released a message since it was selected
             op, numbers = DELETE, [n for n in numbers if n in self._messages and self._messages[n].is_quarantined]
         changed = []
@@ -351,7 +352,7 @@ class Queue:
             if message is not None and self._operate_one(item, op, message):
                 changed.append(number)
         if changed:
-            self._note(op, item, commands.encode_header(OperatorHeader(changed)))
+            self._note(op, item, commands.encode_header(OperatorHeader(changed)), effects=effects)
         return (len(changed), resume_after), _COUNT.pack(len(changed))
 
     def _operate_one(self, item: Command, op: int, message: QueuedMessage) -> bool:

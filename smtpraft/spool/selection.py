@@ -7,7 +7,7 @@
 from __future__ import annotations
 
 import ipaddress
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from functools import lru_cache
 from typing import Final, NamedTuple, cast
 
@@ -23,12 +23,17 @@ from smtpraft.mail.mailbox import (
     split,
 )
 from smtpraft.spool.commands import STATES
-from smtpraft.spool.holds import IS_QUARANTINED
 from smtpraft.spool.message import HELD_AS_POISON
-from smtpraft.spool.types import TIME_MAX_MS, DsnRequest, Forwarded
+from smtpraft.spool.types import QUARANTINE_STATUS, TIME_MAX_MS, DsnRequest, Forwarded
 
 NULL_SENDER: Final = "<>"
 SCANNED_MESSAGES: Final = 10_000  # in one transaction: some milliseconds
+
+IS_QUARANTINED: Final = (
+    "(held = 1 AND EXISTS (SELECT 1 FROM recipients WHERE message = id AND ordinal = 0 AND state = 0"
+    f" AND last_status = '{QUARANTINE_STATUS}'))"
+)
+"""`MessageInfo.is_quarantined` in SQL, for a row of `messages`."""
 
 _STATE_CONDITIONS: Final = {
     "waiting": "held = 0",
@@ -165,6 +170,24 @@ def _is_in_network(client_host: str, network: str) -> bool:
         return ipaddress.ip_address(client_host.removeprefix("IPv6:")) in ipaddress.ip_network(network)
     except ValueError:  # a notification has no client, and one on a Unix socket has no address
         return False
+
+
+def hold_reason(held: int, is_quarantined: bool, user: str, disabled_logins: Collection[str]) -> str | None:
+    """Return why a row of `messages` is held: `operator`, `quarantined`, `poison` or `disabled`; None if it is not."""
+    if not held:
+        return None
+    if held == HELD_AS_POISON:
+        return "poison"
+    return "quarantined" if is_quarantined else "disabled" if user in disabled_logins else "operator"
+
+
+def stays_held(reason: str | None, *, state: str, user: str) -> bool:
+    """True if a release skips a message that is held for `reason`. `state` and `user` are those of its filter.
+
+    A release by domain or filter is everyday work, and must not deliver viruses or what a thief has sent. So it frees
+    only what an operator has held, unless its filter names the other reason.
+    """
+    return not user if reason == "disabled" else reason not in (None, "operator", state)
 
 
 class Selected(NamedTuple):

@@ -22,11 +22,10 @@ from smtpraft.spool.database.scrub import Place, check_piece
 from smtpraft.spool.database.store import DAMAGE, CorruptRow, read_bodies, read_messages
 from smtpraft.spool.database.sums import row_sum
 from smtpraft.spool.errors import SpoolDamaged
-from smtpraft.spool.holds import IS_QUARANTINED, hold_reason
 from smtpraft.spool.keyvalues import KeyInfo, KeyValue
 from smtpraft.spool.listing import read_listing
 from smtpraft.spool.records import disabled_logins, read_records
-from smtpraft.spool.selection import MailQuery, Selected, register_functions, select
+from smtpraft.spool.selection import IS_QUARANTINED, MailQuery, Selected, hold_reason, register_functions, select
 from smtpraft.spool.types import (
     NUMBER_END,
     TIME_MAX_MS,
@@ -277,7 +276,7 @@ class Reader:
 
     @_verified
     def hold_reasons(self, numbers: Sequence[int]) -> dict[int, str | None]:
-        """Return `holds.hold_reason` of each of the given messages that exists."""
+        """Return `selection.hold_reason` of each of the given messages that exists."""
         assert self._connection is not None, "the reader is open"
         with self._connection:
             disabled = disabled_logins(self._connection.cursor())

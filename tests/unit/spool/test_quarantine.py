@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from smtpraft.cluster.base.level import LEVEL
 from smtpraft.spool import commands, quarantine
 from smtpraft.spool.client import SpoolClient, SubmissionCall, encode_message
+from smtpraft.spool.journal import EXPIRED, JournalBatch
 from smtpraft.spool.queue import QUARANTINE_ENDS
 from smtpraft.spool.types import CHUNK_BYTES, Changes, DsnRequest, MessageId, MessageInfo, number_of
 from tests.waiting import until
@@ -97,7 +98,10 @@ async def test_a_quarantine_expires_at_its_owner_and_no_other_hold_does(bench: B
     assert await client.expire_quarantined(2 * DAY_S * 1000) == 0
     below_level = SpoolClient(Single(bench), bench.machine, level=lambda: QUARANTINE_ENDS - 1)
     assert await below_level.expire_quarantined(DAY_S * 1000) == 0
+    batches: list[JournalBatch] = []
+    bench.machine.on_journal = batches.append
     assert await client.expire_quarantined(DAY_S * 1000) == 1
+    assert [(each.op, each.effects) for batch in batches for each in batch.records] == [(commands.DELETE, EXPIRED)]
     assert [info.id for info in bench.queue()] == [others, released, held, young]
     assert (bench.machine.reader.ended(number_of(old)).how, bench.machine.counts()["bounces"]) == ("deleted", 0)
 
