@@ -299,9 +299,8 @@ class Reader:
             found = _pairs(
                 self._connection.execute(f"SELECT id, accepted_ms FROM ({following}) WHERE held = 0 LIMIT 1", values)
             )
-            if found:
-                return found[0][1], found[0][0] - 1
-            return None, self._connection.execute(f"SELECT max(id) FROM ({following})", values).get
+            last = None if found else self._connection.execute(f"SELECT max(id) FROM ({following})", values).get
+        return (found[0][1], found[0][0] - 1) if found else (None, last)
 
     @_verified
     def bodies(self, parts: Sequence[BodyPart]) -> dict[int, bytes]:
