@@ -31,7 +31,7 @@ userdb {
     13: """\
 mail_driver = maildir
 mail_path = ~/Maildir
-mail_inbox_path =
+mail_inbox_path = ~/Maildir
 passdb passwd-file {
   auth_username_format = %{user}
   passwd_file_path = /etc/dovecot/users
