@@ -23,6 +23,7 @@ from .cluster import PATIENT, Stage, log_of
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(300)]
 
+STRANGER = "127.0.1.1"
 HANDLER = """
 class Picky:
     async def handle_DATA(self, server, session, envelope):
@@ -38,11 +39,11 @@ async def run(node: DemoNode, *arguments: str) -> tuple[int | None, str, str]:
     return process.returncode, out.decode(), errors.decode()
 
 
-async def send(node: DemoNode, sender: str, recipient: str, message_id: str) -> str:
+async def send(node: DemoNode, sender: str, recipient: str, message_id: str, host: str = "127.0.0.1") -> str:
     """Return the reply that ends the transaction."""
 
     def talk() -> str:
-        with smtplib.SMTP("127.0.0.1", node.smtp_port, local_hostname="client.example", timeout=30) as client:
+        with smtplib.SMTP("127.0.0.1", node.smtp_port, "client.example", 30, (host, 0)) as client:
             client.ehlo()
             client.mail(sender)
             code, text = client.rcpt(recipient)
@@ -79,6 +80,7 @@ async def wait_level(stage: Stage) -> None:
 async def test_the_story_of_a_message_outlives_the_node_that_took_it(directory: Path, worker_count: int) -> None:
     (directory / "picky.py").write_text(HANDLER)
     settings = {**PATIENT, "CLUSTER__LEASE_MS": "2500", "SMTP__WORKERS": str(worker_count)}
+    settings["SMTP__RELAY_NETWORKS"] = '["127.0.0.1/32"]'
     async with Stage(directory, settings=settings | {"DELIVERY__RETRY_S": "[3600]"}, start=False) as stage:
         cluster = stage.cluster
         first, second, third = cluster.nodes
@@ -125,11 +127,11 @@ async def test_the_story_of_a_message_outlives_the_node_that_took_it(directory: 
 
         # Node 2 becomes the server of a domain, with a filter.
         stage.kill(second)
-        strict = {"SMTP__RELAY_NETWORKS": "[]", "SMTP__LOCAL_DOMAINS": '["example.org"]'}
+        strict = {"SMTP__LOCAL_DOMAINS": '["example.org"]'}
         cluster.launch(second, **strict, SMTP__HANDLERS=f'[{{use = "{directory}/picky.py:Picky"}}]')
         await cluster.wait_ready(second)
-        assert (await send(second, "eve@example.com", "carl@example.net", "<1@eve>")).startswith("451")
-        assert (await send(second, "eve@example.com", "ann@example.org", "<\x1b[2J@eve>")).startswith("554")
+        assert (await send(second, "eve@example.com", "carl@example.net", "<1@eve>", STRANGER)).startswith("5")
+        assert (await send(second, "eve@example.com", "ann@example.org", "<\x1b[2J@eve>", STRANGER)).startswith("554")
         await until(lambda: search(stage, third, "state=refused&recipient=ann@example.org"), "the refusal")
         refusals = await search(stage, third, "q=eve@example.com")
         assert [(each["state"], each["node"], each["rule"], each["recipients"]) for each in refusals] == [
