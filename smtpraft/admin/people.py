@@ -21,12 +21,12 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 from smtpraft.admin.answers import ApiError
 from smtpraft.admin.requests import FieldRule, PageQuery
 from smtpraft.admin.routes import ALL_NODES_S, AccessRole, Handlers, get, post
-from smtpraft.admin.sideeffects import SideEffects
 from smtpraft.admin.views import Cursor, Time, choices, doc
 from smtpraft.config import Config, ListenerRole, parse_listener
 from smtpraft.errors import SmtpRaftError
 from smtpraft.logins.bans import BanError, UnknownBan
 from smtpraft.logins.node import NodeLogins
+from smtpraft.logins.sideeffects import SideEffects
 from smtpraft.logins.users import UnknownUser, UserError, UserExists, account_name
 from smtpraft.mail.mailbox import canonical_address, repaired
 from smtpraft.recipients.aliases import Alias, AliasError, UnknownAlias

@@ -27,7 +27,7 @@ from smtpraft.history.scanning import (
 from smtpraft.history.story import FAILURES, Acceptance, Story, StoryEvent
 from smtpraft.spool import commands
 from smtpraft.spool.commands import ACCEPT, HOLD_POISON, OUTCOMES, STATE_NUMBERS, STATES, FullAcceptHeader
-from smtpraft.spool.journal import JournalBatch, JournalRecord
+from smtpraft.spool.journal import EXPIRED, JournalBatch, JournalRecord
 from smtpraft.spool.queue import EFFECT_BOUNCED, EFFECT_DONE
 from smtpraft.spool.selection import MailQuery
 from smtpraft.spool.types import ORDINAL_BITS, ORDINAL_MAX, RecipientState
@@ -227,8 +227,9 @@ def _add_record(stories: dict[int, Story], record: JournalRecord, wanted: MailQu
         if (story := stories.get(poison.number)) is not None:
             story.add(StoryEvent(index, 0, record.at_ms, record.node, "held", poison.reason))
     else:
+        why = "its quarantine has expired" if record.effects == EXPIRED else ""
         for number in stories.keys() & (_decode_operator(record.header).numbers or ()):
-            stories[number].add(StoryEvent(index, 0, record.at_ms, record.node, _OPERATIONS[record.op]))
+            stories[number].add(StoryEvent(index, 0, record.at_ms, record.node, _OPERATIONS[record.op], why))
 
 
 def _add_outcome(story: Story, events: Sequence[StoryEvent], *, is_brief: bool) -> None:

@@ -1,7 +1,7 @@
 // The search, the list of waiting messages, and the dialog with a message's story and its actions.
 
 const QUEUE_EVERY_MS = 3000;
-const STATE_TONES = { delivered: "good", deferred: "warn", waiting: "warn", held: "lead", returned: "bad", refused: "bad", poison: "bad" };
+const STATE_TONES = { delivered: "good", deferred: "warn", waiting: "warn", held: "lead", returned: "bad", refused: "bad", poison: "bad", quarantined: "bad" };
 const STEP_TONES = { delivered: "good", deferred: "warn", failed: "bad", expired: "bad", refused: "bad" };
 let search = null;  // the search that is shown: its query, results and last answer
 let story = null;  // the dialog's content: the queue id, the result, the header fields
@@ -57,7 +57,7 @@ async function loadWaiting() {
   const answer = await talk("/v1/queue?linearizable=0&limit=12&recipients=1");
   if (!answer.ok) return;
   const rows = answer.messages.map((message) => el("tr", {},
-    cell("", {}, button({ class: "id" }, message.id, () => openStory(message.id))), cell("State", {}, statePill(message.is_poison ? "poison" : message.state)),
+    cell("", {}, button({ class: "id" }, message.id, () => openStory(message.id))), cell("State", {}, statePill(message.held_as in STATE_TONES ? message.held_as : message.state)),
     cell("From", { class: "clip" }, senderOf(message)), cell("To", { class: "clip" }, ...withMore(message.recipients[0].address, message.recipient_count)),
     cell("Last reply", { class: "long" }, isolated(message.last_reply || "–")), cell("Age", { class: "num" }, span((last ? last.time : Date.now() / 1000) - message.arrival_time))));
   redraw("message-rows", rows.length ? rows : [emptyRow(6, "The queue is empty.")]);

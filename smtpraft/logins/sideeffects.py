@@ -9,9 +9,9 @@ import asyncio
 from typing import Final
 
 from smtpraft.logins.users import Users
-from smtpraft.mail.mailbox import canonical_address
+from smtpraft.mail.mailbox import canonical_address, without_tag
 from smtpraft.recipients.aliases import Aliases
-from smtpraft.recipients.expansion import ExpansionError, without_tag
+from smtpraft.recipients.expansion import ExpansionError
 
 NAMED_MAX: Final = 10  # aliases in one warning
 
