@@ -118,8 +118,9 @@ class DsnRequest(msgspec.Struct, frozen=True, gc=False, array_like=True):
     envelope_id: str = ""
     """ENVID."""
     recipients: tuple[tuple[str, str], ...] = ()
-    """(NOTIFY in upper case, ORCPT) for each recipient, in envelope order. After them: (ordinals as in `0,2`, an alias in
-    the form of ORCPT) for each alias that is not in the ORCPT of those recipients. Only filters read these."""
+    """(NOTIFY in upper case, ORCPT) for each recipient, in envelope order. After them: (ordinals as in `0,2`, an
+    alias in the form of ORCPT) for each alias that is not in the ORCPT of those recipients. Only filters read these.
+    """
 
     def notify(self, ordinal: int) -> str:
         """Return NOTIFY of a recipient; "" = not given."""
