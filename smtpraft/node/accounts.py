@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from time import monotonic
 from typing import Final
 
-from smtpraft.admin.people import PeopleHandlers, submission_of
+from smtpraft.admin.people.handlers import PeopleHandlers, submission_of
 from smtpraft.admin.routes import Route
 from smtpraft.cluster.network.rpc import Arguments
 from smtpraft.cluster.node import Node

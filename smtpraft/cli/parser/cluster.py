@@ -102,14 +102,14 @@ def snapshot(commands: Commands) -> None:
     )
     actions.add(
         "save",
-        "cli.snapshot:save",
+        "cli.backups.snapshot:save",
         "save a backup from a running node",
         remote,
         examples=["smtpraft snapshot save /backup/mail.snap"],
     ).add_argument("file", metavar="FILE", help="the file to create")
     actions.add(
         "status",
-        "cli.snapshot:status",
+        "cli.backups.snapshot:status",
         "verify a backup and describe it",
         output,
         details="It exits with 65 if the file is damaged.",
@@ -117,7 +117,7 @@ def snapshot(commands: Commands) -> None:
     ).add_argument("file", metavar="FILE", help="the backup")
     restore = actions.add(
         "restore",
-        "cli.snapshot:restore",
+        "cli.backups.snapshot:restore",
         "create the data directory of a node of a new cluster",
         output,
         details="Run it for every node, with the same backup. The new cluster needs another cluster.name, and the old "
@@ -135,7 +135,7 @@ def recover(commands: Commands) -> None:
     """Declare `recover`."""
     add = commands.add(
         "recover",
-        "cli.recover:recover",
+        "cli.backups.recover:recover",
         "start a new cluster from the survivors after losing a majority",
         output,
         details="This is the last resort, for nodes that will never return. Stop the survivors first. For one lost "

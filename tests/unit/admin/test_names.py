@@ -6,8 +6,8 @@ from itertools import islice
 
 import pytest
 
-from smtpraft.admin import people as module
-from smtpraft.admin.people import SortedNames
+from smtpraft.admin.people import handlers as module
+from smtpraft.admin.people.handlers import SortedNames
 
 
 def test_pages_hold_each_name_once_and_cost_one_sort(monkeypatch: pytest.MonkeyPatch) -> None:

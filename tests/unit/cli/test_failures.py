@@ -15,7 +15,8 @@ from urllib.parse import parse_qs, urlsplit
 
 import pytest
 
-from smtpraft.cli import main, snapshot
+from smtpraft.cli import main
+from smtpraft.cli.backups import snapshot
 from smtpraft.client.api import ApiClient
 from smtpraft.client.exits import CommandError
 

@@ -19,6 +19,7 @@ from typing import Annotated, Final, TypeVar
 from msgspec import UNSET, Meta, Struct, UnsetType
 
 from smtpraft.admin.answers import ApiError
+from smtpraft.admin.people.sideeffects import SideEffects
 from smtpraft.admin.requests import FieldRule, PageQuery
 from smtpraft.admin.routes import ALL_NODES_S, AccessRole, Handlers, get, post
 from smtpraft.admin.views import Cursor, Time, choices, doc
@@ -26,7 +27,6 @@ from smtpraft.config import Config, ListenerRole, parse_listener
 from smtpraft.errors import SmtpRaftError
 from smtpraft.logins.bans import BanError, UnknownBan
 from smtpraft.logins.node import NodeLogins
-from smtpraft.logins.sideeffects import SideEffects
 from smtpraft.logins.users import UnknownUser, UserError, UserExists, account_name
 from smtpraft.mail.mailbox import canonical_address, repaired
 from smtpraft.recipients.aliases import Alias, AliasError, UnknownAlias
@@ -36,7 +36,7 @@ from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.keyvalues import KeyConflict
 from smtpraft.spool.recordclient import LevelTooLow
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("smtpraft.admin.people")
 
 TRIES: Final = 5  # attempts to change an alias that other clients change concurrently
 RUN_NAMES: Final = 2048  # one call of `sorted` holds the GIL, for a few milliseconds at this size

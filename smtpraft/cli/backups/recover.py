@@ -11,7 +11,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from smtpraft.cli.snapshot import facts, options_of, restore_into
+from smtpraft.cli.backups.snapshot import facts, options_of, restore_into
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.output import print_json, print_rows
 from smtpraft.cluster.snapshot.recover import CannotRecover, Salvage

@@ -1,0 +1,1 @@
+"""The routes for users, aliases and bans."""
