@@ -39,7 +39,8 @@ LEVEL: Final = 4
      messages that are accepted as held, the Message-ID and TLS of a message, and the server and TLS of an attempt
      (`spool/commands.py`); every node discards mail for `bench.invalid` (`mail/benchdomain.py`); alias domains
      (`recipients/aliases.py`); further SCRAM keys and imported hashes in accounts (`logins/users.py`)
- 4   0.3.0: disabled accounts (`logins/users.py`)
+ 4   0.3.0: disabled logins, whose mail is accepted as held (`spool/records.py`); the expiry of quarantined messages,
+     and an operator's hold that ends a quarantine (`spool/queue.py`)
 
 Nothing may be added to a level that was released, because its nodes would not know the addition.
 """
