@@ -132,7 +132,7 @@ def cert(commands: Commands) -> None:
     """Declare `cert` and its action."""
     commands.group("cert", "renew the certificate of ACME", "To check certificates, run smtpraft check cert.").add(
         "renew",
-        "cli.cert:renew",
+        "cli.cert.renew:renew",
         "order a new certificate now",
         slow_remote(30.0),
         details="Nodes renew by themselves: use this after a revocation, or to repeat a failed order. Each node has "

@@ -1,0 +1,1 @@
+"""The actions of `smtpraft cert`. The check of certificates is in `checks/`."""
