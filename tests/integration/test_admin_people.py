@@ -296,6 +296,7 @@ async def test_what_is_typed_at_one_node_holds_at_the_others(
         await stage.restart(outage)
 
 
+@pytest.mark.nodes
 async def test_a_change_says_what_it_does_to_other_users_and_aliases(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
