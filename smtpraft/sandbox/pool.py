@@ -33,7 +33,8 @@ SLOW_S: Final = 0.05
 """`QUICK_CHILDREN` steps run at a time. One that takes longer than this no longer counts, so it delays no other."""
 START_AGAIN_S: Final = 1.0
 FORK_S: Final = 3.0
-"""How long the fork server has for a child or an exit status. A new interpreter normally needs under a second."""
+"""How long the fork server has for a child or an exit status."""
+SPAWN_S: Final = 15.0  # in addition, if it must be started first: normally under a second
 CALL_S: Final = 3 * STALL_S
 """How long a child has for a step, besides the time for its input: longer than its own limits allow on an idle machine.
 
@@ -89,9 +90,9 @@ class ForkServer:
         self._killed: list[int] = []
 
     @property
-    def pid(self) -> int:
-        """The process id, or 0 if it is not running."""
-        return 0 if self._control is None else self._pid
+    def is_started(self) -> bool:
+        """True if the process has been started, and not ended from here."""
+        return self._control is not None
 
     def fork_early(self) -> None:
         """Start it as a copy of this process, which is much quicker than a new interpreter.
@@ -180,6 +181,8 @@ class ProcessSandbox:
         self._quick = asyncio.Semaphore(QUICK_CHILDREN)
         self._all = asyncio.Semaphore(CHILDREN_MAX)
         self._fork_s = FORK_S
+        self._spawned_until = 0.0
+        self._replacements = 0
 
     async def run(self, step: Step[_T], argument: _T, blocks: Sequence[bytes]) -> list[bytes]:
         request = [pickle.dumps((step, argument)), *blocks]
@@ -217,20 +220,25 @@ class ProcessSandbox:
 
     async def _new_child(self) -> _Child:
         while True:
-            asked = self._server.pid
+            replacements, now = self._replacements, time.monotonic()
+            if not self._server.is_started:
+                self._spawned_until = now + SPAWN_S
+            limit_s = self._fork_s + max(0.0, self._spawned_until - now)
             try:
-                async with _timeout(self._fork_s):
+                async with _timeout(limit_s):
                     child = await _Child.start(self._server)
             except TimeoutError:
-                if asked in (0, self._server.pid):  # otherwise another step has replaced it
-                    log.warning("the fork server has not answered for %.0f s: another is started", self._fork_s)
+                if replacements == self._replacements:
+                    log.warning("the fork server has not answered for %.0f s: another is started", limit_s)
                     self._server.kill()
+                    self._replacements += 1
                     self._fork_s *= 2
             except (OSError, EOFError) as error:
-                log.error("no child process can be started, so some mail waits error=%r", error)
-                await asyncio.sleep(START_AGAIN_S)
+                if replacements == self._replacements:  # otherwise another step has just replaced the server
+                    log.error("no child process can be started, so some mail waits error=%r", error)
+                    await asyncio.sleep(START_AGAIN_S)
             else:
-                self._fork_s = FORK_S
+                self._fork_s, self._spawned_until = FORK_S, 0.0
                 return child
 
     def close(self) -> None:
