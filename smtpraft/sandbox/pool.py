@@ -314,6 +314,7 @@ class _Child:
 async def _timeout(seconds: float) -> AsyncIterator[None]:
     """Like `asyncio.timeout`, but counted in ticks, so that a pause of this process is not blamed on another."""
     loop = asyncio.get_running_loop()
+    timer: asyncio.TimerHandle
 
     def tick(left: int) -> None:
         nonlocal timer
