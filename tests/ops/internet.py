@@ -40,7 +40,7 @@ WAIT_S: Final = 120.0
 
 # Without a cache directory, rspamd does not spend its first minute on compiling patterns.
 _NO_HYPERSCAN: Final = 'disable_hyperscan = true;\nhs_cache_dir = "/nonexistent";\n'
-_JOURNAL: Final = "journalctl -q -o cat | grep -v rspamd_ | tail -n 30"
+_JOURNAL: Final = "journalctl -q -o cat | grep -v rspamd_ | tail -n 30; tail -n 5 /var/log/rspamd/rspamd.log; true"
 _ZONE: Final = f"""\
 $TTL 60
 . SOA ns.test. hostmaster.test. 1 600 600 600 60

@@ -92,11 +92,13 @@ def test_the_unit_forbids_nothing_that_the_node_and_its_children_try(net: Intern
     node.run("smtpraft", "reload")
     assert "\nprocess_resident_memory_bytes " in metrics(node)
 
-    pids = node.run("cat", f"/sys/fs/cgroup{node.shown(UNIT, 'ControlGroup')}/cgroup.procs").stdout.split()
-    rows = node.run("ps", "-ww", "-o", "ni=,oomadj=,args=", "-p", ",".join(pids)).stdout.splitlines()
-    own, *_ = node.run("ps", "-o", "ni=", "-p", node.shown(UNIT, "MainPID")).stdout.split()
-    yielding = [row for row in rows if row.split()[:2] == [str(min(19, int(own) + NICENESS)), "1000"]]
-    assert {"smtpraft.filters.child" in row for row in yielding} == {True, False}, rows  # filters, and the sandbox
+    def filters_and_sandbox_yield() -> bool:  # a reload starts new filter processes
+        own = int(node.run("ps", "-o", "ni=", "-p", node.shown(UNIT, "MainPID")).stdout)
+        rows = node.run("ps", "-eww", "-o", "ni=,oomadj=,args=").stdout.splitlines()
+        yielding = [row for row in rows if row.split()[:2] == [str(min(19, own + NICENESS)), "1000"]]
+        return {"smtpraft.filters.child" in row for row in yielding} == {True, False}
+
+    net.until(filters_and_sandbox_yield)
 
     node.run("systemctl", "stop", UNIT)
     node.run("systemctl", "stop", "strace")
