@@ -92,7 +92,7 @@ def test_the_unit_forbids_nothing_that_the_node_and_its_children_try(net: Intern
     node.run("smtpraft", "reload")
     assert "\nprocess_resident_memory_bytes " in metrics(node)
 
-    def filters_and_sandbox_yield() -> bool:  # a reload starts new filter processes
+    def filters_and_sandbox_yield() -> bool:  # a process that is still starting does not yet
         own = int(node.run("ps", "-o", "ni=", "-p", node.shown(UNIT, "MainPID")).stdout)
         rows = node.run("ps", "-eww", "-o", "ni=,oomadj=,args=").stdout.splitlines()
         yielding = [row for row in rows if row.split()[:2] == [str(min(19, own + NICENESS)), "1000"]]
