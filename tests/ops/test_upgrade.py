@@ -61,10 +61,10 @@ def level_shown(release: str) -> int | None:
     return None if release == FIRST else RELEASES[release]
 
 
-async def start_previous(cluster: Cluster, release: str, previous: Environment) -> None:
+async def start_previous(cluster: Cluster, release: str, previous: Environment, **settings: str) -> None:
     """Start all nodes with an earlier release; return when they work."""
     for node in cluster.nodes:
-        launch_previous(node, previous)
+        launch_previous(node, previous, **settings)
     for node in cluster.nodes:
         await cluster.wait_ready(node)
     await wait_level(cluster, level_shown(release))  # nodes of this release would go on to a higher one
@@ -318,7 +318,7 @@ async def test_what_is_new_waits_for_the_last_old_node(
     files = shop.files(HOME)
     async with Stage(tmp_path, settings=PATIENT, start=False) as stage:
         cluster, journal, town = stage.cluster, stage.journal, Town(stage, shop, 0)
-        await start_previous(cluster, release, previous)
+        await start_previous(cluster, release, previous, SMTP__RELAY_NETWORKS="127.0.0.1/32")  # as `furnish` sets it
         clients: dict[Modern, asyncio.Task[None]] = {}
         async with stage.load(clients_per_node=2) as load:
             old = list(cluster.nodes)
