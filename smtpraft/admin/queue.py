@@ -6,7 +6,7 @@ import asyncio
 import logging
 import time
 from collections import Counter
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from itertools import chain, repeat
 from typing import Annotated, Final, Literal
 
@@ -134,8 +134,17 @@ class QueueHandlers(Handlers):
 
     tag = "queue"
 
-    def __init__(self, client: SpoolClient, search: MailSearch | None = None) -> None:
-        """`search` finds the messages with a Message-ID, which the queue does not store."""
+    def __init__(
+        self,
+        client: SpoolClient,
+        search: MailSearch | None = None,
+        serves: Callable[[str], bool] = lambda domain: False,
+    ) -> None:
+        """`search` finds the messages with a Message-ID, which the queue does not store.
+
+        `serves` is True for a local domain: only those have aliases.
+        """
+        self._serves = serves
         self._client = client
         self._search = search
 
@@ -158,7 +167,7 @@ class QueueHandlers(Handlers):
         else:
             async with asyncio.timeout(ANSWER_S):
                 before = await self._client.catch_up() if query.is_linearizable else NUMBER_END
-            wanted = self._client.in_cluster_time(wanted)
+            wanted = self._for_queue(wanted)
             async with asyncio.timeout(ALL_NODES_S):
                 found = await self._filtered(wanted, after, before, query.limit, recipients_max)
                 more = b', "filtered": true, "filters": %s' % to_json(wanted.conditions()).encode()
@@ -259,10 +268,15 @@ class QueueHandlers(Handlers):
         """Retry deferred messages now."""
         return await self._change("flush", commands.FLUSH, body)
 
+    def _for_queue(self, typed: MailQuery) -> MailQuery:
+        """Return a filter that a person has typed, as the queue must apply it."""
+        is_foreign = typed.recipient != "" and not self._serves(typed.recipient.rpartition("@")[2])
+        return replace(self._client.in_cluster_time(typed), by_alias=not is_foreign)
+
     async def _change(self, action: str, op: int, body: QueueChangeRequest) -> QueueChangeView:
         _check_consistent(body)
         if body.filter is not UNSET:
-            wanted = self._client.in_cluster_time(_filter_of(body.filter))
+            wanted = self._for_queue(_filter_of(body.filter))
             return await self._change_matching(action, op, body, wanted)
         if body.all and body.dry_run:
             return await self._change_matching(action, op, body, _ALL)

@@ -84,6 +84,7 @@ class Admin:
         metrics: Sequence[Callable[[], Iterable[Metric]]] = (),
         routes: Sequence[Route] = (),
         search: MailSearch | None = None,
+        serves: Callable[[str], bool] = lambda domain: False,
         token: bytes = b"",
         data_dir: str = "",
         log_level: LogLevel | None = None,
@@ -116,7 +117,7 @@ class Admin:
         self._routes = [
             *ProbeHandlers(node, readiness, draining=lambda: self.draining).routes(),
             *status.routes(),
-            *QueueHandlers(client, search).routes(),
+            *QueueHandlers(client, search, serves).routes(),
             *(SearchHandlers(search).routes() if search is not None else ()),
             *KeyHandlers(keys).routes(),
             *MemberHandlers(node).routes(),

@@ -41,6 +41,7 @@ _QUOTING: Final = frozenset(
     {("destinations", "down"), ("destinations", "suspended"), ("troubles", "details"), ("settings_differences", "text")}
 )
 """Each is the name of a list, and a field of its entries."""
+_LOGIN_IN_URL: Final = re.compile(r"(?<=://)[^@\s]{1,300}@")  # it may have characters that end a word
 _WORD: Final = re.compile(r'[^\s"<>`/]+')
 
 
@@ -120,7 +121,7 @@ def _blank(value: JsonValue) -> JsonValue:
 
 
 def _public_text(text: str) -> str:
-    return _WORD.sub(lambda word: _LEFT_OUT if "@" in word[0] else word[0], text)
+    return _WORD.sub(lambda word: _LEFT_OUT if "@" in word[0] else word[0], _LOGIN_IN_URL.sub("@", text))
 
 
 def _machine() -> dict[str, object]:

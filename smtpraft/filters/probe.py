@@ -15,6 +15,7 @@ from smtpraft.filters.interface import FilterFailed
 from smtpraft.filters.results import one_line
 
 PROBE_S: Final = 10.0
+MILTER_IN_SERVICE_S: Final = 5.0  # the node stays ready while a probe waits
 MILTER_AT_RELOAD_S: Final = 2.0  # a milter that is down must not delay the reload for long
 
 
@@ -46,7 +47,7 @@ async def probe_required(
     for index, each in enumerate(catalog):
         if each.kind in (FilterKind.MILTER, FilterKind.HANDLER) and not each.entry.is_optional:
             running(index)
-            if problem := (await _try(each, timeout_s))[0]:
+            if problem := (await _try(each, min(timeout_s, MILTER_IN_SERVICE_S)))[0]:
                 failures.append(FilterEvent(index, "probe", "fail", one_line(problem)))
     return failures
 

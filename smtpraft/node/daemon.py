@@ -340,6 +340,7 @@ class Daemon:
                     *SettingsHandlers(self._wait_reloaded, self.comparison.view).routes(),
                 ],
                 search=self.history.search,
+                serves=self.accounts.book.serves,
                 token=self._token,
                 data_dir=str(self._data_dir),
                 log_level=LogLevel(logs.level_now, logs.set_level),

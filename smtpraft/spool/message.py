@@ -237,6 +237,13 @@ class QueuedMessage(msgspec.Struct, gc=False):
             self.recipients[recipient.ordinal] = recipient
         return changed
 
+    def end_quarantine(self) -> list[Recipient]:
+        """Remove the reason for a quarantine from the recipients that still have it, and return them."""
+        changed = [Recipient(each.ordinal, each.address) for each in self.recipients if each.has_quarantine_mark]
+        for recipient in changed:
+            self.recipients[recipient.ordinal] = recipient
+        return changed
+
     def reschedule(self) -> None:
         """Recompute `due_ms` from the recipients."""
         self.due_ms = min((r.next_attempt_ms for r in self.recipients if not r.state.final), default=0)

@@ -386,7 +386,7 @@ class Queue:
             message.held = held
             self.has_released |= not held
             was_quarantined = item.level >= QUARANTINE_ENDS and message.is_quarantined
-            self._change(message, message.note("", "", 0) if was_quarantined else ())
+            self._change(message, message.end_quarantine() if was_quarantined else ())
             if ours:
                 (changes.held if held else changes.released)[number] = None
                 (changes.released if held else changes.held).pop(number, None)

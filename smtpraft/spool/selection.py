@@ -73,12 +73,14 @@ class MailQuery(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A result of `login_key`. Release 0.2.0 ignores this field, and the next."""
     client: str = ""
     """A result of `network_key`."""
+    by_alias: bool = True
+    """False if `recipient` is no alias of ours. A client may have named it in ORCPT, for another person's mail."""
 
     def conditions(self) -> list[str]:
         """Return the names of the conditions that are set, as the API spells them."""
         unset = MailQuery()
         names = [name for name in self.__struct_fields__ if getattr(self, name) != getattr(unset, name)]
-        return [name.removesuffix("_ms") for name in names]
+        return [name.removesuffix("_ms") for name in names if name != "by_alias"]
 
     def matches(
         self, sender: str, recipients: Iterable[str], message_id: str, trace: str, user: str = "", client_host: str = ""
@@ -111,7 +113,10 @@ def address_key(address: str) -> str:
     """Return the form in which an address, or `@domain`, is compared. It keeps a `+tag`."""
     if not address:
         return NULL_SENDER
-    return "@" + canonical_domain(address[1:]) if address[0] == "@" else canonical_address(address)
+    if address[0] == "@":
+        return "@" + canonical_domain(address[1:])
+    key = canonical_address(address)
+    return '""' + key if address.startswith('""@') else key  # without its quotes it would name the whole domain
 
 
 def keys_of(addresses: Iterable[str]) -> set[str]:
@@ -122,7 +127,7 @@ def keys_of(addresses: Iterable[str]) -> set[str]:
         if address.isascii() and not ('"' in address or "+" in address or address.endswith((".", "]", "@"))):
             keys.add(address.lower() or NULL_SENDER)
         else:
-            keys.update(mailbox_names(address))
+            keys.update(mailbox_names(address), [address_key(address)])
     keys.update([key[key.rindex("@") :] for key in keys if "@" in key])
     return keys
 
@@ -268,7 +273,7 @@ def _condition(wanted: MailQuery, is_search: bool, *, has_extras: bool) -> str:
     def has_recipient(name: str) -> str:
         its = "SELECT 1 FROM recipients WHERE message = id" + ("" if is_search else f" AND state IN ({_OPEN_STATES})")
         by_address = f"EXISTS ({its} AND {is_covered('address', name)})"
-        if not has_extras or (getattr(wanted, name).startswith("@") and not is_search):
+        if not (has_extras and wanted.by_alias) or (getattr(wanted, name).startswith("@") and not is_search):
             return by_address
         ordinals = f"SELECT value FROM extras, json_each(aliased(:{name}, content)) WHERE extras.message = messages.id"
         return f"({by_address} OR EXISTS ({its} AND ordinal IN ({ordinals})))"

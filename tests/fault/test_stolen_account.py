@@ -130,3 +130,8 @@ async def test_one_command_stops_a_stolen_login(
             return await held() == dict.fromkeys(stolen, True)
 
         await until(only_stolen_mail_waits)
+
+        await run(first, "user", "disable", ANN)
+        await run(first, "user", "delete", ANN)
+        await run(first, "queue", "release", "--state", "held")
+        assert await only_stolen_mail_waits(), "deleting the account does not make its mail ordinary"

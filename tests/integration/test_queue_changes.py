@@ -24,7 +24,7 @@ from smtpraft.client.exits import CommandError, Exit
 from smtpraft.spool import SpoolClient, commands
 from smtpraft.spool.database import reader
 from smtpraft.spool.records import Space
-from smtpraft.spool.types import Envelope, MessageId, deferred, delivered, message_id, number_of
+from smtpraft.spool.types import DsnRequest, Envelope, MessageId, deferred, delivered, message_id, number_of
 from tests.integration import test_admin_api
 from tests.unit.spool.journal import Bench, Single
 from tests.waiting import LIMIT_S
@@ -227,3 +227,11 @@ async def test_held_mail_neither_raises_nor_hides_an_alarm_about_age(
     assert aged.messages == AGED_MIN
     await client.release(viruses[:1])
     assert await client.oldest_age_s() // 3600 == 9
+
+
+async def test_a_change_spares_mail_that_names_a_foreign_address_only_in_orcpt(operator: Operator) -> None:
+    forwarded = DsnRequest(recipients=(("", "rfc822;ann@far.example"),))
+    operator.spool.accept(Envelope("shop@example.com", ("bob@example.org",), dsn=forwarded))
+    outgoing = operator.spool.accept(Envelope("bob@example.org", ("ann@far.example",)))
+    await operator.types("hold", "--recipient", "ann@far.example")
+    assert operator.held() == [outgoing]

@@ -35,6 +35,7 @@ from smtpraft.recipients.lookup import AddressBook
 from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.keyvalues import KeyConflict
 from smtpraft.spool.recordclient import LevelTooLow
+from smtpraft.spool.selection import MailQuery, login_key
 
 log = logging.getLogger("smtpraft.admin.people")
 
@@ -363,12 +364,25 @@ class PeopleHandlers(Handlers):
                 if not self._grants.of(name):
                     raise
                 await self._grants.revoke_all(name)  # of a Dovecot user, the cluster stores only grants
-            if not self._elsewhere and name in self._disabled:
+            stays_disabled = name in self._disabled and (bool(self._elsewhere) or await self._has_queued_mail(name))
+            if name in self._disabled and not stays_disabled:
                 await self._disabled.enable(name)  # a later account of this name is somebody else
         log.info("user deleted name=%r", name)
         if self._elsewhere:
             return DeletedUserView(name, only_grants=True)
-        return DeletedUserView(name, warnings=await self._effects.of_deletion(name) or UNSET)
+        warnings = await self._effects.of_deletion(name)
+        if stays_disabled:
+            warnings.append(
+                f"the login {name} stays disabled, so that no release by domain frees its held mail. Delete that with "
+                f"`smtpraft queue delete --user {name}`, then run `smtpraft user enable {name}`"
+            )
+        return DeletedUserView(name, warnings=warnings or UNSET)
+
+    async def _has_queued_mail(self, name: str) -> bool:
+        async for numbers, _ in self._queue.matching(MailQuery(user=login_key(name)), 0, await self._queue.catch_up()):
+            if numbers:
+                return True
+        return False
 
     @post("/v1/users/disable", errors=(404, 409), timeout_s=None)  # each step has a limit; the queue may be long
     async def disable_user(self, body: UserRequest) -> DisabledUserView:

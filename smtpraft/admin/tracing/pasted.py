@@ -73,6 +73,8 @@ def _unwrapped(text: str) -> str:
     masked = _QUOTED.sub(lambda quoted: "x" * len(quoted[0]), text)
     spans = [found.span(1) for found in _BRACKETED.finditer(masked)]
     addresses = {text[start:end] for start, end in spans}
+    if spans:  # a name may repeat the address
+        addresses.update(word.strip("'()" + _ENDS) for word in _BRACKETED.sub(" ", masked).split() if "@" in word)
     if len(addresses) > 1 or (not spans and masked.count("@") > 1):
         raise ValueError("has more than one address: search for one at a time")
     address = addresses.pop() if addresses else _COMMENT.sub("", text.strip())

@@ -87,9 +87,9 @@ class Readiness:
         return tuple(name for name, good in self.checks().items() if not good)
 
     def observe(self) -> None:
-        """Log a change of readiness, from the first time on that the node is ready."""
+        """Log a change of readiness, from the first time that the node is ready until it stops."""
         failed = self.failed()
-        if failed == self._logged or (failed and self._logged is None):
+        if failed == self._logged or (failed and self._logged is None) or "not-draining" in failed:
             return
         self._logged = failed
         if failed:

@@ -3,7 +3,8 @@
 the server of a local domain   is asked for mailboxes that must exist: the postmaster's, those that aliases lead
                                to, and the users'. A user may have none, and only send.
 any other mail store           is asked for its postmaster. Any verdict will do.
-a relay                        is offered mail for a domain that its route covers.
+a relay                        is offered mail for a domain that its route covers, and for the postmaster if
+                               the route `*` takes that too.
 """
 
 from __future__ import annotations
@@ -32,6 +33,7 @@ OUTSIDE: Final = ("example.com", "example.net", "example.org")  # RFC 2606: nobo
 _NEEDS_LOGIN: Final = re.compile(r"authenticat|log ?in|STARTTLS", re.IGNORECASE)
 _ABOUT_RELAYING: Final = re.compile(r"\brelay(ing)?\b(?![.-]\w)|rcpthosts", re.IGNORECASE)
 _ABOUT_SENDER: Final = re.compile(r"sender|not owned|not verified", re.IGNORECASE)
+_ABOUT_ACCESS: Final = re.compile(r"denied|prohibit|not (permitted|allowed|authori[sz]ed)", re.IGNORECASE)
 _CUT_DOMAIN: Final = (
     "if it has such mailboxes, it may look them up without their domain, as Dovecot on Debian 13 does: remove "
     "auth_username_format from /etc/dovecot/conf.d/20-lmtp.conf there, and reload it"
@@ -61,6 +63,8 @@ class Purpose(enum.Enum):
     ROLE = enum.auto()
     """It is the postmaster of a domain, which needs no mailbox if `smtp.postmaster` is set."""
     RELAYED = enum.auto()
+    INBOUND = enum.auto()
+    """`smtp.postmaster` leads to it, and the relay of the route `*` gets its mail."""
 
 
 _NEEDED: Final = {
@@ -87,10 +91,13 @@ def envelopes(config: Config, people: KnownAddresses, to: str = "") -> dict[Dest
     found: dict[Destination, dict[str, TrialEnvelope]] = {
         each: {} for each in routes.destinations if each.transport in (RouteKind.LMTP, RouteKind.SMTP) and not each.mx
     }
+    inbound: dict[Destination, str] = {}
     for address, purpose in _mailboxes(config, people, list(local), to):
         destination = routes.find(address)
         if destination in found and not (destination.transport is RouteKind.SMTP and routes.is_default(destination)):
             found[destination].setdefault(canonical_address(address), TrialEnvelope(address, purpose))
+        elif destination in found and purpose is Purpose.POSTMASTER:
+            inbound.setdefault(destination, address)
     named = to if "@" in to or not to else f"postmaster@{to.removesuffix('.')}"
     for route in config.delivery.routes:
         sender = _sender(config, route)
@@ -103,6 +110,8 @@ def envelopes(config: Config, people: KnownAddresses, to: str = "") -> dict[Dest
                 tried.setdefault(address, TrialEnvelope(address, Purpose.RELAYED, sender))
             elif not tried:
                 tried[address] = TrialEnvelope(address, Purpose.ROLE)
+            if destination in inbound and not route.sender:
+                tried.setdefault(inbound[destination], TrialEnvelope(inbound[destination], Purpose.INBOUND, sender))
     return {
         destination: list(tried.values())[
             : LMTP_PROBES_MAX if destination.transport is RouteKind.LMTP else SMTP_PROBES_MAX
@@ -175,8 +184,19 @@ def judged(
 ) -> list[CheckFinding]:
     """Return the findings about a server that has given these answers."""
     relayed = {envelope: answer for envelope, answer in answers.items() if envelope.purpose is Purpose.RELAYED}
-    asked = {envelope: answer for envelope, answer in answers.items() if envelope not in relayed}
+    inbound = {envelope: answer for envelope, answer in answers.items() if envelope.purpose is Purpose.INBOUND}
+    asked = {envelope: answer for envelope, answer in answers.items() if envelope not in relayed | inbound}
     found = [finding for each in relayed.items() if (finding := _relay_fault(server, *each))][:1]
+    for envelope, answer in inbound.items():
+        if answer.verdict is Verdict.DELIVERED:  # the nodes may be a gateway that only receives
+            found = [warning(f"{finding.text}. It does take mail for {envelope.recipient}") for finding in found]
+        elif not found:
+            found.append(
+                warning(
+                    f"the relay {server} also gets the mail of the local domains, and refuses {envelope.recipient}: "
+                    f"{_reply(answer)}; give those domains a route of their own, or correct smtp.postmaster"
+                )
+            )
     found += _store_faults(config, server, asked, people)
     if found:
         return found
@@ -193,7 +213,8 @@ def _relay_fault(server: Destination, envelope: TrialEnvelope, answer: Answer) -
     if not (answer.code == 530 or _NEEDS_LOGIN.search(answer.text) or _ABOUT_RELAYING.search(answer.text)):
         if answer.status[2:] in ("1.7", "1.8") or _ABOUT_SENDER.search(answer.text):
             return warning(f"{about}; let it allow every address that you send from")
-        if answer.command != MAIL and (meaning(answer) is MailboxState.MISSING or answer.status[2:3] == "1"):
+        is_missing = meaning(answer) is MailboxState.MISSING and not _ABOUT_ACCESS.search(answer.text)
+        if answer.command != MAIL and (is_missing or answer.status[2:3] == "1"):
             return None  # it would relay, if there were such a recipient
         if answer.code < 500:
             return warning(f"{about}; if that lasts, its log says why")

@@ -9,6 +9,7 @@ import asyncio
 import contextlib
 import secrets
 import sys
+import threading
 from collections.abc import Awaitable, Callable
 from email.utils import formatdate
 from typing import Final
@@ -37,8 +38,20 @@ def filter_findings(config: Config) -> list[CheckFinding]:
     found = [critical(f"{text}; {_REMEDY}") for text in problems]
     if not problems:
         with contextlib.redirect_stdout(sys.stderr):  # a handler's output must not mix with the command's
-            found += asyncio.run(_try_all(config))
+            found += _try_in_thread(config)
     return [*found, *map(warning, warnings)] or [ok(f"working: {', '.join(entry.use for _, entry in filters)}")]
+
+
+def _try_in_thread(config: Config) -> list[CheckFinding]:
+    """A hook that blocks cannot be cancelled. A daemon thread does not delay the exit."""
+    limit_s = min(TRIAL_S, config.smtp.filter_timeout_s)
+    results: list[list[CheckFinding]] = []
+    trial = threading.Thread(target=lambda: results.append(asyncio.run(_try_all(config))), name="filters", daemon=True)
+    trial.start()
+    trial.join(limit_s + 1)
+    if results:
+        return results[0]
+    return [critical(f"smtp.handlers: a hook blocks a test transaction for over {limit_s:g} s; {_REMEDY}")]
 
 
 async def _try_all(config: Config) -> list[CheckFinding]:

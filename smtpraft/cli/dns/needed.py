@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import ipaddress
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final, TypeVar
@@ -66,6 +67,8 @@ class MailDomain:
     """True if the nodes deliver directly to other domains' mail servers."""
     keys: Mapping[str, str] = field(default_factory=dict)
     """The text of each DKIM record, by DNS name."""
+    is_forwarded: bool = False
+    """True if its mail goes on by SMTP, so that the nodes may be its backup MX."""
 
 
 @dataclass(slots=True)
@@ -83,18 +86,18 @@ class RecordChecker:
     """The reachable IP addresses of each host name; filled in by `check_host`."""
     _senders: dict[str, list[str]] = field(default_factory=dict)
     """The IP addresses that the mail of each host name comes from."""
-    _gone: set[str] = field(default_factory=set)
-    """The names and addresses that clients are sent to, and that are no node's."""
+    _gone: defaultdict[str, set[str]] = field(default_factory=lambda: defaultdict(set))
+    """The names and addresses that clients are sent to, and that are no node's: by MX domain, or "" for all domains."""
 
     @property
     def knows_all_addresses(self) -> bool:
         """True if any other address is known to be no node's. Call `check_host` for all hosts first."""
         return self.has_all_nodes and not self.nameless and all(self.addresses.values())
 
-    def note_strays(self, addresses: Iterable[str]) -> list[str]:
+    def note_strays(self, addresses: Iterable[str], domain: str = "") -> list[str]:
         """Return those of `addresses`, which clients are sent to, that are no node's. SPF must not name them either."""
         strays = self._foreign(addresses)
-        self._gone.update(strays)
+        self._gone[domain].update(strays)
         return strays
 
     def _foreign(self, addresses: Iterable[str]) -> list[str]:
@@ -144,7 +147,7 @@ class RecordChecker:
 
     async def check_domain(self, wanted: MailDomain) -> list[DnsRecord]:
         """Check the MX, SPF, DKIM and DMARC records of a domain. Call `check_host` for all hosts first."""
-        exchangers = [await self._mx(wanted.name)] if wanted.takes_mail else []  # first: SPF depends on its strays
+        exchangers = [await self._mx(wanted)] if wanted.takes_mail else []  # first: SPF depends on its strays
         records = [self._spf_of_all(wanted.name)] if wanted.sends_mail else []
         records += [self._dkim(name, text) for name, text in wanted.keys.items()]
         return [*exchangers, *await asyncio.gather(*records, self._dmarc(wanted.name))]
@@ -153,8 +156,8 @@ class RecordChecker:
         """Check the SPF record of a node's own host name, which receivers use for mail with a null reverse-path."""
         return await self._spf(host.name, self._senders[host.name], "v=spf1 a -all")
 
-    async def _mx(self, domain: str) -> DnsRecord:
-        ours = tuple(self.addresses)
+    async def _mx(self, wanted: MailDomain) -> DnsRecord:
+        domain, ours = wanted.name, tuple(self.addresses)
         values = tuple(f"{PREFERENCE} {host}." for host in ours)
         purpose = f"the servers that receive mail for {domain}"
         answer = await self.dns.exchangers(domain)
@@ -175,14 +178,15 @@ class RecordChecker:
                     advice = f"DNS says that {domain} takes no mail"
                 elif reached:
                     advice = f"DNS lacks {_listed(lacking)}: no mail goes there when the others are down"
-                    advice += f". {surplus}" if (surplus := self._surplus_mx(answer.records, resolved)[2]) else ""
+                    surplus = self._surplus_mx(wanted, answer.records, resolved)[2]
+                    advice += f". {surplus}" if surplus else ""
                 else:
                     advice = (
                         f"DNS says {_listed(there)}, outside this cluster: that is right only if mail is forwarded "
                         "to the nodes from there"
                     )
             else:
-                state, kept, advice = self._surplus_mx(answer.records, resolved)
+                state, kept, advice = self._surplus_mx(wanted, answer.records, resolved)
                 values = tuple(f"{exchanger.preference} {exchanger.host}." for exchanger in kept) or values
         return _completed(DnsRecord(domain, "MX", values, state, purpose, advice), self.nameless)
 
@@ -193,23 +197,26 @@ class RecordChecker:
         return {host for host, own in self.addresses.items() if set(own) & set(addresses)}
 
     def _surplus_mx(
-        self, exchangers: Sequence[Exchanger], resolved: Mapping[str, Sequence[str] | None]
+        self, wanted: MailDomain, exchangers: Sequence[Exchanger], resolved: Mapping[str, Sequence[str] | None]
     ) -> tuple[RecordState, list[Exchanger], str]:
         """Judge the MX records that lead to other machines. Return the state, the records to keep, and the advice."""
         own = [each for each in exchangers if self._hosts_at(each.host, resolved[each.host] or ())]
-        last = max(each.preference for each in own)
+        ranks = [each.preference for each in own] or [0]  # no node may have a usable name
+        first, last = min(ranks), max(ranks)
         kept, faults, backups = [], [], []
         for each in sorted(exchangers):
             addresses = resolved[each.host]
             if each in own or addresses is None or not self.knows_all_addresses:
-                if strays := self.note_strays(addresses or ()):
+                if strays := self.note_strays(addresses or (), wanted.name):
                     faults.append(f"{each.host} also has {_listed(strays)}, which is no node's: remove that address")
                 kept.append(each)
+            elif addresses and wanted.is_forwarded and each.preference < first:
+                kept.append(each)  # the primary MX
             elif addresses and each.preference > last:
                 backups.append(each.host)
                 kept.append(each)
             else:
-                self._gone.update((each.host, *addresses))
+                self._gone[wanted.name].update((each.host, *addresses))
                 harm = "it gets mail while the nodes are up" if addresses else "it has no address"
                 faults.append(f"{each.host or 'a null MX'} is no node, and {harm}: remove its MX record")
         notes = [f"MX {host} is no node: remove that record, unless it is your backup MX" for host in backups]
@@ -256,7 +263,7 @@ class RecordChecker:
                 advice += ". This one lets the nodes send; check the terms after their addresses for your other senders"
             proposal = with_addresses(proposal, lacking)
             return DnsRecord(domain, "TXT", (proposal,), RecordState.DIFFERENT, purpose, advice)
-        gone, others = await self._surplus_spf(found[0])
+        gone, others = await self._surplus_spf(domain, found[0])
         proposal = " ".join(term for term in found[0].split() if term not in gone)
         faults = [f"does not let {_listed(lacking)} send"] if lacking else []
         faults += [f"has {_listed(gone)}, for a machine that is no node"] if gone else []
@@ -269,18 +276,19 @@ class RecordChecker:
         advice = f"DNS says {found[0]}, which {' and '.join(faults)}{f' ({note})' if note else ''}: replace it by this"
         return DnsRecord(domain, "TXT", (with_addresses(closed, lacking),), RecordState.DIFFERENT, purpose, advice)
 
-    async def _surplus_spf(self, record: str) -> tuple[list[str], list[str]]:
+    async def _surplus_spf(self, domain: str, record: str) -> tuple[list[str], list[str]]:
         """Return the terms that permit no node: those for a machine that is known to be gone, and the others."""
         gone: list[str] = []
         others: list[str] = []
+        strays = self._gone[""] | self._gone[domain]
         ours = list(map(ipaddress.ip_address, self._own_addresses()))
         for term, machine in permitted(record) if self.knows_all_addresses else ():
             if isinstance(machine, str):
                 found = await self._resolved(machine)
                 if found is not None and not any(ipaddress.ip_address(address) in ours for address in found):
-                    (gone if machine in self._gone else others).append(term)
+                    (gone if machine in strays else others).append(term)
             elif not any(address in machine for address in ours):
-                is_gone = machine.num_addresses == 1 and str(machine.network_address) in self._gone
+                is_gone = machine.num_addresses == 1 and str(machine.network_address) in strays
                 (gone if is_gone else others).append(term)
         return gone, others
 

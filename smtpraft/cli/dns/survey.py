@@ -17,7 +17,7 @@ from smtpraft.client.exits import CommandError, Exit
 from smtpraft.cluster.base.addresses import is_loopback
 from smtpraft.config import Config, ConfigError, parse_listener
 from smtpraft.delivery.internet.policy import Policy
-from smtpraft.delivery.routes import MX, Routes
+from smtpraft.delivery.routes import MX, RouteKind, Routes
 from smtpraft.delivery.smtp.source import internet_sources
 from smtpraft.dkim.keys import read_keys
 from smtpraft.dns.resolver import Resolver
@@ -113,13 +113,16 @@ def wanted_domains(config: Config, keys: Mapping[str, str], only: str | None) ->
     named = canonical_domain(only.removesuffix(".")) if only else ""
     if named and not is_public_hostname(named):
         raise CommandError(Exit.USAGE, f"{only} is not a public domain name such as example.org")
+    routes = Routes(config.delivery.routes, local_domains=local)
     for domain in [named] if named else dict.fromkeys([*local, *signed]):
         if is_public_hostname(domain):
+            route = routes.find(f"postmaster@{domain}")
             yield MailDomain(
                 domain,
                 takes_mail=_is_open(config) and domain in local,
                 sends_mail=sends_mail(config) and not _has_own_relay(config, f"@{domain}"),
                 keys={name: text for name, text in keys.items() if name.endswith(f"._domainkey.{domain}")},
+                is_forwarded=route is not None and route.transport is RouteKind.SMTP,
             )
 
 

@@ -14,11 +14,13 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from smtpraft.filters.interface import ClientFacts
+from smtpraft.logins.bans import network_of
 
 log = logging.getLogger(__name__)
 
 RUN_MESSAGES: Final = 3
 RUN_S: Final = 5.0  # a load balancer sends no mail to a node that is not ready, so only time can end a run
+RUN_GAP_S: Final = 60.0  # a sender's retries of one message are further apart
 STRANGERS_MAX: Final = 64
 
 
@@ -49,11 +51,14 @@ class FilterHealth:
 
     def record_failure(self, name: str, client: ClientFacts, reason: str, now: float) -> None:
         """Count a failed message. A stranger counts once in a run, or one could take the node out of service."""
-        run = self._runs.setdefault(name, _Run())
+        run = self._runs.get(name)
+        if run is None or now - run.last_at > RUN_GAP_S:
+            run = self._runs[name] = _Run()
         if client.is_stranger:
-            if client.address in run.strangers:
+            network = client.address and network_of(client.address)
+            if network in run.strangers:
                 return
-            run.strangers.append(client.address)
+            run.strangers.append(network)
         run.count, run.last_at, run.reason = run.count + 1, now, reason
 
     def record_verdict(self, name: str) -> bool:

@@ -22,6 +22,7 @@ ADDRESSES = (
     '"shop@example.com" <shop@example.com>',
 )
 HOPELESS = (
+    *("bob@example.org, Ann <ann@example.org>", "ann@example.org, <>"),
     *("from <a@example.com> to <b@example.net>", "a@example.com, b@example.com", "shop*@example.com", "*.example.com"),
     *("The Shop shop@example.com", "shop@", "Your order", "mx.example.net[192.0.2.25]", "shop@exa mple.com"),
 )

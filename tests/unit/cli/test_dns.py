@@ -526,3 +526,23 @@ def test_the_own_mta_sts_policy_names_the_mail_servers(mode: str, hosts: str, st
     assert (record.state, advice in record.advice, bool(record.advice)) == (state, True, bool(advice))
     assert (record.values == (published,)) == (state is not RecordState.DIFFERENT)
     assert asyncio.run(check_policy(zone, fetch, "example.net", list(ADDRESSES), ADDRESSES)) == []
+
+
+def test_the_primary_of_a_backup_mx_stays_in_mx_and_spf() -> None:
+    zone = {"MX example.org": ["5 primary.example.org", *NODES_MX], "A primary.example.org": [GONE]}
+    zone["TXT example.org"] = [f"{NODES_SPF} ip4:{GONE} -all"]
+    routes = [RouteSettings("example.org", "smtp://primary.example.org"), RouteSettings("*", "mx:")]
+    smtp = SmtpSettings(listen=["0.0.0.0:25"], local_domains=["example.org"])
+    (domain,) = survey.wanted_domains(Config(smtp=smtp, delivery=DeliverySettings(routes)), {}, None)
+
+    async def look() -> list[DnsRecord]:
+        asked = RecordChecker(Zone({**PUBLISHED, **zone}))
+        for host in HOSTS:
+            await asked.check_host(host, sends_mail=True)
+        return await asked.check_domain(domain)
+
+    assert [record.state for record in asyncio.run(look())] == [RecordState.RIGHT] * 3
+
+
+def test_mx_records_are_unknown_while_no_node_has_a_name() -> None:
+    assert needed({}, (), "a")["MX example.org"].state is RecordState.UNKNOWN

@@ -14,7 +14,7 @@ from smtpraft.spool import commands, quarantine
 from smtpraft.spool.client import SpoolClient, SubmissionCall, encode_message
 from smtpraft.spool.journal import EXPIRED, JournalBatch
 from smtpraft.spool.queue import QUARANTINE_ENDS
-from smtpraft.spool.types import CHUNK_BYTES, Changes, DsnRequest, MessageId, MessageInfo, number_of
+from smtpraft.spool.types import CHUNK_BYTES, Changes, DsnRequest, MessageId, MessageInfo, deferred, number_of
 from tests.waiting import until
 
 from .journal import ENVELOPE, TWO, A, B, Bench, Single
@@ -118,6 +118,15 @@ def test_a_release_that_commits_before_the_expiry_saves_the_message(bench: Bench
     numbers = [number_of(bench.accept(HELD))]
     bench.do(commands.encode_operator(commands.RELEASE, numbers))
     assert bench.do(commands.encode_operator(commands.EXPIRE_QUARANTINE, numbers)) == (0, 0)
+
+
+def test_a_second_hold_keeps_the_replies_of_servers(bench: Bench) -> None:
+    bench.raise_level()
+    message = bench.accept(HELD)
+    bench.do(commands.encode_operator(commands.RELEASE, [number_of(message)]))
+    assert bench.outcome(message, deferred(bench.there(message).recipients[1], 1000, "452 over quota", "4.2.2"))
+    bench.do(commands.encode_operator(commands.HOLD, [number_of(message)]))
+    assert [each.last_status for each in bench.there(message).recipients] == ["", "4.2.2"]
 
 
 def test_below_its_level_a_second_hold_changes_no_recipient(bench: Bench) -> None:

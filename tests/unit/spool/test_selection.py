@@ -105,6 +105,13 @@ def test_mail_is_selected_by_login_and_by_network(bench: Bench, wanted: dict[str
     assert [at for at, each in enumerate(origins) if MailQuery(**wanted).matches("", (), "", "", *each)] == expected
 
 
+def test_an_empty_local_part_is_not_the_whole_domain(bench: Bench) -> None:
+    odd, _ = (
+        number_of(bench.accept(Envelope(sender, ("b@x.example",)))) for sender in ('""@a.example', "ann@a.example")
+    )
+    assert selected(bench, sender=address_key('""@a.example')) == [odd]
+
+
 def test_a_login_or_network_that_could_mean_more_is_refused() -> None:
     with pytest.raises(ValueError, match="with its domain"):
         login_key("ann")
@@ -124,6 +131,7 @@ def test_a_recipient_is_found_by_the_alias_that_led_to_it(bench: Bench) -> None:
     )
     assert selected(bench, any_address="@example.org", is_search=True) == found
     assert selected(bench, recipient="@example.org") == []
+    assert selected(bench, recipient="sales@example.org", by_alias=False) == []
     bench.outcome(message, delivered(bench.there(message).recipients[0]))
     assert selected(bench, recipient="sales@example.org") == []
     assert selected(bench, recipient="sales@example.org", is_search=True) == found

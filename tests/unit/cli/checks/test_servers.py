@@ -118,6 +118,7 @@ def test_a_large_domain_does_not_crowd_out_a_small_one() -> None:
         ("rcpt", "550 Unrouteable address", "OK", "answers"),
         ("rcpt", "554 5.7.1 Relay access denied", "CRITICAL", "give the route a user and password_file"),
         ("rcpt", "454 4.7.1 Relay access denied", "CRITICAL", "let the relay admit this machine"),
+        ("rcpt", "550 Administrative prohibition", "CRITICAL", "let the relay admit this machine"),
         ("rcpt", "550 relay not permitted", "CRITICAL", "let the relay admit this machine"),
         ("mail", "530 5.7.0 Authentication required", "CRITICAL", "give the route a user and password_file"),
         ("rcpt", "553 5.7.1 Sender address rejected", "WARNING", "allow every address that you send from"),
@@ -127,7 +128,21 @@ def test_a_large_domain_does_not_crowd_out_a_small_one() -> None:
     ],
 )
 async def test_a_relay_is_offered_mail_for_another_domain(stage: str, reply: str, level: str, said: str) -> None:
-    line = await lines(Sink(refusing(stage, reply)), lambda url: config_of(RouteSettings("*", url)))
+    line = await lines(Sink(refusing(stage, reply)), lambda url: config_of(RouteSettings("*", url), postmaster=""))
+    assert (line.split()[0], said in line) == (level, True), line
+
+
+@pytest.mark.parametrize(
+    ("rule", "level", "said"),
+    [
+        (knowing(ANN, "example.com"), "OK", ANN),
+        (knowing("example.com"), "WARNING", f"local domains, and refuses {ANN}"),
+        (knowing(ANN, refusal="554 5.7.1 Relay access denied"), "WARNING", f"It does take mail for {ANN}"),
+        (knowing(refusal="554 5.7.1 Relay access denied"), "CRITICAL", "let the relay admit this machine"),
+    ],
+)
+async def test_a_relay_that_gets_local_mail_too_is_offered_the_postmaster(rule: Rule, level: str, said: str) -> None:
+    line = await lines(Sink(rule), lambda url: config_of(RouteSettings("*", url)))
     assert (line.split()[0], said in line) == (level, True), line
 
 
