@@ -35,7 +35,7 @@ from smtpraft.history.search import RESULTS_MAX, MailSearch
 from smtpraft.spool import commands
 from smtpraft.spool.client import RECIPIENTS_WHOLE, SpoolClient
 from smtpraft.spool.listing import Listing
-from smtpraft.spool.selection import STATES_IN_QUEUE, MailQuery, stays_held
+from smtpraft.spool.selection import STATES_IN_QUEUE, MailQuery, why_skipped
 from smtpraft.spool.types import NUMBER_END, MessageId, MessageNotFound, id_of_number, number_of, parse_message_id
 
 log = logging.getLogger(__name__)
@@ -341,9 +341,9 @@ class QueueHandlers(Handlers):
     async def _to_release(self, numbers: list[int], wanted: MailQuery, skipped: Counter[str]) -> list[int]:
         """Return those of the matched `numbers` that the filter may release, and count the rest in `skipped`."""
         chosen = []
-        for number, reason in (await self._client.hold_reasons(numbers)).items():
-            if stays_held(reason, state=wanted.state, user=wanted.user):
-                skipped[str(reason)] += 1
+        for number, (reason, is_user_disabled) in (await self._client.hold_reasons(numbers)).items():
+            if why := why_skipped(reason, is_user_disabled, state=wanted.state, user=wanted.user):
+                skipped[why] += 1
             elif reason is not None:
                 chosen.append(number)
         return chosen

@@ -77,6 +77,7 @@ class MessageView(Struct):
     state: Annotated[str, choices(*QUEUE_STATES)]
     is_poison: Annotated[bool, doc("True if the message is held because processing it fails; see `last_reply`.")]
     held_as: Annotated[str | None, doc("Why it is held: `operator`, `quarantined`, `poison`, or a `disabled` login.")]
+    is_user_disabled: Annotated[bool, doc("True if the login that sent it is disabled.")]
     owner: Annotated[str, doc("The node that delivers the message.")]
     epoch: Annotated[int, doc("The log index at which that node became the owner.")]
     sender: str

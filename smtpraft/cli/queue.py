@@ -334,12 +334,13 @@ def _dry_run(client: ApiClient, arguments: Namespace, filters: dict[str, str], i
 
 def _releasable(messages: Iterable[Json], filters: dict[str, str], skipped: Counter[str]) -> Iterator[Json]:
     """Yield the messages that a release by `filters` does not skip, and count the others."""
-    from smtpraft.spool.selection import stays_held  # not at the top: it loads SQLite
+    from smtpraft.spool.selection import why_skipped  # not at the top: it loads SQLite
 
+    state, user = filters.get("state", ""), filters.get("user", "")
     for message in messages:
-        reason = message.get("held_as")
-        if isinstance(reason, str) and stays_held(reason, state=filters.get("state", ""), user=filters.get("user", "")):
-            skipped[reason] += 1
+        reason, is_user_disabled = message.get("held_as"), message.get("is_user_disabled") is True
+        if isinstance(reason, str) and (why := why_skipped(reason, is_user_disabled, state=state, user=user)):
+            skipped[why] += 1
         else:
             yield message
 

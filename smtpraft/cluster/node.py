@@ -487,6 +487,11 @@ class Node:
         return self._driver.membership.roster.has_others
 
     @property
+    def replaces_a_directory(self) -> bool:
+        """True if this node was a member before, with a data directory that was lost or removed."""
+        return self._started and any(node == self.id for node, _ in self._driver.transport.removed)
+
+    @property
     def leader_id(self) -> NodeId:
         """The current leader as far as this node knows, or `NO_NODE`."""
         return self._driver.core.leader_id

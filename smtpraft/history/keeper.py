@@ -43,6 +43,7 @@ QUERIES_MAX: Final = 16
 SPANS_MAX: Final = 100
 TURNED_OFF: Final = "its history is turned off"
 NEARLY_FULL: Final = "the disk is nearly full, so its history is not written"
+REPLACED: Final = "it has no refusals from before this time: its data directory was replaced"
 PUSHED_OUT: Final = "it has no refusals from before this time: see history.refusals_max_bytes"
 REMOVED: Final = "files of its history were deleted while it ran"
 LOSS_REASONS: Final = ("backlog", "disk", "error")
@@ -101,6 +102,8 @@ class HistoryKeeper:
         """The number of records that were dropped, by reason."""
         self.damage_count = 0
         """How often a part of the history could not be read."""
+        self.replaced_at_ms: Callable[[], int] = lambda: 0
+        """Returns the time at which the node's data directory replaced a lost one, or 0. Called on any thread."""
         self._directory = directory
         self._node = node
         self._now_ms = now_ms
@@ -329,6 +332,8 @@ class HistoryKeeper:
         problems += [past for past in self._past.values() if past.at_ms >= since_ms and past.text != self.problem]
         if refused and (deleted_ms := deleted_until_ms(self._refused)) >= max(1, since_ms):
             problems.append(HistoryProblem(PUSHED_OUT, deleted_ms))
+        if refused and (replaced_ms := self.replaced_at_ms()) >= max(1, since_ms):
+            problems.append(HistoryProblem(REPLACED, replaced_ms))
         spans = [span for span in self._accepted.spans[-SPANS_MAX:] if span.last_ms >= kept_ms]
         spans = [span._replace(first_ms=max(span.first_ms, kept_ms)) for span in spans]
         floor = max(filter(None, (floor, refusals_floor)), default=None)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from pathlib import Path
 
 from smtpraft.cluster.node import Node
@@ -11,6 +12,7 @@ from smtpraft.history.keeper import DiskLimits, HistoryKeeper
 from smtpraft.history.search import OPERATION, MailSearch
 from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.machine import SpoolMachine
+from smtpraft.storage.identity import IDENTITY_FILE
 
 
 class NodeHistory:
@@ -19,6 +21,7 @@ class NodeHistory:
     def __init__(self, config: Config, data_dir: Path, node: Node, machine: SpoolMachine, client: SpoolClient) -> None:
         limits = disk_limits(config.cluster.disk_reserve_bytes, config.cluster.segment_bytes)
         self.keeper = keeper = HistoryKeeper(config.history, data_dir / "history", node.id, machine.now_ms, limits)
+        keeper.replaced_at_ms = partial(_replaced_at_ms, node, client, data_dir)
         self.search = MailSearch(node, client, keeper)
         machine.on_journal = keeper.add_journal if keeper.is_on else None
         node.member_facts.answer(OPERATION, self.search.answer)
@@ -29,6 +32,13 @@ class NodeHistory:
             await asyncio.to_thread(self.keeper.close)
         except RuntimeError:  # the system has no thread left
             self.keeper.close()
+
+
+def _replaced_at_ms(node: Node, client: SpoolClient, data_dir: Path) -> int:
+    """Return when the cluster admitted `data_dir` in the place of a lost one, or 0. Its identity was written then."""
+    if not node.replaces_a_directory:
+        return 0
+    return client.to_cluster_ms(round((data_dir / IDENTITY_FILE).stat().st_mtime * 1000))
 
 
 def disk_limits(reserve_bytes: int, segment_bytes: int) -> DiskLimits:

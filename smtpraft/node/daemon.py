@@ -517,7 +517,12 @@ class Daemon:
             await self.client.scrub(rate)
 
     async def _expire_quarantine(self) -> None:
-        await expire_quarantine(self.client, lambda: self.config.delivery.quarantine_expire_s)
+        def expire_s() -> float:
+            """Return 0, for never, unless the members agree: a slip in one file must not delete mail."""
+            differs = any(each.setting == "delivery.quarantine_expire_s" for each in self.comparison.differences)
+            return self.config.delivery.quarantine_expire_s if self._knows_members and not differs else 0
+
+        await expire_quarantine(self.client, expire_s)
 
     def _on_status(self, status: NodeStatus) -> None:
         self.comparison.exchange.observe(status)

@@ -112,6 +112,7 @@ def _message(
             "state": "held" if held else "deferred" if due_ms else "queued",
             "is_poison": held == HELD_AS_POISON,
             "held_as": hold_reason(held, is_quarantined, user, disabled),
+            "is_user_disabled": user in disabled,
             "owner": owner,
             "epoch": epoch,
             "sender": sender,

@@ -186,13 +186,17 @@ def hold_reason(held: int, is_quarantined: bool, user: str, disabled_logins: Col
     return "quarantined" if is_quarantined else "disabled" if user in disabled_logins else "operator"
 
 
-def stays_held(reason: str | None, *, state: str, user: str) -> bool:
-    """True if a release skips a message that is held for `reason`. `state` and `user` are those of its filter.
+def why_skipped(reason: str | None, is_user_disabled: bool, *, state: str, user: str) -> str:
+    """Return why a release skips a message that is held for `reason`, or "". `state` and `user` are of its filter.
 
     A release by domain or filter is everyday work, and must not deliver viruses or what a thief has sent. So it frees
-    only what an operator has held, unless its filter names the other reason.
+    only what an operator has held, unless its filter names each other reason.
     """
-    return not user if reason == "disabled" else reason not in (None, "operator", state)
+    if reason is None:
+        return ""
+    if reason not in ("operator", "disabled", state):
+        return reason
+    return "disabled" if is_user_disabled and not user else ""
 
 
 class Selected(NamedTuple):

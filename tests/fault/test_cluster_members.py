@@ -95,6 +95,7 @@ async def test_a_wiped_node_with_its_old_settings_takes_mail_after_a_snapshot(di
             await load.finish()
         await stage.settle()
         assert "installed a snapshot" in log_of(lost)
+        assert f"{lost.id}: it has no refusals from before" in (await command(stays[0], "trace", "eve@far.example"))[1]
         stage.check_mail()
         stage.journal.check_sessions()
 

@@ -235,3 +235,14 @@ async def test_a_change_spares_mail_that_names_a_foreign_address_only_in_orcpt(o
     outgoing = operator.spool.accept(Envelope("bob@example.org", ("ann@far.example",)))
     await operator.types("hold", "--recipient", "ann@far.example")
     assert operator.held() == [outgoing]
+
+
+async def test_quarantined_mail_of_a_disabled_login_needs_both_named(operator: Operator) -> None:
+    operator.spool.do(commands.encode_record(Space.DISABLED, STOLEN.auth, b"1"))
+    message = operator.spool.accept(Envelope("", ("ann@example.org",), auth=STOLEN.auth, held=VIRUS.held))
+    for words in (("--state", "quarantined"), ("--user", STOLEN.auth)):
+        assert "Skipped" in await operator.types("release", *words, "--dry-run")
+        await operator.types("release", *words)
+        assert operator.held() == [message]
+    await operator.types("release", "--state", "quarantined", "--user", STOLEN.auth)
+    assert operator.held() == []

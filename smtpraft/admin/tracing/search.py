@@ -154,6 +154,8 @@ class SearchHandlers(Handlers):
         """Find waiting, held, delivered, returned, deleted and refused mail on all nodes, each with its story."""
         queue = self._search.queue
         filters = query.mail_query(FILTER_STATES)
+        if filters.since_ms > filters.until_ms:
+            raise ApiError(400, "since must be earlier than until")
         wanted, doubt = _with_text(queue.in_cluster_time(filters), query.q.strip())
         found = await self._search.search(wanted, query.limit, _position(query.after) if query.after else NEWEST)
         if doubt and not (found.results or found.following or query.after):

@@ -94,7 +94,10 @@ def _majority(facts: ClusterFacts) -> Iterator[TroubleView]:
     voters = len(facts.voters)
     up = len(set(facts.voters).difference(facts.missing))
     if not voters:
-        remedy = "Start the other founding nodes or, in a cluster that runs, add this one with `smtpraft member add`."
+        remedy = (
+            "Start the other founding nodes. If the cluster runs, type `smtpraft member add` on one of its members, or "
+            "`smtpraft member replace` if this node has lost its disk."
+        )
         yield TroubleView("majority", _CRITICAL, "This node waits for its cluster: no mail is accepted", [], remedy)
     elif up > voters // 2:
         remedy = "An election normally takes less than a second. If this stays, see `smtpraft events`."

@@ -14,6 +14,8 @@ def member_findings(view: Mapping[str, Any]) -> list[CheckFinding]:
     """Check that there is a majority, and that every member is up and would accept a message."""
     cluster = view["cluster"]
     found = []
+    if not cluster["leader_id"] and not cluster["voters"]:
+        return trouble_findings(view, "majority") or [critical(f"{view['node_id']} waits for its cluster")]
     if not cluster["has_quorum"] or not cluster["leader_id"]:
         found.append(
             critical(

@@ -113,7 +113,7 @@ def enable_user(client: ApiClient, arguments: Namespace) -> int:
     """Let a disabled account log in again."""
     facts = _change(client, "/v1/users/enable", {"name": arguments.name}, "`user enable`")
     name = facts["name"]
-    text = f"can log in again, on all nodes. Held mail stays held: smtpraft queue list --user {name}"
+    text = f"can log in again, also with app passwords. Held mail stays held: smtpraft queue list --user {name}"
     _print_done(facts, arguments, f"{name} {text if facts['was_disabled'] else 'was not disabled.'}")
     return Exit.OK
 

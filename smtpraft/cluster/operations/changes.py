@@ -85,7 +85,7 @@ class MembershipChanges:
         core, connected = self._driver.core, self._driver.transport.connected
         # The core may still name a leader that has just died. Wait for its successor.
         if not await self._driver.wait_until(lambda: core.role is Role.LEADER or connected(core.leader_id), LEADER_S):
-            raise NotReplicated("no leader is known: no majority, or this node is no member yet")
+            raise NotReplicated("no leader is known: no majority, or this node is no member yet; then ask a member")
         if core.role is Role.LEADER:
             return await self.carry_out(operation, arguments)
         try:

@@ -275,8 +275,8 @@ class Reader:
         return [message.info() for message in messages], messages[-1].number if messages else 0
 
     @_verified
-    def hold_reasons(self, numbers: Sequence[int]) -> dict[int, str | None]:
-        """Return `selection.hold_reason` of each of the given messages that exists."""
+    def hold_reasons(self, numbers: Sequence[int]) -> dict[int, tuple[str | None, bool]]:
+        """Return `selection.hold_reason` of each given message that exists, and whether its login is disabled."""
         assert self._connection is not None, "the reader is open"
         with self._connection:
             disabled = disabled_logins(self._connection.cursor())
@@ -284,7 +284,10 @@ class Reader:
                 f"SELECT id, held, {IS_QUARANTINED}, auth FROM messages WHERE id IN (SELECT value FROM json_each(?))",
                 (msgspec.json.encode(numbers).decode(),),
             ).fetchall()
-        return {number: hold_reason(held, quarantined, user, disabled) for number, held, quarantined, user in rows}
+        return {
+            number: (hold_reason(held, quarantined, user, disabled), user in disabled)
+            for number, held, quarantined, user in rows
+        }
 
     @_verified
     def oldest_waiting(self, after: int) -> tuple[int | None, int | None]:
