@@ -108,7 +108,7 @@ def wrong_lines() -> Iterator[tuple[list[str], str]]:
         yield [*valid, "--except=ann"], "unknown option --except"
         if not any(each.many for each in command.positionals):
             yield [*valid, *["stray"] * (len(command.positionals) + 1)], ""
-        for action in parser_of(command)._actions:
+        for action in () if parser_of(command).keeps_last_value else parser_of(command)._actions:
             if action.option_strings and action.nargs != 0 and not isinstance(action, argparse._AppendAction):
                 first, second = two_values(action)
                 names = action.option_strings
@@ -165,7 +165,6 @@ async def test_no_route_and_no_command_acts_on_words_that_it_does_not_understand
         (["user", "add", "ann@example.org", "--no-password", "--password-file", "ann.txt"], "not allowed with"),
         (["simulate", "--seed", "7", "--fresh"], "not allowed with"),
         (["bench", "--quick", "latency", "--target", "mx1:25"], "--quick does not apply"),
-        (["bench", "--output", "a", "latency", "--target", "mx1:25", "--output", "b"], "--output is given twice"),
     ],
 )
 def test_options_that_contradict_or_name_nothing_are_refused(
@@ -184,6 +183,11 @@ def test_a_check_of_two_configurations_does_not_skip_one(capsys: pytest.CaptureF
 def test_an_option_may_be_repeated_with_the_same_value_or_where_it_is_a_list() -> None:
     assert PARSER.parse_args(["queue", "list", "-j", "-w", "json", "-w", "json"]).write_out == "json"
     assert PARSER.parse_args(["setup", "--domain", "a.org", "--domain", "b.org"]).domain == ["a.org", "b.org"]
+
+
+def test_the_last_value_counts_where_nothing_is_changed() -> None:
+    assert PARSER.parse_args(["status", "-w", "table", "-w", "json"]).write_out == "json"
+    assert PARSER.parse_args(["member", "list", "--endpoints", "1", "--endpoints", "2"]).endpoints == "2"
 
 
 async def test_every_command_exits_with_78_if_its_token_is_refused(

@@ -6,12 +6,19 @@ import argparse
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from types import MappingProxyType
-from typing import Any, NamedTuple, NoReturn
+from typing import Any, Final, NamedTuple, NoReturn
 
 from smtpraft.cli.grammar import DeclaredParser, read
 from smtpraft.cli.parser.postfix import ALIASES
 from smtpraft.client.exits import Exit
 from smtpraft.client.output import printable
+
+_CHANGE_NOTHING: Final = frozenset(
+    {"status", "health", "check", "top", "events", "report", "where", "dns", "wal", "demo", "bench", "simulate"}
+    | {"config check", "config show", "queue show", "queue destinations", "snapshot status", "kv get", "kv list"}
+    | {"user list", "alias list", "ban list", "member list"}
+)
+"""Commands, or groups of them. `trace` and `queue list` are left out: an ignored filter would give a wrong result."""
 
 
 class _Given(NamedTuple):
@@ -23,7 +30,8 @@ class Parser(DeclaredParser):
     """The parser of one command. It reports its own mistakes, so that the usage shown is that of the command.
 
     An option may have only one value, unless it is declared with `action="append"`: argparse alone keeps the last one,
-    and the command would then do something that was not asked.
+    and the command would then do something that was not asked. Where nothing is changed, the last value still counts,
+    so that a script can override its own defaults.
 
     The modules that word the help and the errors are imported on demand: a correct command line needs neither.
     """
@@ -33,6 +41,12 @@ class Parser(DeclaredParser):
     """The options of the command line that is being parsed, by their `dest`."""
     _inherited: Mapping[str, _Given] = MappingProxyType({})
     """Those that stood before this subcommand."""
+
+    @property
+    def keeps_last_value(self) -> bool:
+        """True if an option of this command may be given again with another value."""
+        words = self.prog.split()[1:]
+        return not _CHANGE_NOTHING.isdisjoint((" ".join(words[:1]), " ".join(words)))
 
     def parse_known_args(self, args: Iterable[str] | None = None, namespace: Any = None) -> tuple[Any, list[str]]:
         """Parse `args`; exit with USAGE if any of them is unknown, or contradicts another."""
@@ -55,7 +69,7 @@ class Parser(DeclaredParser):
         elif action.option_strings and not isinstance(action, argparse._AppendAction):
             given = _Given(action.option_strings[-1], action.const if action.nargs == 0 else values)
             first = self._given.setdefault(action.dest, given)
-            if first.value != given.value:
+            if first.value != given.value and not self.keeps_last_value:
                 twice = f"{given.option} is given twice, with different values; it takes only one"
                 self.error(twice if first.option == given.option else f"{first.option} contradicts {given.option}")
         return values

@@ -234,7 +234,7 @@ def test_config_check_tries_each_filter(tmp_path: Path, capsys: pytest.CaptureFi
     handlers.append(f"{EXAMPLES}/header.py:AddHeader")
     config = tmp_path / "smtpraft.toml"
     config.write_text(f'[smtp]\nmilters = ["unix:{tmp_path}/milter"]\nhandlers = {json.dumps(handlers)}\n')
-    assert check(SimpleNamespace(file=str(config), write_out="json")) != 0  # type: ignore[arg-type]
+    assert check(SimpleNamespace(file=str(config), config=None, write_out="json")) != 0  # type: ignore[arg-type]
     report = json.loads(capsys.readouterr().out)
     expected = ["smtp.milters: ", "no class Missing", "PYTHONPATH", "cannot read", "give one field"]
     assert [text in problem for text, problem in zip(expected, report["problems"], strict=True)] == [True] * 5

@@ -110,7 +110,7 @@ def test_every_statistic_reaches_the_nodes_metrics_from_a_worker() -> None:
         if isinstance(value, Histogram):
             value.observe(3)
         elif isinstance(value, Counter):
-            labels = each.metadata["metric"].labels
+            labels = each.metadata["metric"].labels if "metric" in each.metadata else ("filter", "reason")
             value[labels if len(labels) > 1 else labels[0]] = 3
         else:
             setattr(worker, each.name, 3)
