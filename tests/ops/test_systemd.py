@@ -222,6 +222,7 @@ def test_setup_installs_a_node_without_the_package(package: Path, tmp_path: Path
         assert sorted(listing) == [
             ":root:755",
             "admin-token:root:600",
+            "aliases:root:644",
             "keys/dkim-example.org-s1.pem:smtpraft-keys:640",
             "keys/tls.pem:smtpraft-keys:640",
             "keys:smtpraft-keys:750",
