@@ -60,9 +60,9 @@ PLAIN: Final = {
     "smtpraft.cluster.replication": ("appends", "driver", "leadership", "quorum_contact", "reads", "ticker"),
     "smtpraft.cluster.commands": ("commit_replies", "forwarding", "lane", "proposals"),
     "smtpraft.cluster.network": (
-        *("acknowledging", "connection", "heartbeats", "lease", "outbound", "sockets", "switchboard", "tls"),
-        *("turns", "wire"),
+        *("acknowledging", "connection", "heartbeats", "lease", "outbound", "switchboard", "tls", "wire"),
     ),
+    "smtpraft.runtime": ("sockets", "turns"),
     "smtpraft.smtp": ("connection", "memory", "session"),
 }
 """The Python modules that are compiled as they are, with the types from the .pxd beside each.

@@ -8,8 +8,8 @@ A setting is declared once, as a field of its section:
 `_s`) selects the units that it may be written in. The docstring below the field is its text in docs/configuration.md
 (`make docs`).
 
-`smtpraft.node.settings` reads the values from a TOML file and the environment. A setting never holds a secret, only the
-path of the file that contains it.
+`smtpraft.node.settings.loading` reads the values from a TOML file and the environment. A setting never holds a secret,
+only the path of the file that contains it.
 """
 
 from __future__ import annotations

@@ -15,7 +15,7 @@ from typing import Self
 import pytest
 import trustme
 
-from smtpraft.cluster.network.ports import free_ports
+from smtpraft.runtime.ports import free_ports
 from tests.waiting import until_blocking
 
 _LISTEN = "0A"  # a socket's state in /proc/net/tcp

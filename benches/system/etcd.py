@@ -14,7 +14,7 @@ from typing import Final
 
 from smtpraft.bench.processes import cpu_seconds
 from smtpraft.bench.suite import BenchFailed
-from smtpraft.cluster.network.ports import free_ports
+from smtpraft.runtime.ports import free_ports
 
 START_S: Final = 30.0
 

@@ -17,7 +17,7 @@ from smtpraft.bench.cluster import RELAY_DOMAIN, BenchCluster, NodesTarget
 from smtpraft.bench.logcluster import LogCluster
 from smtpraft.bench.mail import SIZES, Case
 from smtpraft.bench.suite import BenchPlan, Target
-from smtpraft.cluster.network.ports import free_ports
+from smtpraft.runtime.ports import free_ports
 
 ONE, TEN, HUNDRED = Case("4k", 1), Case("4k", 10), Case("4k", 100)
 RECONNECTING, LARGE = Case("4k", 10, anew=True), Case("100k", 10)

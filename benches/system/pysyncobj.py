@@ -22,7 +22,7 @@ from typing import Any, Final
 
 from smtpraft.bench.processes import cpu_seconds
 from smtpraft.bench.suite import BenchFailed
-from smtpraft.cluster.network.ports import free_ports
+from smtpraft.runtime.ports import free_ports
 
 WRITE_S: Final = 20.0
 START_S: Final = 30.0

@@ -13,7 +13,7 @@ from benches.system.tlsload import Load, certificate, rate, trusting_all
 from smtpraft.bench.cluster import RELAY_DOMAIN, BenchCluster, NodesTarget
 from smtpraft.bench.sink import sink
 from smtpraft.bench.suite import BenchPlan, Target
-from smtpraft.cluster.network.ports import free_ports
+from smtpraft.runtime.ports import free_ports
 
 TLS_DOMAIN: Final = "tls.example"
 CLIENTS_S: Final = 8.0

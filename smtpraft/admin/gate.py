@@ -16,7 +16,7 @@ import resource
 from collections.abc import Callable, Iterable
 from typing import Any, Final, cast
 
-from smtpraft.cluster.network.turns import LoopBudget
+from smtpraft.runtime.turns import LoopBudget
 
 log = logging.getLogger(__name__)
 

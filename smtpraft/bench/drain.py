@@ -11,7 +11,7 @@ from smtpraft.bench.mail import SIZES
 from smtpraft.bench.sink import sink
 from smtpraft.bench.suite import BenchFailed, BenchPlan
 from smtpraft.client.api import ApiClient
-from smtpraft.cluster.network.ports import free_ports
+from smtpraft.runtime.ports import free_ports
 
 MESSAGES: Final = 10_000
 

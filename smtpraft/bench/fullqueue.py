@@ -25,9 +25,9 @@ from smtpraft.bench.processes import cpu_seconds, memory_mib
 from smtpraft.bench.suite import BenchFailed, BenchPlan
 from smtpraft.cluster.base import envelope
 from smtpraft.cluster.base.settings import derive_cluster_id
-from smtpraft.cluster.network.ports import free_ports
 from smtpraft.cluster.state.applier import Applier, ApplyResult, Batch
 from smtpraft.fastlog import ENTRY_NORMAL, Log
+from smtpraft.runtime.ports import free_ports
 from smtpraft.spool import commands
 from smtpraft.spool.machine import SpoolMachine
 from smtpraft.spool.types import ORDINAL_BITS, Envelope

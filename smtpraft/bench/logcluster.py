@@ -16,7 +16,7 @@ from typing import Final
 import smtpraft
 from smtpraft.bench.processes import cpu_seconds, wait_idle
 from smtpraft.bench.suite import BenchFailed
-from smtpraft.cluster.network.ports import free_ports
+from smtpraft.runtime.ports import free_ports
 
 STOP_S: Final = 15.0
 

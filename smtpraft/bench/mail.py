@@ -14,8 +14,8 @@ from smtpraft.bench.cluster import BenchCluster, NodesTarget
 from smtpraft.bench.load import Load
 from smtpraft.bench.session import SmtpServerAccess, open_before_run
 from smtpraft.bench.suite import BenchPlan, Target
-from smtpraft.cluster.network.ports import free_ports
 from smtpraft.mail.benchdomain import BENCH_ADDRESS
+from smtpraft.runtime.ports import free_ports
 
 SIZES: Final = {"1k": 1024, "4k": 4096, "10k": 10_240, "100k": 102_400, "1m": 1 << 20}
 SESSIONS: Final = (1, 10, 100)

@@ -14,7 +14,7 @@ from smtpraft.client import local_node
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.output import print_json, print_rows, printable
 from smtpraft.config import configured_filters
-from smtpraft.node.settings import load_or_fail
+from smtpraft.node.settings.loading import load_or_fail
 
 
 def check(arguments: Namespace) -> int:

@@ -16,7 +16,7 @@ from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.output import print_json
 from smtpraft.config import DkimKeySettings
 from smtpraft.mail.mailbox import canonical_domain
-from smtpraft.node.settings import key_name_problems
+from smtpraft.node.settings.loading import key_name_problems
 
 
 def new(arguments: Namespace) -> int:

@@ -43,8 +43,8 @@ from smtpraft.delivery.internet.reserved import is_reserved
 from smtpraft.delivery.routes import parse_destination
 from smtpraft.dkim.keys import DkimKey
 from smtpraft.mail.mailbox import canonical_domain
+from smtpraft.node.settings.values import shown
 from smtpraft.node.signing import public_records
-from smtpraft.node.values import shown
 
 DIRECTORY: Final = "smtpraft-setup"
 ZONE_FILE: Final = "dns.zone"

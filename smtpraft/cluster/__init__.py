@@ -18,10 +18,10 @@ from smtpraft.cluster.base.machine import (
 from smtpraft.cluster.base.settings import NodeOptions, derive_cluster_id
 from smtpraft.cluster.base.status import NodeStatus, PeerStatus
 from smtpraft.cluster.memory import MemoryMachine
-from smtpraft.cluster.network.ports import free_port
 from smtpraft.cluster.node import Node
 from smtpraft.errors import CommandFailed, NewerFormat, NotReplicated, OutcomeUnknown, Stopped
 from smtpraft.fastlog import Compacted, Unavailable
+from smtpraft.runtime.ports import free_port
 from smtpraft.types import NodeId
 
 __all__ = [

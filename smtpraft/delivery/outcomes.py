@@ -33,8 +33,8 @@ from smtpraft.delivery.retry import RetrySchedule
 from smtpraft.delivery.routes import Destination, RouteKind
 from smtpraft.delivery.tls.demand import PLAIN_TEXT, PROOFS
 from smtpraft.errors import Stopped
-from smtpraft.histogram import Histogram
 from smtpraft.mail.benchdomain import is_bench_address
+from smtpraft.runtime.histogram import Histogram
 from smtpraft.spool import types as spool
 from smtpraft.spool.messagelog import (
     BOUNCE,

@@ -24,7 +24,7 @@ from smtpraft.delivery.outcomes import UNREPORTED_MAX, Concluder, Notice, Outbox
 from smtpraft.delivery.routes import RouteKind
 from smtpraft.delivery.schedule import Schedule
 from smtpraft.delivery.workers import Answered, WorkSource
-from smtpraft.sandbox import StepFailed
+from smtpraft.runtime.sandbox import StepFailed
 from smtpraft.spool.reports import fits_one_command
 from smtpraft.spool.types import MessageId, MessageNotFound, Outcome, RecipientState, Result
 

@@ -25,7 +25,7 @@ from smtpraft.delivery.maildir import Deposit, MaildirWriter, mailbox_path
 from smtpraft.delivery.outcomes import DeliveryMetrics
 from smtpraft.delivery.schedule import Job
 from smtpraft.delivery.tls.client import TlsClient
-from smtpraft.sandbox import Sandbox, StepFailed
+from smtpraft.runtime.sandbox import Sandbox, StepFailed
 from smtpraft.spool.types import MessageInfo, MessageNotFound, Recipient
 
 log = logging.getLogger(__name__)

@@ -18,7 +18,7 @@ from typing import Final
 
 import smtpraft
 from smtpraft.client.api import ApiClient, EndpointError, Json
-from smtpraft.cluster.network.ports import free_ports
+from smtpraft.runtime.ports import free_ports
 
 START_TIMEOUT_S: Final = 30.0
 STOP_TIMEOUT_S: Final = 20.0

@@ -17,12 +17,12 @@ import uvloop
 
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.output import print_json, print_rows
-from smtpraft.cluster.network.ports import free_ports
 from smtpraft.demo.book import AttemptLog, AttemptOutcome, Kill
 from smtpraft.demo.messages import demo_messages
 from smtpraft.demo.nodes import DemoCluster, DemoNode, NodeFailed
 from smtpraft.demo.sender import DemoClient, MessageSource
 from smtpraft.demo.sink import start_sink
+from smtpraft.runtime.ports import free_ports
 
 SESSIONS: Final = 30
 PHASES: Final = (

@@ -26,9 +26,9 @@ import dns.name
 
 from smtpraft.config import parse_nameserver
 from smtpraft.dns import message
-from smtpraft.dns.cache import ByteCache
 from smtpraft.dns.message import Tlsa
 from smtpraft.dns.nameservers import NameServers, configuration_stamp
+from smtpraft.runtime.cache import ByteCache
 
 log = logging.getLogger("smtpraft.delivery.internet.resolver")
 

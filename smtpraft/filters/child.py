@@ -44,7 +44,7 @@ from smtpraft.filters.frames import (
 )
 from smtpraft.filters.interface import FilterFailed
 from smtpraft.filters.probe import probe_for_reload, probe_required
-from smtpraft.sandbox.child import yield_to_node
+from smtpraft.runtime.sandbox.child import yield_to_node
 
 log = logging.getLogger("smtpraft.filters.child")
 

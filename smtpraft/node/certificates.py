@@ -20,7 +20,7 @@ from prometheus_client import Metric
 
 from smtpraft.admin.metrics import labelled
 from smtpraft.config import Config, ConfigError, TlsSettings
-from smtpraft.smtp.workers.environment import child_environment
+from smtpraft.runtime.environment import child_environment
 from smtpraft.tls.certificate import NAMES_REPORTED_MAX, client_facing_name
 from smtpraft.tls.certificates import Certificates, doubts, read_certificates
 

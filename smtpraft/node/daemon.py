@@ -53,8 +53,6 @@ from smtpraft.node import compiled_parts, garbage, logs, preflight, worker
 from smtpraft.node.accounts import Accounts
 from smtpraft.node.certificates import ServerCertificates
 from smtpraft.node.cluster_view import ClusterView
-from smtpraft.node.comparison.comparison import Comparison
-from smtpraft.node.comparison.profile import profile_of
 from smtpraft.node.metrics import (
     certificate_metrics,
     delivery_metrics,
@@ -66,20 +64,22 @@ from smtpraft.node.metrics import (
 )
 from smtpraft.node.monitoring.monitoring import Monitoring
 from smtpraft.node.notices import NoticeRecipients
-from smtpraft.node.outgoing.network import WorkerNetwork
-from smtpraft.node.outgoing.permits import Permits
-from smtpraft.node.outgoing.service import OutgoingService
 from smtpraft.node.own_addresses import OwnAddresses
-from smtpraft.node.reload import Prepared, Reloads, prepare
-from smtpraft.node.settings import node_options
+from smtpraft.node.settings.comparison.comparison import Comparison
+from smtpraft.node.settings.comparison.profile import profile_of
+from smtpraft.node.settings.loading import node_options
+from smtpraft.node.settings.reload import Prepared, Reloads, prepare
 from smtpraft.node.shutdown import Shutdown
 from smtpraft.node.signing import DeliverySigner, public_records, signer_of
 from smtpraft.node.systemd import ServiceManager
-from smtpraft.sandbox import ForkServer, ProcessSandbox
-from smtpraft.smtp import Services, SmtpServer, SmtpWorkers, WorkersFailed
+from smtpraft.node.workers.frames import NodeState
+from smtpraft.node.workers.outgoing.network import WorkerNetwork
+from smtpraft.node.workers.outgoing.permits import Permits
+from smtpraft.node.workers.outgoing.service import OutgoingService
+from smtpraft.node.workers.pool import NodeParts, SmtpWorkers, WorkersFailed
+from smtpraft.runtime.sandbox import ForkServer, ProcessSandbox
+from smtpraft.smtp import Services, SmtpServer
 from smtpraft.smtp.policy import MemberDomains
-from smtpraft.smtp.workers.frames import NodeState
-from smtpraft.smtp.workers.pool import NodeParts
 from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.keyclient import KeyValues
 from smtpraft.spool.machine import SpoolMachine

@@ -14,7 +14,7 @@ from smtpraft.cluster.base.durations import COMMIT_BUCKETS_S, Durations
 from smtpraft.cluster.node import Node
 from smtpraft.delivery.destination import DestinationQueue
 from smtpraft.delivery.outcomes import DeliveryMetrics
-from smtpraft.histogram import Histogram
+from smtpraft.runtime.histogram import Histogram
 from smtpraft.smtp.statistics import SmtpStatistics
 from smtpraft.storage.stats import BATCH_BUCKETS, SYNC_BUCKETS_S, WalStats
 from smtpraft.tls.certificates import Certificates

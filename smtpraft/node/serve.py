@@ -17,15 +17,15 @@ from msgspec import structs
 
 from smtpraft._version import __version__
 from smtpraft.client.exits import CommandError, Exit
-from smtpraft.cluster.base.threads import started_pool
 from smtpraft.config import Config, ConfigError
 from smtpraft.dkim.keys import read_keys
 from smtpraft.node import compiled_parts, confinement, logs, preflight
 from smtpraft.node.daemon import Daemon
 from smtpraft.node.loops import loop_factory
-from smtpraft.node.settings import JOIN_VARIABLE, load, load_or_fail, read_secrets
+from smtpraft.node.settings.loading import JOIN_VARIABLE, load, load_or_fail, read_secrets
 from smtpraft.node.systemd import ServiceManager, inherited_sockets
-from smtpraft.sandbox import ForkServer
+from smtpraft.runtime.sandbox import ForkServer
+from smtpraft.runtime.threads import started_pool
 from smtpraft.tls.certificates import doubts, read_certificates
 
 log = logging.getLogger("smtpraft.cli.serve")

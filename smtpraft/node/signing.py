@@ -15,14 +15,14 @@ from functools import lru_cache
 
 from msgspec import msgpack
 
-from smtpraft.cluster.base.threads import started_pool
 from smtpraft.delivery.content.text import MailText, suits_all
 from smtpraft.dkim.keys import DkimKey, load, record_of
 from smtpraft.dkim.signer import Draft, KeyName, Signer, claimed, drafts
 from smtpraft.mail.header import block_count
 from smtpraft.mail.mailbox import canonical_domain
 from smtpraft.mail.mending import mended, with_fields_only
-from smtpraft.sandbox import Sandbox
+from smtpraft.runtime.sandbox import Sandbox
+from smtpraft.runtime.threads import started_pool
 
 log = logging.getLogger(__name__)
 

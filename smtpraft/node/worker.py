@@ -26,22 +26,21 @@ import smtpraft
 from smtpraft.client.exits import Exit
 from smtpraft.node import logs
 from smtpraft.node.loops import loop_factory
-from smtpraft.node.outgoing.service import OutgoingService
 from smtpraft.node.signing import DeliverySigner, signer_of
-from smtpraft.sandbox import ForkServer, ProcessSandbox
-from smtpraft.smtp.workers.environment import child_environment
-from smtpraft.smtp.workers.frames import (
-    HEAD,
+from smtpraft.node.workers.frames import (
     OTHER_RELEASE,
     RELEASE,
     Begin,
     Configuration,
-    FrameError,
     FrameKind,
     NodeState,
     decode_begin,
 )
-from smtpraft.smtp.workers.worker import GOODBYE_S, Worker
+from smtpraft.node.workers.outgoing.service import OutgoingService
+from smtpraft.node.workers.worker import GOODBYE_S, Worker
+from smtpraft.runtime.environment import child_environment
+from smtpraft.runtime.frames import HEAD, FrameError
+from smtpraft.runtime.sandbox import ForkServer, ProcessSandbox
 
 log = logging.getLogger(__name__)
 

@@ -15,7 +15,7 @@ from smtpraft import fastlog
 from smtpraft.cluster.base.addresses import Peer
 from smtpraft.cluster.base.level import LEVEL
 from smtpraft.cluster.network.handshake import Channel, Established
-from smtpraft.cluster.network.link import Link, PeerStats
+from smtpraft.cluster.network.link import PeerLink, PeerStats
 from smtpraft.cluster.replication.driver import Driver
 from smtpraft.simulator.network import Frame
 from smtpraft.simulator.parts import Host, Wires
@@ -36,7 +36,7 @@ class VirtualTransport:
         self.directory = directory
         self.takes_part = takes_part
         self.address = f"{host.member.host}:{host.member.port}"
-        self._links: dict[NodeId, Link] = {}
+        self._links: dict[NodeId, PeerLink] = {}
         self._up: set[NodeId] = set()
         self._known_by: set[NodeId] = set()
         self.removed: Mapping[tuple[NodeId, int], int] = {}
@@ -58,7 +58,7 @@ class VirtualTransport:
         link = self._links.get(peer.id)
         self._looked_at = -1
         if link is None:
-            self._links[peer.id] = Link(peer, directory=directory)
+            self._links[peer.id] = PeerLink(peer, directory=directory)
         elif link.told(directory, self.removed):
             link.peer, link.directory = peer, directory
 
@@ -102,7 +102,7 @@ class VirtualTransport:
             member = self._world.hosts[peer].member
             self.set_peer(Peer(peer, member.host, member.port), directory)
         elif link.directory not in (0, directory):
-            # A peer that knows our directory learned it from a log that is ahead of ours (`Link.takes`).
+            # A peer that knows our directory learned it from a log that is ahead of ours (`PeerLink.takes`).
             if not wanted:
                 return False
             link.directory, link.ahead = directory, True
@@ -179,7 +179,7 @@ class VirtualTransport:
 
 @functools.lru_cache(maxsize=256)
 def _with_round_trip(round_trip_us: int) -> PeerStats:
-    return replace(Link(Peer(NodeId("any"), "", 0)).stats(), round_trips_s=(round_trip_us / S,))
+    return replace(PeerLink(Peer(NodeId("any"), "", 0)).stats(), round_trips_s=(round_trip_us / S,))
 
 
 class Pipe:

@@ -5,12 +5,11 @@ from __future__ import annotations
 from typing import Final
 
 from smtpraft.compiled import is_compiled
-from smtpraft.histogram import Histogram
+from smtpraft.runtime.histogram import Histogram
 from smtpraft.smtp import session
 from smtpraft.smtp.server import SmtpServer
 from smtpraft.smtp.services import People, Services, SubmitMail
 from smtpraft.smtp.statistics import SmtpStatistics
-from smtpraft.smtp.workers.pool import SmtpWorkers, WorkersFailed
 
 COMPILED: Final = is_compiled(session)
 """True if the session is compiled."""
@@ -22,7 +21,5 @@ __all__ = [
     "Services",
     "SmtpServer",
     "SmtpStatistics",
-    "SmtpWorkers",
     "SubmitMail",
-    "WorkersFailed",
 ]

@@ -1,4 +1,4 @@
-from smtpraft.cluster.network.turns cimport LoopBudget
+from smtpraft.runtime.turns cimport LoopBudget
 from smtpraft.smtp.memory cimport Loan, MemoryBudget
 
 

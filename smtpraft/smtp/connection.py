@@ -24,7 +24,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, TypeVar, cast
 
-from smtpraft.cluster.network import sockets
+from smtpraft.runtime import sockets
 from smtpraft.smtp.chunks import Chunks
 from smtpraft.smtp.host import SessionHost
 from smtpraft.smtp.memory import Request

@@ -9,9 +9,9 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, cast
 from weakref import WeakSet
 
-from smtpraft.cluster.network.turns import LoopBudget
 from smtpraft.config import ListenerRole, SmtpSettings, configured_filters, parse_listener
 from smtpraft.dkim.keys import DkimKey
+from smtpraft.runtime.turns import LoopBudget
 from smtpraft.smtp.admission import ConnectionAdmission, Counts, OpenSession
 from smtpraft.smtp.handler import MailHandler
 from smtpraft.smtp.memory import MemoryBudget

@@ -11,8 +11,8 @@ import os
 from collections.abc import Callable, Sequence
 from typing import Final, Protocol
 
-from smtpraft.cluster.base.threads import started_pool
 from smtpraft.dkim.keys import DkimKey
+from smtpraft.runtime.threads import started_pool
 from smtpraft.smtp.statistics import SmtpStatistics
 
 log = logging.getLogger(__name__)

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, fields
 from typing import Any, Final, NamedTuple, Self
 
-from smtpraft.histogram import Histogram
+from smtpraft.runtime.histogram import Histogram
 
 ACK_SECONDS_BOUNDS: Final = tuple(0.0001 * 2**power for power in range(18))  # 0.1 ms to 13 s
 MESSAGE_BYTES_BOUNDS: Final = tuple(float(1024 * 4**power) for power in range(9))  # 1 KiB to 64 MiB

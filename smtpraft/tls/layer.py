@@ -20,8 +20,8 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import Executor
 from typing import Any, Final
 
-from smtpraft.cluster.network import sockets
-from smtpraft.cluster.network.turns import LoopBudget
+from smtpraft.runtime import sockets
+from smtpraft.runtime.turns import LoopBudget
 
 RECORD_BYTES_MAX: Final = 16_384  # RFC 8446 §5.1: the plaintext of one record
 RECEIVED_BYTES_MAX: Final = 64 * 1024

@@ -15,8 +15,8 @@ from concurrent.futures import Executor, ThreadPoolExecutor
 from functools import cache, partial
 from typing import Final, cast
 
-from smtpraft.cluster.network.turns import LoopBudget
 from smtpraft.keyfiles.pem import load_pem
+from smtpraft.runtime.turns import LoopBudget
 from smtpraft.tls.certificate import is_for
 from smtpraft.tls.certificates import Certificates, ServerCertificate
 from smtpraft.tls.hello import is_partial_record, server_name

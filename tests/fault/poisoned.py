@@ -13,7 +13,7 @@ import sys
 
 from smtpraft.cli.entry import main
 from smtpraft.node import worker
-from smtpraft.sandbox import child
+from smtpraft.runtime.sandbox import child
 
 MARK = b"X-Poison: yes\r\n"
 

@@ -18,7 +18,7 @@ from smtpraft.client.exits import Exit
 from smtpraft.cluster import Node, NodeId
 from smtpraft.cluster.base import envelope
 from smtpraft.fastlog import crc32c
-from smtpraft.node.settings import load, node_options, read_secrets
+from smtpraft.node.settings.loading import load, node_options, read_secrets
 from smtpraft.spool.database.store import FORMAT
 from smtpraft.spool.database.sums import row_sum
 from smtpraft.spool.machine import SpoolMachine

@@ -17,7 +17,7 @@ import pytest
 
 from smtpraft.bench.processes import cpu_seconds
 from smtpraft.demo.nodes import DemoNode
-from smtpraft.sandbox.child import CPU_S
+from smtpraft.runtime.sandbox.child import CPU_S
 from tests.waiting import until
 
 from . import poisoned

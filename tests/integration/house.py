@@ -15,10 +15,10 @@ from pathlib import Path
 from smtpraft.config import DeliverySettings, RouteSettings
 from smtpraft.delivery import Delivery
 from smtpraft.delivery.interfaces import FindRecipients, QueueSigner
-from smtpraft.node.outgoing.network import WorkerNetwork
-from smtpraft.node.outgoing.permits import Permits
-from smtpraft.node.outgoing.service import OutgoingService
-from smtpraft.sandbox import InProcess, Sandbox
+from smtpraft.node.workers.outgoing.network import WorkerNetwork
+from smtpraft.node.workers.outgoing.permits import Permits
+from smtpraft.node.workers.outgoing.service import OutgoingService
+from smtpraft.runtime.sandbox import InProcess, Sandbox
 from tests.integration.fake_queue import FakeNode, FakeQueue
 
 A = "a@example.org"

@@ -15,9 +15,9 @@ import aiohttp
 import pytest
 
 from smtpraft.admin import gate, server
-from smtpraft.cluster.network.turns import LoopBudget
 from smtpraft.config import AdminSettings
 from smtpraft.node.daemon import Daemon
+from smtpraft.runtime.turns import LoopBudget
 from tests.integration import test_admin_site
 from tests.integration.certificates import Authority, Shop
 from tests.unit.smtp.peer import FakeTransport

@@ -9,7 +9,7 @@ import pytest
 
 from benches.system.tlsload import certificate, trusting_all
 from smtpraft.bench.sink import sink
-from smtpraft.cluster.network.ports import free_ports
+from smtpraft.runtime.ports import free_ports
 
 pytestmark = pytest.mark.nodes
 

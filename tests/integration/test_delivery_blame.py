@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from smtpraft.cluster.network.ports import free_port
 from smtpraft.delivery.smtp import servers
+from smtpraft.runtime.ports import free_port
 from smtpraft.spool.types import MessageInfo, Recipient, RecipientState
 from tests.integration.house import A, House
 from tests.integration.sinks import DISCONNECT, HANG, OK, Sink

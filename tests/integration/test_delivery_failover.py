@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 
-from smtpraft.cluster.network.ports import free_port
 from smtpraft.config import RouteSettings
 from smtpraft.delivery import names
 from smtpraft.delivery.smtp import servers
 from smtpraft.delivery.smtp.first_server import AVOIDED_S
 from smtpraft.delivery.smtp.servers import RETURN_S
+from smtpraft.runtime.ports import free_port
 from tests.integration.house import A, House, report_of
 from tests.integration.sinks import DISCONNECT, HANG, OK, Rule, Sink
 from tests.integration.test_delivery_mailboxes import ANNA, EXISTS, MISSING, NOBODY, UNKNOWN, asking, known, knows_anna

@@ -8,11 +8,11 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from smtpraft.cluster.network.ports import free_port
 from smtpraft.config import DeliverySettings, RouteSettings
 from smtpraft.delivery.smtp import mailboxes
 from smtpraft.delivery.smtp.mailboxes import Mailboxes
 from smtpraft.mail.mailboxstate import MailboxState
+from smtpraft.runtime.ports import free_port
 from tests.integration.sinks import DISCONNECT, HANG, OK, Sink
 
 pytestmark = pytest.mark.virtual_time

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from smtpraft.cluster.network.ports import free_port
+from smtpraft.runtime.ports import free_port
 from smtpraft.spool.types import RecipientState
 from tests.integration.house import A, House
 from tests.integration.sinks import DISCONNECT, HANG, OK, Sink

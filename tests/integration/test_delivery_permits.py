@@ -10,7 +10,7 @@ import pytest
 
 from smtpraft.cluster.base.clock import passed_s
 from smtpraft.delivery.poison.guard import WORKERS_LOST_MAX
-from smtpraft.node.outgoing import permits
+from smtpraft.node.workers.outgoing import permits
 from tests.integration.certificates import Authority, context
 from tests.integration.fake_queue import CONTENT, OTHER
 from tests.integration.house import LEASE_S, A, House

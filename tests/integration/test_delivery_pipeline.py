@@ -14,7 +14,7 @@ import pytest
 from smtpraft.delivery import laststep
 from smtpraft.delivery.smtp import pipeline
 from smtpraft.delivery.smtp.client import DotStuffer, SmtpConnection, Stage
-from smtpraft.node.outgoing.permits import PermitReader
+from smtpraft.node.workers.outgoing.permits import PermitReader
 from tests.integration.certificates import Authority, context
 from tests.integration.fake_queue import CONTENT
 from tests.integration.house import House

@@ -11,7 +11,7 @@ from smtpraft.delivery import bounce
 from smtpraft.delivery.destination import REHEARSING_MAX
 from smtpraft.delivery.outcomes import UNREPORTED_MAX, Concluder
 from smtpraft.errors import NotReplicated
-from smtpraft.sandbox import ForkServer, ProcessSandbox, StepFailed
+from smtpraft.runtime.sandbox import ForkServer, ProcessSandbox, StepFailed
 from smtpraft.spool.types import DsnRequest, MessageInfo, RecipientState
 from tests.integration.fake_queue import CONTENT, ME, OTHER
 from tests.integration.house import House, report_of

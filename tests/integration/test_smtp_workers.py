@@ -24,9 +24,8 @@ import pytest
 import smtpraft
 from smtpraft.client.api import ApiClient
 from smtpraft.config import SmtpSettings
-from smtpraft.smtp.workers.connection_counts import ConnectionCounts
-from smtpraft.smtp.workers.frames import (
-    HEAD,
+from smtpraft.node.workers.connection_counts import ConnectionCounts
+from smtpraft.node.workers.frames import (
     MESSAGE,
     RELEASE,
     Begin,
@@ -35,9 +34,9 @@ from smtpraft.smtp.workers.frames import (
     NodeState,
     decode_report,
     encode,
-    frame,
 )
-from smtpraft.smtp.workers.verdicts import Generation
+from smtpraft.node.workers.verdicts import Generation
+from smtpraft.runtime.frames import HEAD, frame
 from smtpraft.spool import commands
 from tests.fault.ports import PortBlock
 from tests.waiting import LIMIT_S, until_blocking
@@ -97,7 +96,7 @@ def one_per_worker(smtp_port: int, admin_port: int) -> list[smtplib.SMTP]:
     ("file", "text"),
     [
         pytest.param("_version.py", '__version__ = "99.0"\n', id="another release"),
-        pytest.param("smtp/workers/worker.py", "raise ImportError('half')\n", id="half of one", marks=pytest.mark.slow),
+        pytest.param("node/workers/worker.py", "raise ImportError('half')\n", id="half of one", marks=pytest.mark.slow),
     ],
 )
 def test_a_package_that_is_replaced_under_a_running_node_stops_no_mail(tmp_path: Path, file: str, text: str) -> None:

@@ -17,23 +17,22 @@ import pytest
 
 from smtpraft.config import SmtpSettings
 from smtpraft.errors import Stopped
-from smtpraft.smtp import Services, SmtpWorkers, WorkersFailed
-from smtpraft.smtp.statistics import SmtpStatistics
-from smtpraft.smtp.workers import pool as workers
-from smtpraft.smtp.workers.frames import (
-    HEAD,
+from smtpraft.node.workers import pool as workers
+from smtpraft.node.workers.frames import (
     MESSAGE,
     NUMBER,
     PART_BYTES,
-    READ_BYTES,
     FrameKind,
     NodeState,
     decode_answers,
     decode_begin,
     encode,
-    frame,
 )
-from smtpraft.smtp.workers.listeners import close_listeners, open_listeners
+from smtpraft.node.workers.listeners import close_listeners, open_listeners
+from smtpraft.node.workers.pool import SmtpWorkers, WorkersFailed
+from smtpraft.runtime.frames import HEAD, READ_BYTES, frame
+from smtpraft.smtp import Services
+from smtpraft.smtp.statistics import SmtpStatistics
 from smtpraft.spool.client import Submission, encode_message
 from smtpraft.spool.types import Envelope, MessageId
 from tests.waiting import until

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from smtpraft.cluster.network.ports import free_port
+from smtpraft.runtime.ports import free_port
 from tests.integration.certificates import Shop
 from tests.integration.test_serve import served
 from tests.internet import dovecot

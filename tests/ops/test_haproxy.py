@@ -18,8 +18,8 @@ from typing import Self
 import pytest
 
 from smtpraft.client.api import ApiClient
-from smtpraft.cluster.network.ports import free_ports
 from smtpraft.demo.nodes import DemoCluster, DemoNode
+from smtpraft.runtime.ports import free_ports
 from tests.waiting import until
 
 from .programs import needed, screenshots

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from smtpraft.node.settings import load
+from smtpraft.node.settings.loading import load
 
 from .programs import needed
 

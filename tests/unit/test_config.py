@@ -10,7 +10,7 @@ import pytest
 
 from smtpraft.cluster.base.settings import NodeOptions
 from smtpraft.config import Address, ClusterSettings, Config, ConfigError, find_problems, find_warnings, parse_address
-from smtpraft.node.settings import load, node_options
+from smtpraft.node.settings.loading import load, node_options
 
 
 def write(directory: Path, text: str) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from smtpraft.node.settings import load
+from smtpraft.node.settings.loading import load
 
 ROOT = Path(__file__).parents[2]
 GUIDE = (ROOT / "docs" / "three-machines.md").read_text()

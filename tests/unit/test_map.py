@@ -14,7 +14,7 @@ import pytest
 PACKAGE: Final = Path(__file__).parents[2] / "smtpraft"
 FILES_MAX: Final = 25
 
-BOTTOM: Final = {"types", "errors", "versions", "mail", "compiled", "histogram", "keyfiles"}
+BOTTOM: Final = {"types", "errors", "versions", "mail", "compiled", "runtime", "keyfiles"}
 LIBRARY: Final = {"consensus", "storage", "cluster", "fastlog", "config", *BOTTOM}
 
 # The packages that each top-level package may import. Every package must be listed here.
@@ -30,16 +30,14 @@ MAY_IMPORT: Final = {
         "limits",
         "history",
         *("client", "smtp", "delivery", "admin", "logins", "recipients", "tls", "dkim", "spool", "version"),
-        "sandbox",
         "dns",
         *LIBRARY,
     },
     "client": {"keyfiles"},
-    "simulator": {"sandbox", "smtp", "delivery", "admin", "spool", "version", *LIBRARY},
+    "simulator": {"smtp", "delivery", "admin", "spool", "version", *LIBRARY},
     "smtp": {"filters", "history", "limits", "logins", "recipients", "tls", "dkim", "spool", "version", *LIBRARY},
-    "delivery": {"sandbox", "tls", "dns", "spool", "version", *LIBRARY},
-    "filters": {"sandbox", "dkim", "dns", "version", *LIBRARY},
-    "sandbox": {"errors", "version"},
+    "delivery": {"tls", "dns", "spool", "version", *LIBRARY},
+    "filters": {"dkim", "dns", "version", *LIBRARY},
     "admin": {"history", "logins", "recipients", "tls", "spool", "version", *LIBRARY},
     "logins": {"spool", *LIBRARY},
     "recipients": {"spool", *LIBRARY},
@@ -61,7 +59,7 @@ MAY_IMPORT: Final = {
     "mail": {"compiled"},
     "version": {"compiled"},
     "compiled": set(),
-    "histogram": set(),
+    "runtime": {"errors", "compiled", "version"},
     "keyfiles": set(),
 }
 

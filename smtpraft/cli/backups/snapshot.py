@@ -89,7 +89,7 @@ def options_of(config_path: str | None) -> NodeOptions:
         CommandError: the configuration cannot be used, or is that of a node that joins a running cluster.
     """
     from smtpraft.config import ConfigError
-    from smtpraft.node.settings import load_or_fail, node_options
+    from smtpraft.node.settings.loading import load_or_fail, node_options
 
     try:
         options = node_options(load_or_fail(config_path, as_unit=True).config, None)
@@ -110,7 +110,7 @@ def restore_into(file: str, config_path: str | None) -> dict[str, object]:
     from smtpraft.cluster.snapshot.backup import CannotRestore
     from smtpraft.cluster.snapshot.backup import restore as restore_node
     from smtpraft.errors import SmtpRaftError
-    from smtpraft.node.comparison.exchange import FILE_NAME as MEMBER_SETTINGS
+    from smtpraft.node.settings.comparison.exchange import FILE_NAME as MEMBER_SETTINGS
     from smtpraft.spool.machine import SpoolMachine
 
     options = options_of(config_path)

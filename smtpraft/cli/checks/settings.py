@@ -14,7 +14,7 @@ from smtpraft.cluster.network.secret import read_secret
 from smtpraft.config import Config, ConfigError
 from smtpraft.dkim.keys import read_keys
 from smtpraft.node.preflight import source_problems
-from smtpraft.node.settings import Loaded, examine
+from smtpraft.node.settings.loading import Loaded, examine
 from smtpraft.tls.certificate import name_advice
 from smtpraft.tls.certificates import doubts, read_certificates
 

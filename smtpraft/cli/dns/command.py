@@ -19,7 +19,7 @@ from smtpraft.client.api import ApiClient
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.local_node import local_nodes
 from smtpraft.client.output import print_json, print_rows, printable
-from smtpraft.node.settings import load_or_fail
+from smtpraft.node.settings.loading import load_or_fail
 
 _WIDTH: Final = 118
 _HEAD: Final = (

@@ -14,7 +14,7 @@ from smtpraft.config import Config
 from smtpraft.delivery.internet.reserved import is_reserved
 from smtpraft.delivery.smtp.source import Source
 from smtpraft.mail.mailbox import canonical_domain
-from smtpraft.node.advice import is_public_hostname
+from smtpraft.node.settings.advice import is_public_hostname
 from smtpraft.types import NodeId
 
 

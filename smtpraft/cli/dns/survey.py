@@ -22,7 +22,7 @@ from smtpraft.delivery.smtp.source import internet_sources
 from smtpraft.dkim.keys import read_keys
 from smtpraft.dns.resolver import Resolver
 from smtpraft.mail.mailbox import canonical_domain
-from smtpraft.node.advice import is_public_hostname
+from smtpraft.node.settings.advice import is_public_hostname
 from smtpraft.node.signing import public_records
 from smtpraft.tls.certificate import client_facing_name
 

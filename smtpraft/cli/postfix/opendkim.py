@@ -16,7 +16,7 @@ from smtpraft.config import DkimKeySettings
 from smtpraft.dkim.keys import UnusableKey, load
 from smtpraft.keyfiles.files import UnusableFile
 from smtpraft.keyfiles.pem import read_private_key
-from smtpraft.node.settings import key_name_problems
+from smtpraft.node.settings.loading import key_name_problems
 
 FILES: Final = ("/etc/opendkim.conf", "/etc/opendkim/opendkim.conf", "opendkim.conf")
 _UNNEEDED: Final = re.compile(

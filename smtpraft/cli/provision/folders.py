@@ -23,7 +23,7 @@ from smtpraft.cli.provision.text import configuration_text
 from smtpraft.cli.sendmail.aliases import OWN_FILE
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.config import Config, ConfigError
-from smtpraft.node.settings import load
+from smtpraft.node.settings.loading import load
 
 
 def write_folders(plan: ClusterPlan, directory: Path) -> None:

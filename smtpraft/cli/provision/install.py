@@ -26,7 +26,7 @@ from smtpraft.client.local_node import ETC
 from smtpraft.config import Address, Config, ConfigError, parse_address, parse_listener
 from smtpraft.delivery.internet.reserved import ip_address_in
 from smtpraft.delivery.smtp.source import is_local
-from smtpraft.node.settings import load
+from smtpraft.node.settings.loading import load
 
 UNITS: Final = Path(__file__).with_name("systemd")
 UNIT_FILES: Final = ("smtpraft@.service", "smtpraft@.socket", "smtpraft@.service.d/keys.conf")

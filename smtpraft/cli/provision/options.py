@@ -17,8 +17,8 @@ from smtpraft.config import SETTINGS
 from smtpraft.delivery.internet.reserved import is_reserved
 from smtpraft.delivery.routes import RouteKind, parse_destination
 from smtpraft.mail.mailbox import dns_name
-from smtpraft.node.advice import is_public_hostname
-from smtpraft.node.values import value_of
+from smtpraft.node.settings.advice import is_public_hostname
+from smtpraft.node.settings.values import value_of
 
 _LABEL: Final = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")  # RFC 1123 §2.1
 _NODE_FORM: Final = "write NAME=PUBLIC or NAME=PUBLIC,PRIVATE, as in mx1=203.0.113.1,10.0.0.1"

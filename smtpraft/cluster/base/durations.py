@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from smtpraft.histogram import Histogram
+from smtpraft.runtime.histogram import Histogram
 
 ROUND_TRIP_BUCKETS_S: Final = tuple(0.0001 * 2**power for power in range(16))
 """Upper bounds for heartbeats: 0.1 ms, doubled up to 3.3 s."""

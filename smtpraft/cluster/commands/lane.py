@@ -19,7 +19,7 @@ from smtpraft import compiled
 from smtpraft.cluster.base.clock import passed_s
 from smtpraft.cluster.base.envelope import COMMAND_HEADER_BYTES, OF_SESSIONS
 from smtpraft.fastlog import ENTRY_NORMAL, fill_command_header, proposed
-from smtpraft.histogram import Histogram
+from smtpraft.runtime.histogram import Histogram
 
 __all__ = ["COMPILED", "Lane", "LaneProposal"]
 

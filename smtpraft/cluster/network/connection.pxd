@@ -2,7 +2,7 @@
 
 import cython
 
-from smtpraft.cluster.network cimport sockets
+from smtpraft.runtime cimport sockets
 from smtpraft.cluster.network.tls cimport TlsStream, encrypted_size
 
 

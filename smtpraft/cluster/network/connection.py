@@ -33,7 +33,6 @@ from collections.abc import Callable, Sequence
 from typing import Final, Protocol, cast
 
 from smtpraft.cluster.base.addresses import format_address
-from smtpraft.cluster.network import sockets
 from smtpraft.cluster.network.handshake import (
     HANDSHAKE_TIMEOUT_S,
     Acceptor,
@@ -46,6 +45,7 @@ from smtpraft.cluster.network.handshake import (
 from smtpraft.cluster.network.tls import KEY_BYTES_MAX, TlsKey, TlsStream, describe_error, encrypted_size, is_tls
 from smtpraft.cluster.network.wire import FRAME_TRANSPORT_FIRST
 from smtpraft.fastlog import FRAME_HEADER_BYTES, CorruptEntry, CorruptFrame, FrameDecoder, encode_frame
+from smtpraft.runtime import sockets
 from smtpraft.types import NodeId
 
 log = logging.getLogger("smtpraft.cluster.connection")

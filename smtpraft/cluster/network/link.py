@@ -76,7 +76,7 @@ class PeerStats:
 
 
 @dataclass(slots=True)
-class Link:
+class PeerLink:
     """The connections, dialling tasks and counters of one peer."""
 
     peer: Peer

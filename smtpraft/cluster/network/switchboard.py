@@ -11,7 +11,7 @@ from typing import Final
 
 from smtpraft.cluster.network.connection import Connection
 from smtpraft.cluster.network.handshake import Channel
-from smtpraft.cluster.network.link import Link, Receiver
+from smtpraft.cluster.network.link import PeerLink, Receiver
 from smtpraft.types import NodeId
 
 BULK: Final = Channel.BULK
@@ -21,7 +21,7 @@ CONTROL: Final = Channel.CONTROL
 class Switchboard:
     """Moves frames between `receiver` and the connections in `links`. Event loop thread only."""
 
-    def __init__(self, links: dict[NodeId, Link], receiver: Receiver) -> None:
+    def __init__(self, links: dict[NodeId, PeerLink], receiver: Receiver) -> None:
         self.links = links
         self._receiver = receiver
         self._stopping = False

@@ -37,7 +37,7 @@ from smtpraft.cluster.network.handshake import (
     NodeIdentity,
     too_old,
 )
-from smtpraft.cluster.network.link import Link, PeerStats, Quiet, Receiver
+from smtpraft.cluster.network.link import PeerLink, PeerStats, Quiet, Receiver
 from smtpraft.cluster.network.switchboard import Switchboard
 from smtpraft.cluster.network.unproven import Unproven
 from smtpraft.config import ConfigError
@@ -86,7 +86,7 @@ class Transport(Switchboard):
         on_failure: Callable[[Exception], None] | None = None,
         jitter: random.Random | None = None,
     ) -> None:
-        super().__init__({peer.id: Link(peer) for peer in peers}, receiver)
+        super().__init__({peer.id: PeerLink(peer) for peer in peers}, receiver)
         known = advertise or (listen if is_explicit(listen[0]) and listen[1] else None)
         self._identity = NodeIdentity(
             node_id,
@@ -189,7 +189,7 @@ class Transport(Switchboard):
         assert peer.id != self._identity.node
         link = self.links.get(peer.id)
         if link is None:
-            link = self.links[peer.id] = Link(peer, directory=directory)
+            link = self.links[peer.id] = PeerLink(peer, directory=directory)
             if self._server is not None and not self._stopping:
                 self._begin_to_dial(link)
             return
@@ -258,7 +258,7 @@ class Transport(Switchboard):
         """The HOST:PORT at which peers reach this node, or "" if it is unknown."""
         return self._identity.address
 
-    def _begin_to_dial(self, link: Link) -> None:
+    def _begin_to_dial(self, link: PeerLink) -> None:
         for channel in KEPT_CHANNELS:
             task = self._loop.create_task(
                 self._keep_connected(link, channel), name=f"dial-{link.peer.id}-{channel.name.lower()}"
@@ -287,7 +287,7 @@ class Transport(Switchboard):
 
     # --- dialling ------------------------------------------------------------------------------------------------
 
-    async def _keep_connected(self, link: Link, channel: Channel) -> None:
+    async def _keep_connected(self, link: PeerLink, channel: Channel) -> None:
         wait_s = RETRY_FIRST_S
         wake = link.wake[channel]
         while True:
@@ -313,7 +313,7 @@ class Transport(Switchboard):
                     await wake.wait()
                 await asyncio.sleep(RETRY_FIRST_S * self._jitter.random())
 
-    async def _dial(self, link: Link, channel: Channel) -> Connection | None:
+    async def _dial(self, link: PeerLink, channel: Channel) -> Connection | None:
         """Try each of the peer's addresses once; return the first connection that completes its handshake, or None."""
         try:
             addresses = await link.resolve()
@@ -340,7 +340,7 @@ class Transport(Switchboard):
             self._receiver.peer_gone(link.peer.id)
         return None
 
-    async def _connect(self, link: Link, channel: Channel, family: int, host: str, *, with_tls: bool) -> Connection:
+    async def _connect(self, link: PeerLink, channel: Channel, family: int, host: str, *, with_tls: bool) -> Connection:
         """Connect to one address of the peer; return when the handshake has succeeded or failed.
 
         Raises:
@@ -368,7 +368,7 @@ class Transport(Switchboard):
             raise
         return connection
 
-    def _dial_failed(self, link: Link, channel: Channel, error: str) -> None:
+    def _dial_failed(self, link: PeerLink, channel: Channel, error: str) -> None:
         link.failures += 1
         link.last_error = error
         if self._quiet.may_log((link.peer.id, error), self._loop.time()):
@@ -519,7 +519,7 @@ class Transport(Switchboard):
         if who.channel in KEPT_CHANNELS:
             self._receiver.peer_lost(who.peer, connection.by_peer)
 
-    def _link_for_unknown(self, connection: Connection, who: Established) -> Link | None:
+    def _link_for_unknown(self, connection: Connection, who: Established) -> PeerLink | None:
         """Create a link for an unknown peer that knows the secret, the cluster id and this node's data directory.
 
         It must have been added in entries that we lack. Without this, a node that was down during membership changes

@@ -1,7 +1,7 @@
 from collections.abc import Callable, Sequence
 from typing import final
 
-from smtpraft.cluster.network.link import Link
+from smtpraft.cluster.network.link import PeerLink
 from smtpraft.consensus import Message
 from smtpraft.storage.fastwriter import CompiledWalWriter
 from smtpraft.types import NodeId
@@ -16,7 +16,7 @@ class FastReady:
         self,
         driver: object,
         writer: CompiledWalWriter | None,
-        links: dict[NodeId, Link] | None,
+        links: dict[NodeId, PeerLink] | None,
         watch: Callable[[Sequence[Message]], None] | None,
     ) -> None: ...
     def take(self, peer: NodeId, kind: int, head: bytes, tail: bytes) -> bool: ...

@@ -16,11 +16,11 @@ from typing import Final
 
 from smtpraft.cluster.base.clock import passed_s
 from smtpraft.cluster.base.settings import NodeOptions
-from smtpraft.cluster.base.threads import started_pool
 from smtpraft.cluster.base.timekeeping import machine_start
 from smtpraft.cluster.network.transport import Receiver, Transport
 from smtpraft.cluster.state.applier import Applier
 from smtpraft.consensus import RawNode
+from smtpraft.runtime.threads import started_pool
 from smtpraft.storage import Identity, Standing, WalWriter, begin_writing
 from smtpraft.storage.disk_space import Room, watch_room
 

@@ -20,7 +20,7 @@ from typing import Final, NamedTuple
 from smtpraft.delivery.content import header, mime
 from smtpraft.mail import mending
 from smtpraft.mail.body import survey
-from smtpraft.sandbox import InProcess, Sandbox
+from smtpraft.runtime.sandbox import InProcess, Sandbox
 
 EXAMINED_ON_LOOP_BYTES_MAX: Final = 2 * 1024 * 1024  # takes 2 ms
 

@@ -25,8 +25,8 @@ from typing import Final
 from smtpraft.delivery.interfaces import RecordStore
 from smtpraft.delivery.internet.policy import BadPolicy, Mode, Policy, policy_id
 from smtpraft.delivery.internet.policy_records import FetchedPolicy, PolicyRecords
-from smtpraft.dns.cache import ByteCache
 from smtpraft.dns.resolver import Dns, Found, Kind
+from smtpraft.runtime.cache import ByteCache
 
 log = logging.getLogger(__name__)
 

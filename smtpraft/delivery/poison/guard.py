@@ -29,7 +29,7 @@ from smtpraft.delivery.poison.rehearsal import rehearsal
 from smtpraft.delivery.routes import RouteKind
 from smtpraft.delivery.workers import WorkSource
 from smtpraft.errors import NotReplicated, OutcomeUnknown, Stopped
-from smtpraft.sandbox import Sandbox, StepFailed
+from smtpraft.runtime.sandbox import Sandbox, StepFailed
 from smtpraft.spool.types import INDEX_MAX, MessageId, MessageNotFound, index_of
 
 log = logging.getLogger(__name__)

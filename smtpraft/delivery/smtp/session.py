@@ -22,7 +22,6 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from typing import Final, NamedTuple, Self, cast
 
-from smtpraft.cluster.network import sockets
 from smtpraft.config import ConfigError
 from smtpraft.delivery import laststep
 from smtpraft.delivery.attempt import (
@@ -43,6 +42,7 @@ from smtpraft.delivery.tls.client import SUCCESS, TlsClient
 from smtpraft.delivery.tls.demand import PLAIN, PLAIN_TEXT, PROOFS, TlsDemand, Use
 from smtpraft.delivery.tls.failure import NOT_OFFERED, ResumptionFailed, TlsFailed
 from smtpraft.delivery.tls.layer import ClientLayer
+from smtpraft.runtime import sockets
 
 log = logging.getLogger(__name__)
 

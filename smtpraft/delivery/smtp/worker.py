@@ -31,7 +31,7 @@ from smtpraft.delivery.smtp.client import RECIPIENTS_PER_TRANSACTION, SmtpConnec
 from smtpraft.delivery.smtp.pipeline import Attempt, Pipeline
 from smtpraft.delivery.smtp.session import Server, Timeouts
 from smtpraft.delivery.workers import INTERNAL_ERROR, Answered, WorkSource
-from smtpraft.sandbox import StepFailed
+from smtpraft.runtime.sandbox import StepFailed
 from smtpraft.spool.types import DsnRequest, MessageInfo, MessageNotFound, Recipient
 
 log = logging.getLogger(__name__)

@@ -18,7 +18,7 @@ from msgspec import Struct
 from smtpraft.admin.domains import DnsCheckView
 from smtpraft.admin.views import JsonObject
 from smtpraft.config import Config
-from smtpraft.smtp.workers.environment import child_environment
+from smtpraft.runtime.environment import child_environment
 
 CHECK_S: Final = 60.0
 

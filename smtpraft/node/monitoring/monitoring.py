@@ -37,7 +37,8 @@ from smtpraft.errors import SmtpRaftError
 from smtpraft.history.node import NodeHistory
 from smtpraft.node.monitoring.condition import OwnCondition
 from smtpraft.node.monitoring.dnscheck import DnsCheckRequest, check_dns, failed_check
-from smtpraft.smtp import SmtpServer, SmtpWorkers
+from smtpraft.node.workers.pool import SmtpWorkers
+from smtpraft.smtp import SmtpServer
 from smtpraft.smtp.statistics import ACK_SECONDS_BOUNDS
 from smtpraft.spool.client import SpoolClient
 from smtpraft.storage.stats import SYNC_BUCKETS_S

@@ -7,9 +7,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final, TypeVar
 
-from smtpraft.sandbox import StepFailed
-from smtpraft.sandbox.child import CPU_S
-from smtpraft.sandbox.pool import Step
+from smtpraft.runtime.sandbox import StepFailed
+from smtpraft.runtime.sandbox.child import CPU_S
+from smtpraft.runtime.sandbox.pool import Step
 from smtpraft.spool.types import MessageInfo
 
 STEP_S: Final = 0.0005

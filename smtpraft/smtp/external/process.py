@@ -45,10 +45,10 @@ from smtpraft.filters.frames import (
     value_frame,
 )
 from smtpraft.filters.interface import ClientFacts
+from smtpraft.runtime.environment import child_environment
+from smtpraft.runtime.link import Link
 from smtpraft.smtp.external.health import FilterHealth
 from smtpraft.smtp.statistics import SmtpStatistics
-from smtpraft.smtp.workers.environment import child_environment
-from smtpraft.smtp.workers.link import WorkerLink
 
 log = logging.getLogger(__name__)
 
@@ -81,7 +81,7 @@ class _Request:
         self.parts: list[bytes] = []
 
 
-class FilterLink(WorkerLink):
+class FilterLink(Link):
     """The link to one run of the filter process."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, timeout_s: float) -> None:

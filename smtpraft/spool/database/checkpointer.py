@@ -15,7 +15,7 @@ from typing import Final, cast
 
 import apsw
 
-from smtpraft.cluster.base.threads import started_pool
+from smtpraft.runtime.threads import started_pool
 
 log = logging.getLogger("smtpraft.spool.checkpointer")
 

@@ -17,7 +17,7 @@ from typing import Any, Concatenate, Final, ParamSpec, TypeVar, cast
 import apsw
 import msgspec
 
-from smtpraft.cluster.base.threads import started_pool
+from smtpraft.runtime.threads import started_pool
 from smtpraft.spool.database.scrub import Place, check_piece
 from smtpraft.spool.database.store import DAMAGE, CorruptRow, read_bodies, read_messages
 from smtpraft.spool.database.sums import row_sum

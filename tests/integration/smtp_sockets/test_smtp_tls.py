@@ -17,9 +17,9 @@ from typing import Any
 import pytest
 import trustme
 
-from smtpraft.cluster.network.turns import PASS_S
 from smtpraft.config import ENGINES
 from smtpraft.keyfiles.pem import load_pem
+from smtpraft.runtime.turns import PASS_S
 from smtpraft.smtp import COMPILED, server
 from smtpraft.tls import server as tls_server
 from smtpraft.tls.layer import OLD_CIPHERS

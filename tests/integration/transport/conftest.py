@@ -10,7 +10,7 @@ import pytest
 import uvloop
 
 from smtpraft.cluster.network import link, transport
-from smtpraft.cluster.network.ports import free_ports
+from smtpraft.runtime.ports import free_ports
 from tests.integration.clock import HOUR_S
 
 from .members import Run

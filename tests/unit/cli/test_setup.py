@@ -17,7 +17,7 @@ from smtpraft.cli.provision.install import _read_folder
 from smtpraft.cli.sendmail import aliases
 from smtpraft.client import local_node
 from smtpraft.config import Config, RouteSettings
-from smtpraft.node.settings import load
+from smtpraft.node.settings.loading import load
 
 ROOT: Final = Path(__file__).parents[3]
 DOMAIN: Final = ("--domain", "example.org", "--mailboxes", "lmtp://10.0.0.9:24")

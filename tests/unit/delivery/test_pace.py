@@ -6,7 +6,7 @@ import pytest
 
 from smtpraft.config import LimitSettings
 from smtpraft.delivery.pace import UNLIMITED, Limits
-from smtpraft.node.values import Mistakes, value_of
+from smtpraft.node.settings.values import Mistakes, value_of
 
 
 def test_the_closest_entry_counts() -> None:

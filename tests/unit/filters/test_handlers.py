@@ -19,7 +19,7 @@ from smtpraft.config import FilterSettings, parse_milter
 from smtpraft.filters.frames import FILTER_FAILED
 from smtpraft.filters.handlers import HandlerFilter, load_handler
 from smtpraft.filters.interface import ClientFacts
-from smtpraft.node.settings import examine, load
+from smtpraft.node.settings.loading import examine, load
 
 from .test_chain import MESSAGE, Run, Scripted, setting
 

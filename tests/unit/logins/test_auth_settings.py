@@ -9,7 +9,7 @@ from smtpraft.logins import users
 from smtpraft.logins.conversation import LoginResult
 from smtpraft.logins.failed_logins import A_MINUTE
 from smtpraft.logins.node import NodeLogins, parse_users
-from smtpraft.node.settings import examine, load
+from smtpraft.node.settings.loading import examine, load
 
 from .clients import login, plain, scram
 from .conftest import Site

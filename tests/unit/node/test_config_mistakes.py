@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from smtpraft.cli import main
-from smtpraft.node.settings import Loaded, examine, load
+from smtpraft.node.settings.loading import Loaded, examine, load
 
 
 def given(directory: Path, text: str, environ: dict[str, str] | None = None) -> tuple[Loaded, str, str]:

@@ -9,8 +9,8 @@ import pytest
 
 from smtpraft.cluster.base.clock import passed_s
 from smtpraft.delivery import laststep
-from smtpraft.node.outgoing import permits
-from smtpraft.node.outgoing.permits import PermitReader, Permits
+from smtpraft.node.workers.outgoing import permits
+from smtpraft.node.workers.outgoing.permits import PermitReader, Permits
 
 LEASE_S = 7200.0
 CONTACT_S = 3600.0

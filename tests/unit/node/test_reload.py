@@ -25,9 +25,9 @@ from smtpraft.config import (
 from smtpraft.delivery.routes import routes_of
 from smtpraft.dkim.keys import read_keys
 from smtpraft.errors import Stopped
-from smtpraft.node import reload as reloading
-from smtpraft.node.advice import advise
-from smtpraft.node.reload import Prepared, Reloads, compare, prepare
+from smtpraft.node.settings import reload as reloading
+from smtpraft.node.settings.advice import advise
+from smtpraft.node.settings.reload import Prepared, Reloads, compare, prepare
 from smtpraft.node.signing import public_records
 from tests.parity.name_server import NameServer, Zone
 

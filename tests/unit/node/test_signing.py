@@ -10,7 +10,7 @@ from smtpraft.delivery.content.text import MailText
 from smtpraft.dkim.keys import DkimKey
 from smtpraft.node import signing
 from smtpraft.node.signing import DeliverySigner, delivered_form, signer_of
-from smtpraft.sandbox import InProcess
+from smtpraft.runtime.sandbox import InProcess
 from tests.unit.dkim.judges import key_pair, made, verdicts
 
 RSA, RSA_ZONE = made("example.org", "r", "rsa")

@@ -8,12 +8,13 @@ from typing import Any
 
 import pytest
 
+from smtpraft.node.workers import verdicts
+from smtpraft.node.workers.frames import NodeState
+from smtpraft.node.workers.rpc import NodePeople, Responder
+from smtpraft.node.workers.verdicts import Generation, VerdictCache
 from smtpraft.recipients.result import RecipientAnswer
+from smtpraft.runtime.frames import HEAD
 from smtpraft.smtp import People
-from smtpraft.smtp.workers import verdicts
-from smtpraft.smtp.workers.frames import HEAD, NodeState
-from smtpraft.smtp.workers.rpc import NodePeople, Responder
-from smtpraft.smtp.workers.verdicts import Generation, VerdictCache
 from smtpraft.spool.recordclient import Records
 from tests.unit.smtp import people
 

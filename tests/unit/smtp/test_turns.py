@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from smtpraft.cluster.network.metering import metered
-from smtpraft.cluster.network.turns import PASS_S, TURN_S, LoopBudget
 from smtpraft.recipients.result import RecipientAnswer
+from smtpraft.runtime.metering import metered
+from smtpraft.runtime.turns import PASS_S, TURN_S, LoopBudget
 from smtpraft.smtp.connection import QUEUED_READ_BYTES
 
 from .peer import MAIL, FakeTransport, Peer, codes

@@ -12,25 +12,20 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smtpraft.errors import NotReplicated, OutcomeUnknown, Stopped
-from smtpraft.histogram import Histogram
 from smtpraft.node.metrics import smtp_metrics
-from smtpraft.smtp.statistics import SmtpStatistics
-from smtpraft.smtp.workers.connection_counts import ConnectionCounts
-from smtpraft.smtp.workers.frames import (
-    FRAME_BYTES_MAX,
-    HEAD,
-    READ_BYTES,
+from smtpraft.node.workers.connection_counts import ConnectionCounts
+from smtpraft.node.workers.frames import (
     CommitOutcome,
-    FrameError,
     FrameKind,
-    FrameReader,
     answer_of,
     decode_answers,
     decode_report,
     encode,
     error_of,
-    frame,
 )
+from smtpraft.runtime.frames import FRAME_BYTES_MAX, HEAD, READ_BYTES, FrameError, FrameReader, frame
+from smtpraft.runtime.histogram import Histogram
+from smtpraft.smtp.statistics import SmtpStatistics
 from smtpraft.spool import commands
 from smtpraft.spool.client import SpoolClient, encode_message
 from smtpraft.spool.machine import SpoolMachine

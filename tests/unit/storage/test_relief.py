@@ -11,7 +11,7 @@ from pathlib import Path
 
 import apsw
 
-from smtpraft.cluster.base.threads import started_pool
+from smtpraft.runtime.threads import started_pool
 from smtpraft.spool.database.store import Store
 from smtpraft.spool.database.vacuum import shrink
 from smtpraft.storage.disk import File, RealDisk

@@ -10,7 +10,7 @@ import pytest
 from smtpraft.cluster.base.addresses import Peer
 from smtpraft.cluster.network.connection import ROUND_TRIPS_KEPT
 from smtpraft.cluster.network.distance import LOOK_EVERY_S, Distances, advised_timeout_ms, is_far
-from smtpraft.cluster.network.link import Link, PeerStats
+from smtpraft.cluster.network.link import PeerLink, PeerStats
 from smtpraft.types import NodeId
 
 TIMEOUT_MS = 150
@@ -28,7 +28,7 @@ class Network:
 
     def traffic(self) -> dict[NodeId, PeerStats]:
         return {
-            peer: replace(Link(Peer(peer, "127.0.0.1", 5000)).stats(), round_trips_s=tuple(times))
+            peer: replace(PeerLink(Peer(peer, "127.0.0.1", 5000)).stats(), round_trips_s=tuple(times))
             for peer, times in self.round_trips_s.items()
         }
 

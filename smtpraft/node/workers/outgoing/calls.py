@@ -1,0 +1,199 @@
+"""The frames of the link for delivery, which is a second socket pair between a node and each worker.
+
+    node → worker                                         worker → node
+    `Setup`     the first frame
+    `Open`      a session, named by the call's number     `CallResult` with `Opened`
+    `Transact`  one transaction, on the slow path         `CallResult` with `Sent`
+    `Offer`     a message for the fast path               `Delivered`, `Returned`, or `PipelineLeft` for all offered
+    `Cut`       a session's connection
+    `Close`     a session, also one that is being opened  `Broken`: an idle session has ended
+    `Ask`       the name servers                          `CallResult` with a `DnsAnswer`
+    `Fetch`     an MTA-STS policy                         `CallResult` with a `Policy`
+
+Each is a CALL frame (`smtp.workers.frames`) in MessagePack. A message's content precedes its `Transact` or `Offer` in
+CONTENT frames, `ticket u64 | block`, and is not encoded.
+"""
+
+from __future__ import annotations
+
+import enum
+from typing import Final
+
+import msgspec
+
+from smtpraft.config import DeliverySettings
+from smtpraft.delivery.attempt import Answer
+from smtpraft.delivery.smtp.client import Stage
+from smtpraft.delivery.smtp.login import Login
+from smtpraft.delivery.smtp.session import Server
+from smtpraft.delivery.tls.demand import TlsDemand
+from smtpraft.node.workers.frames import FrameKind, encode
+from smtpraft.runtime.frames import frame
+from smtpraft.spool.types import DsnRequest, MessageInfo
+
+
+class _Frame(msgspec.Struct, array_like=True, frozen=True, tag=True, tag_field="frame"):
+    pass
+
+
+class Setup(_Frame, frozen=True):
+    """What all sessions have in common."""
+
+    settings: DeliverySettings
+    node_pid: int
+
+
+class Open(_Frame, frozen=True):
+    """A call of `SmtpConnection.open`. A password is read by the worker, and only for this login."""
+
+    number: int
+    server: Server
+    lmtp: bool
+    demand: TlsDemand
+    login: Login | None
+    hostname: str
+
+
+class Transact(_Frame, frozen=True):
+    """A call of `SmtpConnection.send`."""
+
+    number: int
+    session: int
+    ticket: int
+    id: str
+    sender: str
+    recipients: list[str]
+    dsn: DsnRequest | None
+    smtputf8: bool
+    taken_unchanged: bool | None
+    stage: Stage
+    unsent: bytes
+
+
+class Offer(_Frame, frozen=True):
+    """A job for a session's `Pipeline`. `info` has only the recipients of the attempt."""
+
+    session: int
+    stops: int
+    """The number of `PipelineLeft` that the node has received. An offer that has crossed one is void."""
+    ticket: int
+    info: MessageInfo
+    messages_max: int
+
+
+class Cut(_Frame, frozen=True):
+    """A call of `abort`. The session's attempts end as after any lost connection, and report their answers."""
+
+    session: int
+
+
+class Close(_Frame, frozen=True):
+    """A call of `quit`. The worker forgets the session, and reports nothing more about it."""
+
+    session: int
+
+
+class Ask(_Frame, frozen=True):
+    """A call of `NameServers.ask`."""
+
+    number: int
+    servers: tuple[tuple[str, int], ...]
+    name: str
+    type: str
+
+
+class Fetch(_Frame, frozen=True):
+    """A call of `PolicyFetcher.fetch`."""
+
+    number: int
+    domain: str
+
+
+class ConnectionFacts(msgspec.Struct, array_like=True, frozen=True):
+    """The attributes of a `SmtpConnection` that `SmtpWorker` decides by."""
+
+    usable: bool
+    allows_fast_path: bool
+    messages: int
+
+
+class Opened(msgspec.Struct, array_like=True, frozen=True):
+    """The result of `Open`: a session, or the answer of `DestinationFailed`."""
+
+    state: ConnectionFacts | None
+    failure: Answer | None
+    tls_results: dict[str, int]
+    """What the worker has added to `TlsClient.results` since its last `Opened`."""
+    greeted_by: str = ""
+    security: str = ""
+
+
+class Sent(msgspec.Struct, array_like=True, frozen=True):
+    """The result of `Transact`."""
+
+    state: ConnectionFacts
+    answers: list[Answer]
+    taken_unchanged: bool | None
+
+
+class CallError(enum.Enum):
+    """The exception that ended a call."""
+
+    ABANDONED = enum.auto()
+    STEP_FAILED = enum.auto()
+    LOOKUP_FAILED = enum.auto()
+    BUG = enum.auto()
+
+
+class CallResult(_Frame, frozen=True):
+    """The end of a call: its encoded value, or an exception with its text and details."""
+
+    number: int
+    value: bytes
+    raised: CallError | None = None
+    text: str = ""
+    details: str = ""
+
+
+class Delivered(_Frame, frozen=True):
+    """The server has accepted an offered message for all recipients."""
+
+    session: int
+    ticket: int
+    answers: list[Answer]
+    seconds: float
+    state: ConnectionFacts
+
+
+class Returned(_Frame, frozen=True):
+    """An offered message has waited too long behind another. None of its text was sent."""
+
+    session: int
+    ticket: int
+
+
+class PipelineLeft(_Frame, frozen=True):
+    """The fast path has ended. Offered messages that `left` does not name were not begun."""
+
+    session: int
+    left: list[tuple[int, Stage, bytes]]
+    """The ticket, the stage and the unsent bytes of each attempt that continues on the slow path."""
+    state: ConnectionFacts
+
+
+class Broken(_Frame, frozen=True):
+    """An idle session is no longer usable."""
+
+    session: int
+
+
+ToWorker = Setup | Open | Transact | Offer | Cut | Close | Ask | Fetch
+ToNode = CallResult | Delivered | Returned | PipelineLeft | Broken
+
+decode_in_worker: Final = msgspec.msgpack.Decoder(ToWorker).decode
+decode_in_node: Final = msgspec.msgpack.Decoder(ToNode).decode
+
+
+def call_frame(call: ToWorker | ToNode) -> bytes:
+    """Return `call` as a frame."""
+    return frame(FrameKind.CALL, encode(call))

@@ -1,0 +1,145 @@
+"""The node's end of the link for delivery to one worker: sends calls and content, and matches the results."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from typing import Final, Protocol
+
+from smtpraft.delivery.attempt import Abandoned
+from smtpraft.delivery.destination import SMALL_BYTES
+from smtpraft.errors import SmtpRaftError
+from smtpraft.node.workers.frames import NUMBER, FrameKind
+from smtpraft.node.workers.outgoing import calls
+from smtpraft.runtime.frames import HEAD, FrameError
+from smtpraft.runtime.link import Link
+from smtpraft.runtime.sandbox import StepFailed
+
+CONTENT_BYTES_MAX: Final = 1024 * 1024  # per frame, as in a log entry
+
+Event = calls.Delivered | calls.Returned | calls.PipelineLeft | calls.Broken
+
+
+class WorkerLost(Abandoned):
+    """The worker has ended, or the node is stopping. A final dot may have been sent."""
+
+
+class LookupFailed(SmtpRaftError):
+    """A DNS query or an MTA-STS request has failed in the worker. The text says why."""
+
+
+class Session(Protocol):
+    """The node's stand-in for a session in the worker."""
+
+    def take_event(self, event: Event) -> None: ...
+    def worker_lost(self) -> None: ...
+
+
+class OutgoingLink(Link):
+    """The link to one worker. `on_lost` is called once, when it has ended."""
+
+    def __init__(self, on_lost: Callable[[OutgoingLink], None]) -> None:
+        super().__init__(asyncio.get_running_loop())
+        self._on_lost = on_lost
+        self._last_number = 0
+        self._waiting: dict[int, asyncio.Future[calls.CallResult | None]] = {}
+        self._large: deque[Iterator[bytes]] = deque()
+        self.sessions: dict[int, Session] = {}
+        """The sessions that are open or being opened, by number."""
+
+    def new_number(self) -> int:
+        """Return the number for a call."""
+        self._last_number += 1
+        return self._last_number
+
+    def tell(self, call: calls.ToWorker) -> None:
+        """Send a call without waiting for its result."""
+        self.send(calls.call_frame(call))
+
+    def tell_with(self, call: calls.Transact | calls.Offer, content: Sequence[bytes]) -> None:
+        """Send a call and its message. A large one is sent as the worker reads it, and other calls may pass it."""
+        last = calls.call_frame(call)
+        if sum(map(len, content)) > SMALL_BYTES:
+            self._large.append(_frames(call.ticket, content, last))
+            self.send()
+            return
+        for block in content:
+            self.send(_content_head(call.ticket, len(block)), block)
+        self.send(last)
+
+    async def wait_result(self, number: int) -> bytes:
+        """Return the encoded value of the call `number`, which was sent in this pass of the loop.
+
+        Raises:
+            WorkerLost: the link has ended.
+            Abandoned, StepFailed, LookupFailed: as the call has in the worker.
+            RuntimeError: the call has hit a bug.
+        """
+        if self.lost:
+            raise WorkerLost
+        future: asyncio.Future[calls.CallResult | None] = self._loop.create_future()
+        self._waiting[number] = future
+        try:
+            result = await future
+        finally:
+            del self._waiting[number]
+        if result is None:
+            raise WorkerLost
+        match result.raised:
+            case None:
+                return result.value
+            case calls.CallError.ABANDONED:
+                raise Abandoned
+            case calls.CallError.STEP_FAILED:
+                raise StepFailed(result.text, result.details)
+            case calls.CallError.LOOKUP_FAILED:
+                raise LookupFailed(result.text)
+            case calls.CallError.BUG:
+                raise RuntimeError(f"in a worker: {result.details}")
+
+    def end(self) -> None:
+        """Close the link, and treat it as lost at once: a frozen worker would never take the last frames."""
+        self._large.clear()
+        self.flush()
+        self.abort()
+        self.connection_lost(None)
+
+    def more_to_send(self) -> bytes:
+        while self._large:
+            if data := next(self._large[0], b""):
+                return data
+            self._large.popleft()
+        return b""
+
+    def take_frame(self, kind: int, body: memoryview) -> None:
+        if kind != FrameKind.CALL:
+            raise FrameError(f"a frame of kind {kind} from a worker")
+        event = calls.decode_in_node(body)
+        if isinstance(event, calls.CallResult):
+            future = self._waiting.get(event.number)
+            if future is not None and not future.done():  # otherwise the caller was cancelled
+                future.set_result(event)
+        elif (session := self.sessions.get(event.session)) is not None:
+            session.take_event(event)
+
+    def link_lost(self) -> None:
+        self._large.clear()
+        self._on_lost(self)
+        for future in self._waiting.values():
+            if not future.done():
+                future.set_result(None)
+        for session in list(self.sessions.values()):
+            session.worker_lost()
+
+
+def _content_head(ticket: int, size_bytes: int) -> bytes:
+    return HEAD.pack(1 + NUMBER.size + size_bytes, FrameKind.CONTENT) + NUMBER.pack(ticket)
+
+
+def _frames(ticket: int, content: Sequence[bytes], last: bytes) -> Iterator[bytes]:
+    for block in content:
+        for at in range(0, len(block), CONTENT_BYTES_MAX):
+            piece = memoryview(block)[at : at + CONTENT_BYTES_MAX]
+            yield _content_head(ticket, len(piece)) + piece
+    yield last

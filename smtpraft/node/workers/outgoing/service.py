@@ -1,0 +1,254 @@
+"""A worker's end of the link for delivery: runs the sessions, DNS queries and MTA-STS requests that the node asks for.
+
+It decides nothing, and keeps only its sessions and what `TlsClient` knows about servers. When the link ends, it drops
+all sessions at once. Every final dot needs a permit (`permits`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import traceback
+from collections import Counter
+from collections.abc import Awaitable, Callable, Coroutine
+from functools import cached_property, partial
+from typing import TYPE_CHECKING
+
+from smtpraft.delivery.attempt import MAIL, Abandoned, DestinationFailed, OutgoingMail, gone
+from smtpraft.delivery.content.text import SignAgain, examined
+from smtpraft.delivery.smtp.client import SmtpConnection, Stage
+from smtpraft.delivery.smtp.session import Timeouts
+from smtpraft.delivery.smtp.source import SourceAddresses
+from smtpraft.delivery.tls.client import TlsClient
+from smtpraft.node.workers.frames import NUMBER, FrameKind, encode
+from smtpraft.node.workers.outgoing import calls
+from smtpraft.node.workers.outgoing.fastpath import OfferedJobs, state_of
+from smtpraft.node.workers.outgoing.links import LookupFailed
+from smtpraft.node.workers.outgoing.permits import PermitReader
+from smtpraft.runtime.frames import FrameError
+from smtpraft.runtime.link import Link
+from smtpraft.runtime.sandbox import Sandbox, StepFailed
+
+if TYPE_CHECKING:  # loaded only for `mx:` routes
+    from smtpraft.delivery.internet.policy_fetch import PolicyFetcher
+
+log = logging.getLogger("smtpraft.node.outgoing.service")
+
+
+class _Session:
+    """A session, from `Open` to `Close`. It does one thing at a time, in `task`."""
+
+    def __init__(self) -> None:
+        self.task: asyncio.Task[None] | None = None
+        self.connection: SmtpConnection | None = None
+        self.offered: OfferedJobs | None = None
+
+
+class OutgoingService(Link):
+    """Serves the calls of one node."""
+
+    def __init__(self, permits_fd: int, sandbox: Sandbox, sign_again: SignAgain) -> None:
+        super().__init__(asyncio.get_running_loop())
+        self._permits_fd = permits_fd
+        self._sandbox = sandbox
+        self._sign_again = sign_again
+        self._sessions: dict[int, _Session] = {}
+        self._contents: dict[int, list[bytes]] = {}
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._tls_reported: Counter[str] = Counter()
+        self._parsing = asyncio.Lock()
+        self._ended = asyncio.Event()
+
+    async def wait_ended(self) -> None:
+        """Wait until the link has ended, and all work with it."""
+        await self._ended.wait()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    def take_frame(self, kind: int, body: memoryview) -> None:
+        if kind == FrameKind.CONTENT:
+            self._contents.setdefault(NUMBER.unpack_from(body)[0], []).append(bytes(body[NUMBER.size :]))
+            return
+        if kind != FrameKind.CALL:
+            raise FrameError(f"a frame of kind {kind} from the node")
+        match call := calls.decode_in_worker(body):
+            case calls.Offer():
+                self._offer(call, self._contents.pop(call.ticket, []))
+            case calls.Transact():
+                content = self._contents.pop(call.ticket, [])
+                if (session := self._sessions.get(call.session)) is not None:  # `Close` may pass a large message
+                    session.task = self._start(self._answer(call.number, partial(self._send, session, call, content)))
+            case calls.Open():
+                session = self._sessions[call.number] = _Session()
+                session.task = self._start(self._answer(call.number, partial(self._open, session, call)))
+            case calls.Close():
+                self._close(call.session, politely=True)
+            case calls.Cut():
+                if (connection := self._sessions[call.session].connection) is not None:
+                    connection.abort()
+            case calls.Ask():
+                self._start(self._answer(call.number, partial(self._ask, call)))
+            case calls.Fetch():
+                self._start(self._answer(call.number, partial(self._fetch, call)))
+            case calls.Setup():
+                self._setup = call
+                self._timeouts = Timeouts(call.settings.connect_timeout_s, call.settings.command_timeout_s)
+                self._source = SourceAddresses(call.settings.source_address)
+                self._tls = TlsClient(offered=call.settings.tls != "off")
+                self._permits = PermitReader(self._permits_fd, call.node_pid)
+
+    def link_lost(self) -> None:
+        for number in list(self._sessions):
+            self._close(number, politely=False)
+        for task in self._tasks:
+            task.cancel()
+        self._contents.clear()
+        self._ended.set()
+
+    def _tell(self, event: calls.ToNode) -> None:
+        self.send(calls.call_frame(event))
+
+    def _start(self, work: Coroutine[None, None, None]) -> asyncio.Task[None]:
+        task = self._loop.create_task(work, name="outgoing")
+        self._tasks.add(task)
+        task.add_done_callback(self._task_ended)
+        return task
+
+    def _task_ended(self, task: asyncio.Task[None]) -> None:
+        self._tasks.discard(task)
+        if not task.cancelled() and (error := task.exception()) is not None:
+            log.error("delivery in a worker ended by a bug; please report it", exc_info=error)
+            self.abort()
+
+    async def _answer(self, number: int, work: Callable[[], Awaitable[object]]) -> None:
+        try:
+            result = calls.CallResult(number, encode(await work()))
+        except Abandoned:
+            result = calls.CallResult(number, b"", calls.CallError.ABANDONED)
+        except StepFailed as error:
+            result = calls.CallResult(number, b"", calls.CallError.STEP_FAILED, str(error), error.details)
+        except LookupFailed as error:
+            result = calls.CallResult(number, b"", calls.CallError.LOOKUP_FAILED, _printable(str(error)))
+        except Exception:
+            result = calls.CallResult(number, b"", calls.CallError.BUG, "", _printable(traceback.format_exc()))
+        self._tell(result)
+
+    # --- Sessions
+
+    async def _open(self, session: _Session, call: calls.Open) -> calls.Opened:
+        try:
+            connection = await SmtpConnection.open(
+                call.server,
+                lmtp=call.lmtp,
+                hostname=call.hostname,
+                timeouts=self._timeouts,
+                tls=self._tls,
+                demand=call.demand,
+                login=call.login,
+                source=self._source,
+            )
+        except DestinationFailed as error:
+            return calls.Opened(None, error.answer, self._new_tls_results())
+        session.connection = connection
+        session.offered = OfferedJobs(call.number, connection, self._setup.settings, self._permits, self._tell)
+        self._watch(call.number, connection)
+        results = self._new_tls_results()
+        return calls.Opened(state_of(connection), None, results, connection.greeted_by, connection.security)
+
+    def _new_tls_results(self) -> dict[str, int]:
+        before, self._tls_reported = self._tls_reported, Counter(self._tls.results)
+        return dict(self._tls_reported - before)
+
+    async def _send(self, session: _Session, call: calls.Transact, content: list[bytes]) -> calls.Sent:
+        connection = session.connection
+        assert connection is not None
+        connection.lost = None
+        try:
+            return await self._transact(connection, call, content)
+        except StepFailed:  # the session stays open, and no `Sent` reports its state
+            if not connection.usable:
+                self._tell(calls.Broken(call.session))
+            raise
+        finally:
+            self._watch(call.session, connection)
+
+    async def _transact(self, connection: SmtpConnection, call: calls.Transact, content: list[bytes]) -> calls.Sent:
+        text = await examined(content, call.smtputf8, self._sandbox, self._sign_again)
+        text.taken_unchanged = call.taken_unchanged
+        if call.stage is Stage.NEW and not connection.usable:
+            # The call has crossed `Broken`. A reply that nobody asked for must not pass for the reply to MAIL.
+            connection.abort()
+            answers = [gone(f"{connection.peer}: lost connection before {MAIL}", MAIL)] * len(call.recipients)
+        else:
+            may_send = partial(self._permits.may_send, call.ticket)
+            mail = OutgoingMail(
+                call.id, call.sender, call.recipients, text, may_send, self._permits.in_contact, call.dsn
+            )
+            answers = await connection.send(mail, call.stage, call.unsent)
+        return calls.Sent(state_of(connection), answers, text.taken_unchanged)
+
+    def _offer(self, call: calls.Offer, content: list[bytes]) -> None:
+        session = self._sessions[call.session]
+        connection, offered = session.connection, session.offered
+        assert connection is not None
+        assert offered is not None
+
+        async def run() -> None:
+            connection.lost = None
+            await offered.run()
+            self._watch(call.session, connection)
+
+        if offered.add(call, content) and (session.task is None or session.task.done()):
+            session.task = self._start(run())
+
+    def _watch(self, number: int, connection: SmtpConnection) -> None:
+        """Tell the node if the server ends the session, or speaks out of turn, before the next call."""
+
+        def on_lost(lost: asyncio.Future[None]) -> None:
+            if connection.lost is lost and not connection.usable:
+                self._tell(calls.Broken(number))
+
+        connection.lost = self._loop.create_future()
+        connection.lost.add_done_callback(on_lost)
+
+    def _close(self, number: int, *, politely: bool) -> None:
+        session = self._sessions.pop(number)
+        if session.task is not None:
+            session.task.cancel()
+        if (connection := session.connection) is not None:
+            connection.lost = None
+            if politely:
+                connection.quit()
+            else:
+                connection.abort()
+
+    # --- Lookups
+
+    async def _ask(self, call: calls.Ask) -> object:
+        from smtpraft.dns.nameservers import NameServers
+
+        try:
+            return await NameServers(call.servers, "").ask(call.name, call.type, self._parsing)
+        except (OSError, ValueError) as error:
+            raise LookupFailed(str(error) or type(error).__name__) from None
+
+    async def _fetch(self, call: calls.Fetch) -> object:
+        from smtpraft.delivery.internet.policy import BadPolicy
+
+        try:
+            return await self._fetcher.fetch(call.domain)
+        except BadPolicy as error:
+            raise LookupFailed(str(error)) from None
+
+    @cached_property
+    def _fetcher(self) -> PolicyFetcher:
+        from smtpraft.delivery.internet.policy_fetch import PolicyFetcher
+        from smtpraft.dns.resolver import Resolver
+
+        settings = self._setup.settings
+        resolver = Resolver(settings.nameservers, dnssec=settings.dnssec)
+        return PolicyFetcher(resolver, private_destinations=settings.private_destinations, source=self._source)
+
+
+def _printable(text: str) -> str:
+    """Return `text` without lone surrogates, which a server's header may put into an error and MessagePack refuses."""
+    return text.encode("utf-8", "backslashreplace").decode()

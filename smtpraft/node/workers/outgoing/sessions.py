@@ -1,0 +1,318 @@
+"""The node's stand-ins for sessions in a worker, and the `SmtpWorker` that delivers over them.
+
+The node reads no message text here, and no reply: it gets each recipient's `Answer`. If the worker ends, its jobs go
+back to the schedule without a result, and their messages become suspect (`delivery.poison.guard`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import AsyncIterator, Sequence
+from typing import Final
+
+import msgspec
+
+from smtpraft.delivery.attempt import Answer, OutgoingMail, RemoteHost
+from smtpraft.delivery.content.text import MailText
+from smtpraft.delivery.destination import DestinationQueue, Job
+from smtpraft.delivery.smtp.client import SmtpConnection, Stage
+from smtpraft.delivery.smtp.pipeline import Attempt, is_simple
+from smtpraft.delivery.smtp.session import Server, Timeouts
+from smtpraft.delivery.smtp.worker import SmtpWorker
+from smtpraft.delivery.workers import Answered, WorkSource
+from smtpraft.node.workers.outgoing import calls
+from smtpraft.node.workers.outgoing.links import Event, OutgoingLink, WorkerLost
+from smtpraft.node.workers.outgoing.permits import OFFERED_MAX, Permits
+from smtpraft.runtime.frames import FrameError
+from smtpraft.runtime.sandbox import StepFailed
+from smtpraft.spool.types import MessageInfo, Recipient
+
+log = logging.getLogger("smtpraft.node.outgoing.sessions")
+
+ALONE_FROM: Final = 2
+"""Messages that have lost this many workers are sent one at a time, so that the others do not share the blame."""
+ALONE_WAIT_S: Final = 10.0  # the message before may be at a server that does not answer
+
+_decode_sent: Final = msgspec.msgpack.Decoder(calls.Sent).decode
+
+
+class UnreadText(MailText):
+    """A message that the worker will examine. Only `blocks`, `smtputf8` and `taken_unchanged` may be used."""
+
+    __slots__ = ("smtputf8",)
+
+    def __init__(self, content: Sequence[bytes], smtputf8: bool) -> None:
+        super().__init__(())
+        self.blocks = content
+        self.smtputf8 = smtputf8
+
+
+class RemoteConnection(SmtpConnection):
+    """A session in a worker, as far as `SmtpWorker` and the server sets use it."""
+
+    def __init__(self, link: OutgoingLink, permits: Permits, server: Server, *, lmtp: bool, timeouts: Timeouts) -> None:
+        super().__init__(server, lmtp=lmtp, timeouts=timeouts)
+        self.link = link
+        self.permits = permits
+        self.number = link.new_number()
+        self.stops = 0
+        """How often the worker has left the fast path."""
+        self.pipeline: RemotePipeline | None = None
+        self._is_usable = self._allows_fast_path = False
+        link.sessions[self.number] = self
+
+    @property
+    def usable(self) -> bool:
+        return self._is_usable and not self.is_spent and not self._broken
+
+    @property
+    def allows_fast_path(self) -> bool:
+        return self._allows_fast_path
+
+    def take_state(self, state: calls.ConnectionFacts) -> None:
+        """Adopt the state that the worker has reported."""
+        self._is_usable, self._allows_fast_path, self.messages = state.usable, state.allows_fast_path, state.messages
+
+    async def send(self, transaction: OutgoingMail, stage: Stage = Stage.NEW, unsent: bytes = b"") -> list[Answer]:
+        """As `SmtpConnection.send`. Also raises WorkerLost."""
+        text, link = transaction.text, self.link
+        assert isinstance(text, UnreadText)
+        ticket = self.permits.issue(transaction.id, valid=transaction.may_send())
+        self.in_transaction = True
+        try:
+            call = calls.Transact(
+                link.new_number(),
+                self.number,
+                ticket,
+                transaction.id,
+                transaction.sender,
+                list(transaction.recipients),
+                transaction.dsn,
+                text.smtputf8,
+                text.taken_unchanged,
+                stage,
+                unsent,
+            )
+            link.tell_with(call, text.blocks)
+            sent = _decode_sent(await link.wait_result(call.number))
+        except StepFailed:
+            raise  # nothing of the message was sent
+        except BaseException:
+            self.abort()
+            raise
+        finally:
+            self.in_transaction = False
+            self.permits.release(transaction.id, ticket)
+        text.taken_unchanged = sent.taken_unchanged
+        self.take_state(sent.state)
+        return sent.answers
+
+    def quit(self) -> None:
+        self._broken = "closed"
+        if self.link.sessions.pop(self.number, None) is not None:
+            self.link.tell(calls.Close(self.number))
+
+    def abort(self) -> None:
+        """Drop the connection. The owner still gets the answers of its attempts, and must then call `quit`."""
+        if self.number in self.link.sessions:
+            self.link.tell(calls.Cut(self.number))
+        self._break("closed")
+
+    def take_event(self, event: Event) -> None:
+        if isinstance(event, calls.Broken):
+            self._is_usable = False
+            self._wake()
+        elif self.pipeline is not None:
+            self.pipeline.take_event(event)
+        else:
+            raise FrameError(f"{type(event).__name__} without an offer")
+
+    def worker_lost(self) -> None:
+        self._break("the worker has ended")
+        if self.pipeline is not None:
+            self.pipeline.end()
+
+
+class RemotePipeline:
+    """Offers jobs to the `Pipeline` of a session in a worker, and concludes those that it delivers.
+
+    The worker cannot take a job at the moment of a final dot, so it is given some in advance: when at least as many
+    wait as there are connections, as in `Pipeline`.
+    """
+
+    def __init__(
+        self, source: WorkSource, queue: DestinationQueue, connection: RemoteConnection, peer: RemoteHost
+    ) -> None:
+        self._source = source
+        self._queue = queue
+        self._connection = connection
+        self._peer = peer
+        self._loop = asyncio.get_running_loop()
+        self._offered: dict[int, Attempt] = {}
+        """By ticket, in order."""
+        self._offered_max = OFFERED_MAX if queue.pace is None else 1  # a paced attempt begins at its turn
+        self._left: list[Attempt] = []
+        self._over: asyncio.Future[None] = self._loop.create_future()
+
+    async def run(self, first: Job) -> list[Attempt]:
+        """Deliver `first` and the next jobs, until none is due or one needs the slow path. Return those unfinished."""
+        connection = self._connection
+        connection.pipeline, connection.in_transaction = self, True
+        try:
+            self._offer_from(first)
+            await self._over
+        finally:
+            connection.pipeline, connection.in_transaction = None, False
+            rest = [self._withdraw(ticket) for ticket in list(self._offered)]
+        for attempt in reversed(rest):
+            if connection.link.lost:
+                note_lost(attempt.job)
+            self._source.put_back(attempt.job, first=True)
+        if rest:
+            self._source.kick(self._queue)
+        return self._left
+
+    def end(self) -> None:
+        """Make `run` return. The jobs that are still offered are put back."""
+        if not self._over.done():
+            self._over.set_result(None)
+
+    def take_event(self, event: calls.Delivered | calls.Returned | calls.PipelineLeft) -> None:
+        """Handle the worker's report on offered jobs."""
+        if self._over.done():
+            return
+        match event:
+            case calls.Delivered():
+                self._delivered(event)
+            case calls.Returned():
+                self._source.put_back(self._withdraw(event.ticket).job, first=True)
+                self._source.kick(self._queue)
+                if not self._offered:
+                    self.end()
+            case calls.PipelineLeft():
+                self._connection.stops += 1
+                self._connection.take_state(event.state)
+                for ticket, stage, unsent in event.left:
+                    attempt = self._withdraw(ticket)
+                    attempt.stage, attempt.unsent = stage, unsent
+                    self._left.append(attempt)
+                self.end()
+
+    def _delivered(self, event: calls.Delivered) -> None:
+        answered = list(zip(self._offered[event.ticket].job.recipients, event.answers, strict=True))
+        attempt = self._withdraw(event.ticket)
+        assert attempt.content is not None
+        self._connection.take_state(event.state)
+        self._source.conclude(attempt.job, answered, attempt.content, self._peer, event.seconds)
+        self._source.session_worked(self._queue)
+        self._offer_from(self._next_job())
+
+    def _next_job(self) -> Job | None:
+        queue, count = self._queue, len(self._offered)
+        if (
+            not self._connection.usable
+            or count >= self._offered_max
+            or (count and len(queue.ready) < queue.connections)
+        ):
+            return None
+        return self._source.take(queue)
+
+    def _offer_from(self, job: Job | None) -> None:
+        source, queue, offered = self._source, self._queue, self._offered
+        while job is not None:
+            attempt = Attempt(job, self._loop.time())
+            if is_simple(job) and not job.item.workers_lost:
+                attempt.content = source.body_in_memory(job.item.info)
+            if attempt.content is not None:
+                self._offer(attempt, attempt.content)
+                job = self._next_job()
+                continue
+            if offered:
+                self._offered_max = 1  # it is taken again when the others have ended, or by another connection
+                source.put_back(job, first=True)
+                source.kick(queue)
+            else:
+                self._left.append(attempt)
+            break
+        if not offered:
+            self.end()
+
+    def _offer(self, attempt: Attempt, content: Sequence[bytes]) -> None:
+        connection, job = self._connection, attempt.job
+        info = msgspec.structs.replace(job.item.info, recipients=job.recipients)
+        ticket = connection.permits.issue(info.id, valid=job.current)
+        self._source.taken_ahead += bool(self._offered)
+        self._offered[ticket] = attempt
+        offer = calls.Offer(connection.number, connection.stops, ticket, info, self._queue.messages_per_connection)
+        connection.link.tell_with(offer, content)
+
+    def _withdraw(self, ticket: int) -> Attempt:
+        attempt = self._offered.pop(ticket)
+        self._source.taken_ahead -= bool(self._offered)
+        self._connection.permits.release(attempt.job.item.info.id, ticket)
+        return attempt
+
+
+class RemoteSmtpWorker(SmtpWorker):
+    """An `SmtpWorker` whose connections are `RemoteConnection`s. All of a node's share the lock `alone`."""
+
+    def __init__(self, source: WorkSource, queue: DestinationQueue, timeouts: Timeouts, alone: asyncio.Lock) -> None:
+        super().__init__(source, queue, timeouts)
+        self._alone = alone
+
+    async def _run_pipeline(self, connection: SmtpConnection) -> list[Attempt]:
+        assert isinstance(connection, RemoteConnection)
+        while connection.usable and connection.allows_fast_path and not self._source.draining:
+            job = self._source.take(self._queue)
+            if job is None:
+                if not await self._idle(connection):
+                    break
+            elif left := await RemotePipeline(self._source, self._queue, connection, self._peer).run(job):
+                return left
+        return []
+
+    def _leave(self, *, politely: bool = True) -> None:
+        connection = self._connection
+        super()._leave(politely=politely)
+        if connection is not None:
+            connection.quit()  # also after `abort`
+
+    async def _examined(self, info: MessageInfo, content: Sequence[bytes]) -> MailText:
+        return UnreadText(content, info.smtputf8)
+
+    async def _transactions(
+        self,
+        job: Job,
+        info: MessageInfo,
+        content: Sequence[bytes],
+        pending: list[Recipient],
+        answered: Answered,
+        begun: Attempt | None,
+    ) -> None:
+        try:
+            async with _turn(self._alone) if job.item.workers_lost >= ALONE_FROM else contextlib.nullcontext():
+                await super()._transactions(job, info, content, pending, answered, begun)
+        except WorkerLost:
+            note_lost(job)
+            raise
+        job.item.workers_lost = 0  # a worker has survived it, so the earlier ones ended for other reasons
+
+
+def note_lost(job: Job) -> None:
+    """Record that the job's message was in a worker when that ended."""
+    log.warning("worker lost id=%s: it is tried again, and may arrive twice", job.item.info.id)
+    job.item.workers_lost += 1
+    job.item.rehearsed = False
+
+
+@contextlib.asynccontextmanager
+async def _turn(lock: asyncio.Lock) -> AsyncIterator[None]:
+    """Hold `lock`, or go on without it after `ALONE_WAIT_S`."""
+    with contextlib.ExitStack() as held:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(ALONE_WAIT_S):
+                await lock.acquire()
+                held.callback(lock.release)
+        yield

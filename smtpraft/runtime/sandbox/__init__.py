@@ -1,0 +1,7 @@
+"""Child processes for work on text that strangers chose: a crash or an endless loop there does not stop the node."""
+
+from __future__ import annotations
+
+from smtpraft.runtime.sandbox.pool import ForkServer, InProcess, ProcessSandbox, Sandbox, StepFailed
+
+__all__ = ["ForkServer", "InProcess", "ProcessSandbox", "Sandbox", "StepFailed"]

@@ -1,0 +1,346 @@
+"""The node's side of the sandbox: runs a step in a child process, and says if the step failed.
+
+A step is a module-level function `step(argument, blocks) -> blocks`. It has failed if it raised an exception, exceeded
+its limits (see `child`) or ended its process, twice in a row. One failure proves nothing: an operator or the kernel may
+have killed the child. If no child can be started the caller waits, for that says nothing about the step. Nor does a
+process that stands still, such as a stopped one: no limit of its own can end it, so this side replaces it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import os
+import pickle
+import signal
+import socket
+import sys
+import threading
+import time
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from typing import Final, Protocol, TypeVar
+
+from smtpraft._version import __version__
+from smtpraft.errors import SmtpRaftError
+from smtpraft.runtime.sandbox.child import BLOCK_BYTES_MAX, CPU_S_PER_MIB, LENGTH, MIB, STALL_S, serve_forks
+
+log = logging.getLogger("smtpraft.sandbox.pool")
+
+CHILDREN_MAX: Final = 8
+QUICK_CHILDREN: Final = 2
+SLOW_S: Final = 0.05
+"""`QUICK_CHILDREN` steps run at a time. One that takes longer than this no longer counts, so it delays no other."""
+START_AGAIN_S: Final = 1.0
+FORK_S: Final = 3.0
+"""How long the fork server has for a child or an exit status."""
+SPAWN_S: Final = 15.0  # in addition, if it must be started first: normally under a second
+CALL_S: Final = 3 * STALL_S
+"""How long a child has for a step, besides the time for its input: longer than its own limits allow on an idle machine.
+
+This limit and `FORK_S` double each time that they end a wait, because the machine may only be slow."""
+END_S: Final = 1.0  # for the fork server to end its children
+_TICKS: Final = 4
+
+_T = TypeVar("_T")
+Step = Callable[[_T, Sequence[bytes]], Iterable[bytes]]
+
+
+class StepFailed(SmtpRaftError):
+    """A step cannot be completed on this input. The text is one line for an operator; `details` may be a traceback."""
+
+    def __init__(self, reason: str, details: str = "") -> None:
+        super().__init__(reason)
+        self.details = details
+
+
+class Sandbox(Protocol):
+    """Runs steps."""
+
+    @property
+    def isolates(self) -> bool:
+        """True if a step that crashes or never ends cannot harm the caller's process."""
+
+    async def run(self, step: Step[_T], argument: _T, blocks: Sequence[bytes]) -> list[bytes]:
+        """Return the bytes of `step(argument, blocks)`, in blocks that may be cut differently.
+
+        Raises:
+            StepFailed: the step raised an exception, crashed or exceeded its limits.
+        """
+
+
+class InProcess:
+    """A `Sandbox` that runs steps on the caller's loop, for programs that cannot have child processes."""
+
+    isolates: Final = False
+
+    async def run(self, step: Step[_T], argument: _T, blocks: Sequence[bytes]) -> list[bytes]:
+        try:
+            return list(step(argument, blocks))
+        except Exception as error:
+            raise StepFailed(f"{step.__name__} raised {type(error).__name__}", repr(error)) from error
+
+
+class ForkServer:
+    """The process that forks the children. It is started when the first child is needed, and again if it has ended."""
+
+    def __init__(self) -> None:
+        self._control: socket.socket | None = None
+        self._pid = 0
+        self._killed: list[int] = []
+
+    @property
+    def is_started(self) -> bool:
+        """True if the process has been started, and not ended from here."""
+        return self._control is not None
+
+    def fork_early(self) -> None:
+        """Start it as a copy of this process, which is much quicker than a new interpreter.
+
+        Call this before secrets are read. It does nothing if there are threads: a copy could inherit a held lock.
+        """
+        if threading.active_count() > 1:
+            return
+        ours, theirs = socket.socketpair()
+        with theirs:
+            try:
+                self._pid = os.fork()
+            except OSError:
+                ours.close()
+                return
+            if not self._pid:
+                ours.close()
+                serve_forks(theirs)
+        self._control = ours
+
+    def request_child(self, data: socket.socket, status: socket.socket) -> None:
+        """Ask for a child that serves on `data`; its exit status is written to `status`.
+
+        Raises:
+            OSError: the request cannot be made now.
+        """
+        descriptors = [data.fileno(), status.fileno()]
+        if self._control is not None:
+            with contextlib.suppress(ConnectionError):
+                socket.send_fds(self._control, [b"."], descriptors, socket.MSG_DONTWAIT)
+                return
+            self.close()
+        socket.send_fds(self._spawn(), [b"."], descriptors, socket.MSG_DONTWAIT)
+
+    def _spawn(self) -> socket.socket:
+        ours, theirs = socket.socketpair()
+        program = "import sys; from smtpraft.runtime.sandbox.child import main; main(sys.argv[1])"
+        with theirs, contextlib.ExitStack() as undo:
+            undo.callback(ours.close)
+            self._pid = os.posix_spawn(
+                sys.executable,
+                [sys.executable, "-P", "-c", program, __version__],
+                os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
+                file_actions=[(os.POSIX_SPAWN_DUP2, theirs.fileno(), 0)],
+            )
+            undo.pop_all()
+        self._control = ours
+        return ours
+
+    def close(self) -> None:
+        """End the process and its children. It is killed if it takes longer than `END_S`."""
+        if self._control is not None:
+            self._control.close()
+            self._control = None
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(self._pid, signal.SIGCONT)
+            deadline = time.monotonic() + END_S
+            while not _is_reaped(self._pid):
+                if time.monotonic() > deadline:
+                    self._kill()
+                    break
+                time.sleep(0.001)
+        self._killed = [pid for pid in self._killed if not _is_reaped(pid)]
+
+    def kill(self) -> None:
+        """End the process without waiting. Its children go on until their connections close."""
+        if self._control is not None:
+            self._control.close()
+            self._control = None
+            self._kill()
+
+    def _kill(self) -> None:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(self._pid, signal.SIGKILL)
+        self._killed = [*(pid for pid in self._killed if not _is_reaped(pid)), self._pid]
+
+
+class ProcessSandbox:
+    """A `Sandbox` of child processes."""
+
+    isolates: Final = True
+
+    def __init__(self, server: ForkServer) -> None:
+        self._server = server
+        self._idle: list[_Child] = []
+        self._quick = asyncio.Semaphore(QUICK_CHILDREN)
+        self._all = asyncio.Semaphore(CHILDREN_MAX)
+        self._fork_s = FORK_S
+        self._spawned_until = 0.0
+        self._replacements = 0
+
+    async def run(self, step: Step[_T], argument: _T, blocks: Sequence[bytes]) -> list[bytes]:
+        request = [pickle.dumps((step, argument)), *blocks]
+        await self._quick.acquire()
+        with contextlib.ExitStack() as quick_place:
+            quick_place.callback(self._quick.release)
+            async with self._all:
+                quick_place.callback(asyncio.get_running_loop().call_later(SLOW_S, quick_place.close).cancel)
+                with contextlib.suppress(StepFailed):
+                    return await self._run_in(self._idle.pop() if self._idle else await self._new_child(), request)
+                try:
+                    return await self._run_in(await self._new_child(), request)
+                except StepFailed as error:
+                    raise StepFailed(f"{step.__name__} {error}", error.details) from None
+
+    async def _run_in(self, child: _Child, request: list[bytes]) -> list[bytes]:
+        limit_s = CALL_S + 2 * CPU_S_PER_MIB * sum(map(len, request)) / MIB
+        while True:
+            try:
+                async with _timeout(limit_s):
+                    result = await child.call(request)
+                break
+            except TimeoutError:
+                log.warning("a child process has not answered for %.0f s: its step runs again in another", limit_s)
+                child.close()
+            except BaseException:
+                child.close()
+                raise
+            child, limit_s = await self._new_child(), 2 * limit_s
+        if len(self._idle) < QUICK_CHILDREN:
+            self._idle.append(child)
+        else:
+            child.close()
+        return result
+
+    async def _new_child(self) -> _Child:
+        while True:
+            replacements, now = self._replacements, time.monotonic()
+            if not self._server.is_started:
+                self._spawned_until = now + SPAWN_S
+            limit_s = self._fork_s + max(0.0, self._spawned_until - now)
+            try:
+                async with _timeout(limit_s):
+                    child = await _Child.start(self._server)
+            except TimeoutError:
+                if replacements == self._replacements:
+                    log.warning("the fork server has not answered for %.0f s: another is started", limit_s)
+                    self._server.kill()
+                    self._replacements += 1
+                    self._fork_s *= 2
+            except (OSError, EOFError) as error:
+                if replacements == self._replacements:  # otherwise another step has just replaced the server
+                    log.error("no child process can be started, so some mail waits error=%r", error)
+                    await asyncio.sleep(START_AGAIN_S)
+            else:
+                self._fork_s, self._spawned_until = FORK_S, 0.0
+                return child
+
+    def close(self) -> None:
+        """End all processes. No step may be running."""
+        while self._idle:
+            self._idle.pop().close()
+        self._server.close()
+
+
+class _Child:
+    """The connection to one child."""
+
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, status: socket.socket) -> None:
+        self._reader = reader
+        self._writer = writer
+        self._status = status
+
+    @classmethod
+    async def start(cls, server: ForkServer) -> _Child:
+        """Return a child that is ready for a request. Raises OSError or EOFError if none could be started."""
+        with contextlib.ExitStack() as undo:
+            data, their_data = map(undo.enter_context, socket.socketpair())
+            status, their_status = map(undo.enter_context, socket.socketpair())
+            with their_data, their_status:
+                server.request_child(their_data, their_status)
+            status.setblocking(False)
+            child = cls(*await asyncio.open_unix_connection(sock=data, limit=BLOCK_BYTES_MAX), status)
+            undo.callback(child.close)
+            await child._read_frame()
+            undo.pop_all()
+            return child
+
+    async def call(self, request: list[bytes]) -> list[bytes]:
+        """Send a request and return its result. Raises StepFailed."""
+        writer = self._writer
+        try:
+            if writer.is_closing():
+                raise EOFError
+            head = LENGTH.pack(len(request))
+            for block in request:
+                writer.writelines((head, LENGTH.pack(len(block)), block))
+                head = b""
+                await writer.drain()
+            failure, *result = await self._read_frame()
+        except (OSError, EOFError):
+            raise StepFailed(await self._wait_ending()) from None
+        if failure:
+            details = failure.decode(errors="replace")
+            raise StepFailed("ran out of memory" if details.endswith("MemoryError\n") else "raised an error", details)
+        return result
+
+    async def _wait_ending(self) -> str:
+        """Describe how the child has ended, from the exit status that the fork server reports."""
+        status = b""
+        with contextlib.suppress(TimeoutError):
+            async with _timeout(FORK_S):
+                status = await asyncio.get_running_loop().sock_recv(self._status, 16)
+        return _ending(int(status)) if status else "ended its process"
+
+    async def _read_frame(self) -> list[bytes]:
+        return [await self._reader.readexactly(await self._read_length()) for _ in range(await self._read_length())]
+
+    async def _read_length(self) -> int:
+        return int.from_bytes(await self._reader.readexactly(LENGTH.size))
+
+    def close(self) -> None:
+        """Disconnect. The child exits when it notices, at the latest when its step has used up its time."""
+        self._writer.transport.abort()
+        self._status.close()
+
+
+@contextlib.asynccontextmanager
+async def _timeout(seconds: float) -> AsyncIterator[None]:
+    """Like `asyncio.timeout`, but counted in ticks, so that a pause of this process is not blamed on another."""
+    loop = asyncio.get_running_loop()
+    timer: asyncio.TimerHandle
+
+    def tick(left: int) -> None:
+        nonlocal timer
+        if left:
+            timer = loop.call_later(seconds / _TICKS, tick, left - 1)
+        else:
+            limit.reschedule(loop.time())
+
+    async with asyncio.timeout(None) as limit:
+        timer = loop.call_later(seconds / _TICKS, tick, _TICKS - 1)
+        try:
+            yield
+        finally:
+            timer.cancel()
+
+
+def _is_reaped(pid: int) -> bool:
+    """True if this child of ours has ended. Its exit status is then collected."""
+    try:
+        return os.waitpid(pid, os.WNOHANG)[0] != 0
+    except ChildProcessError:
+        return True
+
+
+def _ending(code: int) -> str:
+    """Describe an exit code, which is negative for a signal."""
+    if -code in (signal.SIGPROF, signal.SIGALRM):
+        return "exceeded its time limit"
+    return f"ended its process with {f'signal {-code}' if code < 0 else f'status {code}'}"
