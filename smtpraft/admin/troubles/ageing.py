@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable
@@ -13,8 +14,11 @@ import msgspec
 
 from smtpraft.admin.views import MessageView
 from smtpraft.errors import SmtpRaftError
+from smtpraft.runtime.tasks import Tasks
 from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.selection import MailQuery
+
+log = logging.getLogger(__name__)
 
 AGED_S: Final = 3600.0  # greylisting is over by then
 AGED_MIN: Final = 5  # a few mistyped addresses are normal
@@ -60,27 +64,26 @@ class QueueAgeing:
         self._is_ours = is_ours
         self._found = AgedMail()
         self._found_at = -FRESH_S
-        self._examining: asyncio.Task[None] | None = None
+        self._tasks = Tasks(log, vital=False)
 
     async def current(self, oldest_age_s: float | None, timeout_s: float) -> AgedMail:
         """Return the aged mail. If the disk takes more than `timeout_s`, return the previous result."""
         if oldest_age_s is not None and oldest_age_s < AGED_S:
             self._found, self._found_at = AgedMail(), -FRESH_S
-        elif time.monotonic() - self._found_at >= FRESH_S and (self._examining is None or self._examining.done()):
-            self._examining = asyncio.create_task(self._examine(), name="queue-ageing")
-            await asyncio.wait([self._examining], timeout=timeout_s)
+        elif time.monotonic() - self._found_at >= FRESH_S and not self._tasks.running:
+            await asyncio.wait([self._tasks.start(self._examine(), "queue-ageing")], timeout=timeout_s)
         return self._found
 
     async def close(self) -> None:
         """Stop an examination that is under way."""
-        if self._examining is not None:
-            self._examining.cancel()
-            await asyncio.wait([self._examining])
+        await self._tasks.close()
 
     async def _examine(self) -> None:
-        with contextlib.suppress(SmtpRaftError):  # the node is stopping, or its queue is being replaced
-            self._found = aged_mail(await self._old_messages())
-        self._found_at = time.monotonic()
+        try:
+            with contextlib.suppress(SmtpRaftError):  # the node is stopping, or its queue is being replaced
+                self._found = aged_mail(await self._old_messages())
+        finally:
+            self._found_at = time.monotonic()
 
     async def _old_messages(self) -> list[OldMessage]:
         """Return the oldest messages that wait. Held ones take no place among them, however many there are."""

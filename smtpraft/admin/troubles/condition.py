@@ -12,9 +12,11 @@ OPERATION: Final = "condition"
 # With these limits, an answer fits the 12 KiB of an RPC.
 OUTAGES_MAX: Final = 4
 FILTERS_MAX: Final = 5
+TASKS_MAX: Final = 10
+TASK_BYTES_MAX: Final = 40
 NAME_BYTES_MAX: Final = 300
 PROBLEM_BYTES_MAX: Final = 250
-REASON_BYTES_MAX: Final = 1500  # a line of an SMTP reply has 512 (RFC 5321 §4.5.3.1.5)
+REASON_BYTES_MAX: Final = 1400  # a line of an SMTP reply has 512 (RFC 5321 §4.5.3.1.5)
 
 _WILDCARDS: Final = frozenset({"", "0.0.0.0", "::"})  # noqa: S104 -- recognized, not listened on
 
@@ -51,6 +53,8 @@ class NodeCondition(Struct, kw_only=True):
     wall_ahead_s: int = 0
     """How far the machine's clock is ahead of cluster time."""
     history_problem: str = ""
+    failed_tasks: list[str] = []
+    """The kinds of the background tasks that have failed, and that the node carries on without."""
     admin_host: str = ""
     admin_port: int = 0
     admin_tls: bool = False

@@ -17,7 +17,7 @@ from smtpraft.admin.views import DifferenceView, choices, doc
 
 KINDS: Final = (
     *("majority", "store", "relay", "filter", "ready", "ageing", "poison", "certificate"),
-    *("settings", "suspended", "disk", "node", "clock", "history"),
+    *("settings", "suspended", "disk", "node", "clock", "history", "task"),
 )
 """In the order in which troubles of one level are listed."""
 FILTER_WINDOW_S: Final = 300
@@ -63,6 +63,12 @@ class ClusterFacts:
     now: float
     voters: Sequence[str]
     has_quorum: bool
+    node_id: str = "This node"
+    """The node that judges."""
+    addresses: Mapping[str, str] = field(default_factory=dict)
+    """The cluster addresses of its peers, whether they answered or not."""
+    clocks: Mapping[str, float] = field(default_factory=dict)
+    """Each member's clock when it answered, shortly before `now`."""
     missing: Sequence[str] = ()
     """The members that did not answer."""
     abstaining: Sequence[str] = ()
@@ -81,7 +87,7 @@ class ClusterFacts:
 def judge(facts: ClusterFacts) -> TroublesView:
     """Return the troubles: the critical ones first, and within a level those of mail before those of nodes."""
     rules = (_majority, _outages, _filters, _readiness, _queue, _certificates, _settings, _disks, _nodes, _clocks)
-    troubles = [trouble for rule in rules for trouble in rule(facts)]
+    troubles = [trouble for rule in (*rules, _tasks) for trouble in rule(facts)]
     troubles.sort(key=lambda trouble: (trouble.level != _CRITICAL, KINDS.index(trouble.kind)))
     if not troubles:
         return TroublesView("ok", "Healthy: mail is accepted and delivered", [])
@@ -284,6 +290,18 @@ def _nodes(facts: ClusterFacts) -> Iterator[TroubleView]:
             remedy = "Check its disk. Mail is not affected, but a search may miss some."
             title = f"{node} does not write its history"
             yield TroubleView("history", _WARNING, title, [condition.history_problem], remedy)
+
+
+def _tasks(facts: ClusterFacts) -> Iterator[TroubleView]:
+    for node, condition in facts.conditions.items():
+        if condition.failed_tasks:
+            yield TroubleView(
+                "task",
+                _WARNING,
+                f"A background task of {node} has failed: {', '.join(condition.failed_tasks)}",
+                ["The node still accepts and delivers mail."],
+                f"Report it as a bug, with the lines `task failed` of the node's log. Then restart {node}.",
+            )
 
 
 def _reasons(name: str, by_node: Mapping[str, str]) -> list[str]:

@@ -16,6 +16,8 @@ from smtpraft.admin.troubles.condition import (
     OUTAGES_MAX,
     PROBLEM_BYTES_MAX,
     REASON_BYTES_MAX,
+    TASK_BYTES_MAX,
+    TASKS_MAX,
     FilterFailure,
     NodeCondition,
     ServerOutage,
@@ -73,6 +75,7 @@ class OwnCondition:
         not_ready: Callable[[], Sequence[str]],
         wall_ahead_ms: Callable[[], int],
         admin_address: Callable[[], tuple[str, int]],
+        failed_tasks: Callable[[], Sequence[str]] = tuple,
     ) -> None:
         self._config = config
         self._delivery = delivery
@@ -83,6 +86,7 @@ class OwnCondition:
         self._not_ready = not_ready
         self._wall_ahead_ms = wall_ahead_ms
         self._admin_address = admin_address
+        self._failed_tasks = failed_tasks
         self._stores: tuple[Routes, dict[Destination, str]] | None = None
         self.filters = FilterFailures()
 
@@ -108,6 +112,7 @@ class OwnCondition:
             not_ready=list(self._not_ready()),
             wall_ahead_s=self._wall_ahead_ms() // 1000,
             history_problem=cut(self._history_problem(), NAME_BYTES_MAX),
+            failed_tasks=[cut(kind, TASK_BYTES_MAX) for kind in self._failed_tasks()[:TASKS_MAX]],
             admin_host=host,
             admin_port=port,
             admin_tls=bool(config.admin.tls_cert_file),

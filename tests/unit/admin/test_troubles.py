@@ -53,6 +53,7 @@ def certificates(days_left: float, **acme: Any) -> list[dict[str, Any]]:
         ({"conditions": clocks(299, -299)}, "ok", "Healthy"),
         ({"conditions": clocks(0, -600)}, "warning", "The clock of b is 10 minutes behind the cluster's time"),
         ({"conditions": clocks(7200, 7201)}, "warning", "The cluster's time is 2 hours behind the nodes' clocks"),
+        ({"conditions": {"b": NodeCondition(failed_tasks=["x"])}}, "warning", "A background task of b has failed: x"),
         ({"abstaining": ["b"]}, "warning", "b does not vote"),
     ],
 )
@@ -127,5 +128,6 @@ def test_the_largest_condition_fits_one_answer() -> None:
         filters=[FilterFailure(name, 10**9, True, cut(name, condition.PROBLEM_BYTES_MAX))] * condition.FILTERS_MAX,
         not_ready=list(CHECKS),
         history_problem=name,
+        failed_tasks=[cut(name, condition.TASK_BYTES_MAX)] * condition.TASKS_MAX,
     )
     assert len(msgspec.msgpack.encode(largest)) < 11 * 1024
