@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import logging
 import time
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Annotated, Final
@@ -12,7 +13,9 @@ from msgspec import Struct
 
 from smtpraft.admin.routes import AccessRole, Handlers, get
 from smtpraft.admin.views import choices, doc
+from smtpraft.runtime.tasks import Tasks
 
+log = logging.getLogger(__name__)
 DOMAINS_MAX: Final = 200
 RECORDS_MAX: Final = 500
 FRESH_S: Final = 30.0
@@ -76,13 +79,14 @@ class DomainHandlers(Handlers):
         self._check_dns = check_dns
         self._dns: DnsCheckView | None = None
         self._checked_at = -FRESH_S
+        self._tasks = Tasks(log, vital=False)
         self._checking: asyncio.Task[None] | None = None
 
     @get("/v1/domains", AccessRole.READ)
     async def get_domains(self, query: DomainsQuery) -> DomainsView:
         """List the local domains and the state of their DNS records."""
         if query.check and self._checking is None and time.monotonic() - self._checked_at >= FRESH_S:
-            self._checking = asyncio.create_task(self._check(), name="dns-check")
+            self._checking = self._tasks.start(self._check(), "dns-check")
         domains = list(itertools.islice(self._domains(), DOMAINS_MAX + 1))
         return DomainsView(domains[:DOMAINS_MAX], len(domains) > DOMAINS_MAX, self._dns, self._checking is not None)
 

@@ -16,7 +16,8 @@ from typing import Final, cast
 
 from smtpraft.bench.suite import BenchFailed
 from smtpraft.cluster.base.addresses import format_address
-from smtpraft.mail.benchdomain import BENCH_ADDRESS, BENCH_DOMAIN, BENCH_LEVEL, DISCARDED, LEVEL_TOO_LOW
+from smtpraft.features import Feature
+from smtpraft.mail.benchdomain import BENCH_ADDRESS, BENCH_DOMAIN, DISCARDED, LEVEL_TOO_LOW
 
 REPLIES_BYTES_MAX: Final = 64 * 1024  # for all replies to one write
 REPLY_SHOWN_CHARS: Final = 200
@@ -225,12 +226,14 @@ async def open_discarding(server: SmtpServerAccess) -> BenchSession:
             return session
         if reply == LEVEL_TOO_LOW:
             raise ClusterNotUpgraded(
-                f"its cluster is below level {BENCH_LEVEL}, so a node might deliver the mail: upgrade and start the "
-                "nodes that `smtpraft status` names"
+                f"its cluster is below level {Feature.BENCH_DOMAIN}, so a node might deliver the mail: upgrade "
+                "and start the nodes that `smtpraft status` names"
             )
         if reply.startswith("550 5.7.1 "):
             raise SessionFailed(f"this client may not relay: add it to smtp.relay_networks, or log in ({reply})")
-        raise SessionFailed(f"it is not a smtpraft node of level {BENCH_LEVEL}, and might deliver the mail ({reply})")
+        raise SessionFailed(
+            f"it is not a smtpraft node of level {Feature.BENCH_DOMAIN}, and might deliver the mail ({reply})"
+        )
     except BaseException:
         session.close()
         raise

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
@@ -22,6 +22,7 @@ from smtpraft.delivery.smtp.network import Network
 from smtpraft.delivery.smtp.session import Timeouts
 from smtpraft.delivery.smtp.worker import SmtpWorker
 from smtpraft.delivery.workers import MAILDIR_THREADS, DiscardWorker, MaildirWorker, UnroutedWorker, WorkSource
+from smtpraft.runtime.tasks import Tasks
 
 log = logging.getLogger("smtpraft.delivery.delivery")
 
@@ -147,7 +148,7 @@ class Dispatcher:
             queue.slots += 1
             due -= 1
             begun += 1
-            task = self._loop.create_task(self._run_worker(queue), name=f"delivery {queue.destination}")
+            task = self._tasks.start(self._run_worker(queue), f"delivery {queue.destination}")
             self.workers.add(task)
             task.add_done_callback(self._on_worker_done)
         return begun
@@ -179,7 +180,6 @@ class Dispatcher:
 
     def _on_worker_done(self, task: asyncio.Task[None]) -> None:
         self.workers.discard(task)
-        self._tasks.on_done(task)
         if self._crowded_out:
             queue = next(iter(self._crowded_out))
             del self._crowded_out[queue]
@@ -246,27 +246,3 @@ class Turns:
     def _on_timer(self) -> None:
         self._timer = None
         self.go_on()
-
-
-class Tasks:
-    """Delivery's background tasks. An exception in one is logged and passed to `on_failure`."""
-
-    def __init__(self, on_failure: Callable[[BaseException], None] | None) -> None:
-        self._on_failure = on_failure
-        self.running: set[asyncio.Task[None]] = set()
-
-    def start(self, work: Coroutine[None, None, None], name: str) -> asyncio.Task[None]:
-        """Run `work` as a task."""
-        task = asyncio.get_running_loop().create_task(work, name=name)
-        self.running.add(task)
-        task.add_done_callback(self.on_done)
-        return task
-
-    def on_done(self, task: asyncio.Task[None]) -> None:
-        """Done callback: report the task's exception, if it has one."""
-        self.running.discard(task)
-        error = None if task.cancelled() else task.exception()
-        if error is not None:
-            log.error("delivery task died task=%s", task.get_name(), exc_info=error)
-            if self._on_failure is not None:
-                self._on_failure(error)

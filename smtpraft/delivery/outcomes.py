@@ -33,6 +33,7 @@ from smtpraft.delivery.retry import RetrySchedule
 from smtpraft.delivery.routes import Destination, RouteKind
 from smtpraft.delivery.tls.demand import PLAIN_TEXT, PROOFS
 from smtpraft.errors import Stopped
+from smtpraft.features import Feature
 from smtpraft.mail.benchdomain import is_bench_address
 from smtpraft.runtime.histogram import Histogram
 from smtpraft.spool import types as spool
@@ -117,12 +118,12 @@ class Concluder:
         jumped_since: Callable[[int], int] = lambda _: 0,
         to_wall_ms: Callable[[int], int] = lambda cluster_ms: cluster_ms,
         delay_notice_s: float = 0.0,
-        notifies_all: Callable[[], bool] = lambda: False,
+        level: Callable[[], int] = lambda: 1,
     ) -> None:
         """`domains_retry` is the retry schedule for `mx:` routes.
 
         `jumped_since` returns how far the clock has jumped since a given time; jumps do not count towards a message's
-        age. `notifies_all` returns whether the cluster supports delay and success notifications. A delay notification
+        age. `level` returns the cluster's level. A delay notification
         is sent after `delay_notice_s`; 0 turns that off.
         """
         self._node = node
@@ -134,7 +135,7 @@ class Concluder:
         self._jumped_since = jumped_since
         self._to_wall_ms = to_wall_ms
         self._delay_notice_ms = round(delay_notice_s * 1000)
-        self._notifies_all = notifies_all
+        self._level = level
 
     def needs_content(self, info: MessageInfo, now_ms: int) -> bool:
         """True if deferring this message now would notify its sender, of its expiry or of a delay."""
@@ -147,7 +148,7 @@ class Concluder:
             0 < self._delay_notice_ms <= now_ms - self._counts_from_ms(info)
             and info.sender != ""
             and not info.warned
-            and self._notifies_all()
+            and self._level() >= Feature.NOTICES
         )
 
     def _counts_from_ms(self, info: MessageInfo) -> int:
@@ -207,7 +208,7 @@ class Concluder:
             self._count(result)
             log_result(info, recipient, destination, result.state, answer, server, delay_ms)
         recipients = [one for one in lost if _wants(info, one, "FAILURE")]
-        if told and self._notifies_all():
+        if told and self._level() >= Feature.NOTICES:
             recipients += told
         warns = not recipients and bool(late) and self._is_late(info, now_ms)
         if warns:

@@ -29,6 +29,7 @@ from smtpraft.dns import message
 from smtpraft.dns.message import Tlsa
 from smtpraft.dns.nameservers import NameServers, configuration_stamp
 from smtpraft.runtime.cache import ByteCache
+from smtpraft.runtime.tasks import Tasks
 
 log = logging.getLogger("smtpraft.delivery.internet.resolver")
 
@@ -118,6 +119,7 @@ class Resolver:
         self._conf_seen: tuple[int, int] | None = None
         self._look_at = 0.0
         self._is_validation_unproven = False
+        self._tasks = Tasks(log, vital=False)
         self._probe: asyncio.Task[None] | None = None
         self._cache: ByteCache[tuple[str, str], tuple[float, Found[Any]]] = ByteCache(CACHE_BYTES_MAX)
         self._asking: dict[tuple[str, str], asyncio.Task[Found[Any]]] = {}
@@ -196,7 +198,7 @@ class Resolver:
         if self._is_validation_unproven:
             self._is_validation_unproven = False
             if not answer.authentic:
-                self._probe = asyncio.create_task(self._probe_validation(servers), name="dnssec probe")
+                self._probe = self._tasks.start(self._probe_validation(servers), "dnssec probe")
         kept_s = min(answer.ttl_s, KEPT_S_MAX)
         kind = Kind.NO_NAME if answer.code == message.NO_NAME else Kind.FOUND if records else Kind.NO_DATA
         return Found(kind, records, answer.authentic and not servers.distrust, answer.name), kept_s

@@ -15,6 +15,7 @@ from typing import Final
 import msgspec
 
 from smtpraft.errors import SmtpRaftError, Stopped
+from smtpraft.runtime.tasks import Tasks
 from smtpraft.spool.keyvalues import KeyConflict
 from smtpraft.spool.recordclient import Records
 from smtpraft.spool.records import Space
@@ -86,7 +87,7 @@ class Bans:
         self._now_ms = now_ms
         self._is_exempt = is_exempt
         self._uncommitted: dict[str, _Stored] = {}
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = Tasks(log, vital=False)
         self._subscribers: list[Callable[[], None]] = []
         records.subscribe(lambda space: self._notify() if space is Space.BANS else None)
 
@@ -155,14 +156,11 @@ class Bans:
         if len(self._uncommitted) > UNCOMMITTED_MAX:
             del self._uncommitted[next(iter(self._uncommitted))]
         self._notify()
-        task = asyncio.get_running_loop().create_task(self._commit(network, ban), name="ban")
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        self._tasks.start(self._commit(network, ban), "ban")
 
     def close(self) -> None:
         """Cancel the pending commits."""
-        for task in self._tasks:
-            task.cancel()
+        self._tasks.cancel()
 
     def _notify(self) -> None:
         for changed in self._subscribers:

@@ -13,16 +13,16 @@ offered while any account has such a hash.
 
 from __future__ import annotations
 
-import asyncio
 import hashlib
 import hmac
 import logging
 import secrets
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from smtpraft.errors import SmtpRaftError
+from smtpraft.features import Feature
 from smtpraft.logins.bans import network_of
 from smtpraft.logins.conversation import Conversation, LoginResult, Step
 from smtpraft.logins.failed_logins import FailedLogins
@@ -45,7 +45,6 @@ from smtpraft.logins.saslprep import prepared
 from smtpraft.logins.scram import Exchange, Malformed
 from smtpraft.logins.users import (
     DECOY,
-    KEYS_LEVEL,
     NAME_BYTES_MAX,
     PASSWORD_BYTES_MAX,
     Account,
@@ -54,6 +53,7 @@ from smtpraft.logins.users import (
     with_own_hash,
 )
 from smtpraft.mail.mailbox import canonical_address
+from smtpraft.runtime.tasks import Tasks
 from smtpraft.spool.recordclient import Records
 from smtpraft.spool.records import Space
 
@@ -85,7 +85,7 @@ class ClusterLogins:
         self._verified: dict[str, tuple[int, bytes]] = {}
         self._rejected: dict[tuple[int, bytes], None] = {}
         self._renewing: set[str] = set()
-        self._tasks: set[asyncio.Task[Any]] = set()
+        self._tasks = Tasks(log, vital=False)
         self._imported = ImportedAccounts(records)
 
     @property
@@ -105,9 +105,7 @@ class ClusterLogins:
 
     async def close(self) -> None:
         """Cancel the authentication exchanges in progress."""
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._tasks.close()
 
     async def _plain(self, client: str, response: bytes | None, ask: Ask) -> Step:
         parts = (await ask(b"") if response is None else response).split(b"\0")
@@ -205,7 +203,7 @@ class ClusterLogins:
 
     async def _renew(self, client: str, name: str, revision: int, record: Callable[[], bytes]) -> None:
         """Store the account that `record` computes. A failure does not fail the login; the next one tries again."""
-        if name in self._renewing or self._records.level < KEYS_LEVEL:
+        if name in self._renewing or self._records.level < Feature.FURTHER_KEYS:
             return
         self._renewing.add(name)
         try:

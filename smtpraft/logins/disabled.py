@@ -15,10 +15,11 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from smtpraft.features import Feature
 from smtpraft.logins.conversation import Conversation, LoginResult, Logins, Step
 from smtpraft.logins.sasl import refused
 from smtpraft.spool.recordclient import LevelTooLow, Records
-from smtpraft.spool.records import DISABLED_LEVEL, Space
+from smtpraft.spool.records import Space
 
 NEEDS_UPGRADE: Final = (
     "nothing was changed: a node of an older release would let a disabled user log in. Until all nodes are upgraded,"
@@ -53,7 +54,7 @@ class DisabledLogins:
     async def disable(self, name: str) -> None:
         """Refuse the login, end its sessions, and hold the mail that commits from now on. Idempotent."""
         try:
-            await self._records.write(Space.DISABLED, name, _DISABLED, level=DISABLED_LEVEL)
+            await self._records.write(Space.DISABLED, name, _DISABLED, level=Feature.DISABLED_LOGINS)
         except LevelTooLow:
             raise LevelTooLow(NEEDS_UPGRADE) from None
 
@@ -63,7 +64,7 @@ class DisabledLogins:
         if name not in self:
             return False
         revision = self._records.revision(Space.DISABLED, name)
-        await self._records.write(Space.DISABLED, name, b"", expected=revision, level=DISABLED_LEVEL)
+        await self._records.write(Space.DISABLED, name, b"", expected=revision, level=Feature.DISABLED_LOGINS)
         return True
 
 

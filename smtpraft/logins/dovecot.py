@@ -7,12 +7,12 @@ final, and only a refusal counts as a failed login.
 
 from __future__ import annotations
 
-import asyncio
 import base64
 import binascii
+import logging
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from smtpraft.errors import SmtpRaftError
 from smtpraft.logins.conversation import Conversation, LoginResult, Step
@@ -31,7 +31,9 @@ from smtpraft.logins.failed_logins import FailedLogins
 from smtpraft.logins.sasl import BANNED, Ask, SaslConversation, refused, with_domain
 from smtpraft.logins.users import NAME_BYTES_MAX
 from smtpraft.mail.mailbox import canonical_address, complete
+from smtpraft.runtime.tasks import Tasks
 
+log = logging.getLogger(__name__)
 NO_LOGIN: Final = ("nologin", "proxy", "proxy_maybe")
 """An `OK` with one of these fields is not a login: the account is suspended, or another server checks the password."""
 REFUSED: Final = "refused by Dovecot: see its log"
@@ -65,7 +67,7 @@ class DovecotLogins:
         self._failed_logins = failed_logins
         self._home = home
         self._default_domain = default_domain
-        self._tasks: set[asyncio.Task[Any]] = set()
+        self._tasks = Tasks(log, vital=False)
 
     @property
     def mechanisms(self) -> tuple[str, ...]:
@@ -78,9 +80,7 @@ class DovecotLogins:
 
     async def close(self) -> None:
         """Cancel the exchanges in progress and close the connections."""
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._tasks.close()
         await self._servers.close()
 
     def converse(self, mechanism: str, client: str) -> Conversation:

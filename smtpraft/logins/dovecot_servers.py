@@ -15,11 +15,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Collection, Coroutine, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, TypeVar
+from typing import Final
 
 from smtpraft.logins.dovecot_link import DovecotConnection, DovecotReply, DovecotUnavailable, Place, open_link
+from smtpraft.runtime.tasks import Tasks
 
 log = logging.getLogger("smtpraft.logins.dovecot")
 
@@ -33,8 +34,6 @@ FAILOVER_S: Final = 15.0  # replaces REPLY_S if another server can take the logi
 LATE_S: Final = 1.0  # a connection is checked this often while a reply is outstanding
 CHECK_S: Final = 2.0
 AVOID_S: Final = 30.0  # a server that failed a login is tried last for this long; then one login tests it
-
-_Result = TypeVar("_Result")
 
 
 @dataclass(eq=False, slots=True)
@@ -61,7 +60,7 @@ class DovecotServers:
         self._servers = [DovecotServer(place) for place in places]
         self._changed = asyncio.Event()
         self._checked: set[DovecotConnection] = set()
-        self._tasks: set[asyncio.Task[Any]] = set()
+        self._tasks = Tasks(log, vital=False)
 
     def __len__(self) -> int:
         return len(self._servers)
@@ -69,13 +68,11 @@ class DovecotServers:
     def start(self) -> None:
         """Connect to each server, and reconnect whenever a connection ends."""
         for server in self._servers:
-            self._spawn(self._keep_connected(server), "dovecot")
+            self._tasks.start(self._keep_connected(server), "dovecot")
 
     async def close(self) -> None:
         """Close all connections."""
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._tasks.close()
 
     # --- Logins
 
@@ -118,7 +115,7 @@ class DovecotServers:
             timer = loop.call_later(LATE_S, on_late)
             if link not in self._checked:
                 self._checked.add(link)
-                check = self._spawn(link.check(mechanism, CHECK_S), "dovecot-check")
+                check = self._tasks.start(link.check(mechanism, CHECK_S), "dovecot-check")
                 check.add_done_callback(lambda _: self._checked.discard(link))
 
         timer = loop.call_later(LATE_S, on_late)
@@ -159,7 +156,7 @@ class DovecotServers:
                     log.info("dovecot connected place=%s mechanisms=%s", server.place, offered or "none")
                 logged = ""
                 self._set_link(server, link)
-                serving = self._spawn(link.serve(), "dovecot-link")
+                serving = self._tasks.start(link.serve(), "dovecot-link")
                 await asyncio.wait({serving}, timeout=RENEW_S)
                 if not serving.done():
                     continue
@@ -180,9 +177,3 @@ class DovecotServers:
         if first is not None:
             self.mechanisms = tuple(name for name in OFFERED if name in first.mechanisms)
         self._changed.set()
-
-    def _spawn(self, coroutine: Coroutine[None, None, _Result], name: str) -> asyncio.Task[_Result]:
-        task = asyncio.get_running_loop().create_task(coroutine, name=name)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-        return task

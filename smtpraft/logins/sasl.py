@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any, Final, TypeAlias
+from typing import Final, TypeAlias
 
 from smtpraft.errors import SmtpRaftError
 from smtpraft.logins.conversation import LoginResult, Step
 from smtpraft.logins.scram import Malformed
 from smtpraft.logins.users import NAME_BYTES_MAX
+from smtpraft.runtime.tasks import Tasks
 
 log = logging.getLogger("smtpraft.logins.talk")
 
@@ -45,7 +46,7 @@ def with_domain(name: str, default_domain: str) -> str:
 class SaslConversation:
     """Implements `conversation.Conversation` by running a mechanism's coroutine in a task."""
 
-    def __init__(self, mechanism: Mechanism, tasks: set[asyncio.Task[Any]], on_malformed: Callable[[], None]) -> None:
+    def __init__(self, mechanism: Mechanism, tasks: Tasks, on_malformed: Callable[[], None]) -> None:
         """The conversation's task is kept in `tasks`, whose owner may cancel it.
 
         `on_malformed` is called if the client sends a message that is malformed or too long.
@@ -62,9 +63,7 @@ class SaslConversation:
         """Start the mechanism with `response`, or pass `response` on as the answer to its pending challenge."""
         self._on_step = on_step
         if self._task is None:
-            self._task = asyncio.get_running_loop().create_task(self._run(response), name="login")
-            self._tasks.add(self._task)
-            self._task.add_done_callback(self._tasks.discard)
+            self._task = self._tasks.start(self._run(response), "login")
         else:
             assert self._answer is not None, "no challenge is pending"
             if not self._answer.done():
@@ -93,10 +92,10 @@ class SaslConversation:
             self._on_malformed()
             step = MALFORMED
         except SmtpRaftError as error:
-            log.warning("no login now reason=%r", error)
+            log.warning("login failed temporarily reason=%r", error)
             step = UNAVAILABLE
         except Exception:
-            log.exception("no login now")
+            log.exception("login failed temporarily")
             step = UNAVAILABLE
         self._on_step(step)
 

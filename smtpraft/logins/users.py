@@ -9,7 +9,8 @@ all passwords of an account must move together. So each one gets its `next_scram
 LOGIN, and the account moves when all have it. No password stops working at any point.
 
 A node of level 2 ignores the fields `retired`, `next_scram` and `other_scram`, and drops them when it changes an
-account. So they are stored only from `KEYS_LEVEL` on. So is `imported`: such a node would refuse the password.
+account. So they are stored only from `Feature.FURTHER_KEYS` on. So is `imported`: such a node would refuse the
+password.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from typing import Final
 
 import msgspec
 
+from smtpraft.features import Feature
 from smtpraft.logins.hashing import OPERATOR, Hashing
 from smtpraft.logins.imported import (
     IS_A_HASH,
@@ -50,7 +52,7 @@ from smtpraft.logins.passwords import (
 from smtpraft.mail.mailbox import canonical_address, repaired, split
 from smtpraft.spool.keyvalues import KeyConflict
 from smtpraft.spool.recordclient import LevelTooLow, Records
-from smtpraft.spool.records import LEVEL, Space
+from smtpraft.spool.records import Space
 
 NAME_BYTES_MAX: Final = 255  # RFC 4616 §2
 PASSWORD_CHARS_MIN: Final = 8
@@ -59,7 +61,6 @@ APP_PASSWORDS_MAX: Final = 100
 LABEL_CHARS_MAX: Final = 64
 RETIRED_KEYS_MAX: Final = 8
 _IMPORT_NEEDS_UPGRADE: Final = "imported passwords need this release on all nodes: upgrade the older ones first"
-KEYS_LEVEL: Final = 3
 TRIES: Final = 10
 DECOY: Final = "decoy"
 """The name, in the space SECRETS, of the key from which the fake SCRAM salts of unknown users are derived."""
@@ -316,7 +317,7 @@ class Users:
 def with_next_scram(account: Account, used: Hash | AppHash, password: str) -> bytes:
     """Return the record of `account` with the `next_scram` of `used`, which is the hash of `password`.
 
-    It is slow, and the record needs `KEYS_LEVEL`.
+    It is slow, and the record needs `Feature.FURTHER_KEYS`.
     """
     replace = msgspec.structs.replace
     if isinstance(used, Hash):
@@ -324,25 +325,25 @@ def with_next_scram(account: Account, used: Hash | AppHash, password: str) -> by
     else:
         newer = replace(used, next_scram=_next_scram(account, app_spellings(password)))
         account = replace(account, apps=tuple(newer if app is used else app for app in account.apps))
-    return _record(account, KEYS_LEVEL)
+    return _record(account, Feature.FURTHER_KEYS)
 
 
 def with_own_hash(account: Account, password: str) -> bytes:
     """Return the record of `account` with our hash of `password` in place of the imported one. It is slow."""
     assert account.imported is not None
     kept = hashed(password, account.scram_salt, account.scram_rounds, account.imported.salt)
-    return _record(msgspec.structs.replace(account, password=kept, imported=None), KEYS_LEVEL)
+    return _record(msgspec.structs.replace(account, password=kept, imported=None), Feature.FURTHER_KEYS)
 
 
 def _level_for(imported: ImportedHash | None) -> int:
     """Return the lowest level at which a new account can be stored."""
-    return LEVEL if imported is None else KEYS_LEVEL
+    return Feature.RECORDS if imported is None else Feature.FURTHER_KEYS
 
 
 def _record(account: Account, level: int) -> bytes:
     """Return the record of a changed account, with only the fields that all nodes at `level` know."""
     account = _moved_if_ready(account)
-    if level < KEYS_LEVEL:
+    if level < Feature.FURTHER_KEYS:
         replace, own = msgspec.structs.replace, account.password
         account = replace(
             account,

@@ -19,8 +19,6 @@ from smtpraft.mail.mailbox import canonical_domain
 
 BENCH_DOMAIN: Final = "bench.invalid"  # RFC 2606 §2: it can never exist
 BENCH_ADDRESS: Final = f"bench@{BENCH_DOMAIN}"
-BENCH_LEVEL: Final = 3
-"""From this cluster level on, every node discards the domain's mail. An older node would route it by `*`."""
 
 DISCARDED: Final = f"250 2.1.5 <{BENCH_ADDRESS}> is discarded by every smtpraft node"
 LEVEL_TOO_LOW: Final = f"450 4.3.0 Error: not every smtpraft node is known to discard mail for {BENCH_DOMAIN} yet"

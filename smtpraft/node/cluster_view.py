@@ -14,9 +14,7 @@ from typing import Final
 
 from smtpraft.cluster import NodeStatus
 from smtpraft.cluster.node import Node
-from smtpraft.mail.benchdomain import BENCH_LEVEL
 from smtpraft.node.logs import NodeAndTerm
-from smtpraft.spool.queue import NOTICES, QUARANTINE
 
 STATUS_SAMPLE_S: Final = 1.0
 QUORUM_GRACE_S: Final = 3.0  # several election timeouts: clients wait for a failover, but not for a lost majority
@@ -33,17 +31,9 @@ class ClusterView:
         self.log_prefix = NodeAndTerm(node.id)
         self.get_log_prefix = partial(attrgetter("log_prefix"), self)  # called per log line; creates no Python frame
 
-    def supports_dsn(self) -> bool:
-        """True once the cluster's level allows success and delay notifications (RFC 3461)."""
-        return self._node.level >= NOTICES
-
-    def supports_held(self) -> bool:
-        """True once the cluster's level allows a message to be accepted into quarantine."""
-        return self._node.level >= QUARANTINE
-
-    def discards_bench(self) -> bool:
-        """True once the cluster's level ensures that every node discards mail for `bench.invalid`."""
-        return self._node.level >= BENCH_LEVEL
+    def level(self) -> int:
+        """Return the cluster's level."""
+        return self._node.level
 
     def begin_grace_period(self) -> None:
         """Let clients wait for the first election as they would for any later one."""

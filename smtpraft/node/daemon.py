@@ -19,7 +19,7 @@ import secrets
 import signal
 import socket
 import time
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -71,6 +71,7 @@ from smtpraft.node.settings.loading import node_options
 from smtpraft.node.settings.reload import Prepared, Reloads, prepare
 from smtpraft.node.shutdown import Shutdown
 from smtpraft.node.signing import DeliverySigner, public_records, signer_of
+from smtpraft.node.supervisor import NodeSupervisor
 from smtpraft.node.systemd import ServiceManager
 from smtpraft.node.workers.frames import NodeState
 from smtpraft.node.workers.outgoing.network import WorkerNetwork
@@ -78,13 +79,13 @@ from smtpraft.node.workers.outgoing.permits import Permits
 from smtpraft.node.workers.outgoing.service import OutgoingService
 from smtpraft.node.workers.pool import NodeParts, SmtpWorkers, WorkersFailed
 from smtpraft.runtime.sandbox import ForkServer, ProcessSandbox
+from smtpraft.runtime.tasks import Tasks, supervise
 from smtpraft.smtp import Services, SmtpServer
 from smtpraft.smtp.policy import MemberDomains
 from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.keyclient import KeyValues
 from smtpraft.spool.machine import SpoolMachine
 from smtpraft.spool.quarantine import expire_quarantine
-from smtpraft.spool.queue import POISON
 from smtpraft.spool.recordclient import Records
 from smtpraft.storage.errors import DirectoryInUse, IdentityMismatch
 from smtpraft.tls.certificates import Certificates
@@ -101,10 +102,6 @@ BIND_HINTS: Final = {
     errno.EADDRNOTAVAIL: "no network interface of this machine has that address",
     errno.EACCES: "ports below 1024 need CAP_NET_BIND_SERVICE or a systemd socket; do not run as root",
 }
-
-
-class PartDied(Exception):
-    """A part such as delivery or the SMTP workers failed, so the node must stop."""
 
 
 class _LeaseHolder:
@@ -155,7 +152,8 @@ class Daemon:
         self._serving = False
         self._network: WorkerNetwork | None = None
         self._starting: asyncio.Task[None] | None = None
-        self._failure: asyncio.Future[tuple[str, BaseException]]
+        self._supervisor = NodeSupervisor()
+        self._tasks = Tasks(log, vital=True, on_failure=self._supervisor.stop)
 
     async def run(self) -> int:
         """Run until SIGTERM or SIGINT; return the exit status.
@@ -163,8 +161,11 @@ class Daemon:
         Raises:
             CommandError: a part cannot start.
         """
+        with supervise(self._supervisor):
+            return await self._run()
+
+    async def _run(self) -> int:
         loop = asyncio.get_running_loop()
-        self._failure = loop.create_future()
         self._shutdown.handle_signals(self._on_stop_signal)
         loop.add_signal_handler(signal.SIGHUP, self._request_reload)
         self._build()
@@ -188,7 +189,7 @@ class Daemon:
 
     async def _start_in_time(self, parts: contextlib.AsyncExitStack) -> None:
         """Start all parts, extending the service manager's start timeout meanwhile: replaying the log can be slow."""
-        extending = asyncio.create_task(self._manager.extend_start_timeout(), name="start-timeout")
+        extending = self._tasks.start(self._manager.extend_start_timeout(), "start-timeout")
         self._starting = asyncio.create_task(self._start(parts), name="start")
         try:
             await self._starting
@@ -206,7 +207,7 @@ class Daemon:
                 tasks.create_task(self._watch_node(), name="node-watch"),
                 tasks.create_task(self._scrub_queue(), name="queue-scrub"),
                 tasks.create_task(self._expire_quarantine(), name="quarantine"),
-                tasks.create_task(self._watch_parts(), name="parts-watch"),
+                tasks.create_task(self._supervisor.watch(), name="parts-watch"),
                 tasks.create_task(self.identities.keep(), name="identities"),
                 tasks.create_task(self._certificates.watch(self._configure_smtp), name="certificates"),
                 tasks.create_task(self._reloads.serve(self._reload), name="reload"),
@@ -245,11 +246,11 @@ class Daemon:
             self._view = view = ClusterView(self.node)
             self.machine.read_entry = self.node.read_entry_blocking
             self.machine.on_damage = self.node.damaged
-            self.client = SpoolClient(self.node, self.machine, level=lambda: self.node.level)
+            self.client = SpoolClient(self.node, self.machine, level=view.level)
             self.history = NodeHistory(config, self._data_dir, self.node, self.machine, self.client)
             self.keys = KeyValues(self.node, self.machine)
-            self.records = Records(self.node, self.machine, self.client, level=lambda: self.node.level)
-            self.limits = NodeLimits(self.node, self.client.now_ms, partial(self._part_failed, "limits"))
+            self.records = Records(self.node, self.machine, self.client, level=view.level)
+            self.limits = NodeLimits(self.node, self.client.now_ms, partial(self._supervisor.stop, "limits"))
             self.accounts = Accounts(
                 config,
                 self.records,
@@ -282,7 +283,7 @@ class Daemon:
             self._signer = DeliverySigner(self._keys, self._sandbox, hostname=config.smtp.hostname)
             recipients = self.accounts.people.recipients
             assert recipients is not None
-            notified = NoticeRecipients(recipients, self.accounts.book, level=lambda: self.node.level)
+            notified = NoticeRecipients(recipients, self.accounts.book, level=view.level)
             self._lease = _LeaseHolder(self.node)
             self.delivery = Delivery(
                 config.delivery,
@@ -291,14 +292,12 @@ class Daemon:
                 hostname=config.smtp.hostname,
                 data_dir=str(self._data_dir),
                 rng=random.Random(secrets.randbits(64)),
-                on_failure=partial(self._part_failed, "delivery"),
                 local_domains=[*config.smtp.local_domains, config.smtp.hostname],
                 records=self.records,
                 nodes=lambda: view.nodes_up,
                 is_us=OwnAddresses(config.smtp, names=self.identities.names, addresses=view.member_hosts),
-                notifies_all=view.supports_dsn,
+                level=view.level,
                 sandbox=self._sandbox,
-                marks_poison=lambda: self.node.level >= POISON,
                 find_recipients=notified.find,
                 signer=self._signer,
                 on_store_refusal=self.accounts.book.recheck,
@@ -358,9 +357,7 @@ class Daemon:
             ready=view.is_ready,
             full=view.is_disk_full,
             ready_cache_s=JUDGE_S,
-            takes_dsn=view.supports_dsn,
-            discards_bench=view.discards_bench,
-            takes_held=view.supports_held,
+            level=view.level,
             nameservers=tuple(self.config.delivery.nameservers),
             people=self.accounts.people,
             signer_of=signer_of,
@@ -380,7 +377,7 @@ class Daemon:
             polling=self.node.polling,
             command=command,
             environ=environ,
-            on_failure=partial(self._part_failed, "SMTP workers"),
+            on_failure=partial(self._supervisor.stop, "SMTP workers"),
             outgoing=self._network,
         )
         return SmtpWorkers(settings, services, parts, keys=self._keys, certificates=certificates, sockets=self._sockets)
@@ -437,10 +434,11 @@ class Daemon:
         await self.delivery.start()
         parts.push_async_callback(self.comparison.exchange.close)
         self.comparison.exchange.start()
+        parts.push_async_callback(self._tasks.close)
         # Sessions rely on these from the first worker's start to the end of the drain.
-        self._run_beside(parts, self._view.watch_quorum(), "quorum-watch")
-        self._run_beside(parts, self._view.watch_status(self._on_status), "status")
-        self._run_beside(parts, self.comparison.exchange.watch(), "settings-watch")
+        self._tasks.start(self._view.watch_quorum(), "quorum-watch")
+        self._tasks.start(self._view.watch_status(self._on_status), "status")
+        self._tasks.start(self.comparison.exchange.watch(), "settings-watch")
         parts.push_async_callback(self.smtp.close)
         if self._network is not None:
             self.node.on_early_expiry(self._network.publish_deadlines)
@@ -464,18 +462,6 @@ class Daemon:
         self._serving = True
         self._follow_members()
 
-    def _run_beside(self, parts: contextlib.AsyncExitStack, work: Coroutine[None, None, None], name: str) -> None:
-        """Run `work` until `parts` are closed. If it fails, the node stops."""
-
-        def ended(task: asyncio.Task[None]) -> None:
-            if not task.cancelled() and (error := task.exception()) is not None:
-                self._part_failed(name, error)
-
-        task = asyncio.create_task(work, name=name)
-        task.add_done_callback(ended)
-        parts.push_async_callback(asyncio.wait, [task])
-        parts.callback(task.cancel)
-
     # ---- run ----
 
     async def _watch_node(self) -> None:
@@ -485,14 +471,6 @@ class Daemon:
         log.warning("%s: it stops, and will not start again with this data directory", error)
         self._shutdown.requested.set()
 
-    async def _watch_parts(self) -> None:
-        name, error = await self._failure
-        raise PartDied(name) from error
-
-    def _part_failed(self, name: str, error: BaseException) -> None:
-        if not self._failure.done():
-            self._failure.set_result((name, error))
-
     def _state_for_workers(self) -> NodeState:
         return NodeState(
             self._view.is_ready(),
@@ -500,10 +478,8 @@ class Daemon:
             self._view.log_prefix.term,
             logs.level_now(),
             self.config.log.format,
-            self._view.supports_dsn(),
+            self.node.level,
             *self.accounts.for_workers(),
-            discards_bench=self._view.discards_bench(),
-            takes_held=self._view.supports_held(),
         )
 
     def _filters_work(self) -> bool:

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
+from smtpraft.features import Feature
 from smtpraft.mail.mailbox import canonical_address, split, without_tag
 from smtpraft.recipients.lookup import ROLE_ADDRESSES, AddressBook
 from smtpraft.recipients.result import RecipientAnswer, Recipients
-from smtpraft.spool.queue import ADDRESSED_NOTICES, DOUBLE_BOUNCES
 
 
 class NoticeRecipients:
@@ -24,9 +24,13 @@ class NoticeRecipients:
 
         The notification for the null sender goes to the postmaster.
         """
-        if not address and self._level() >= DOUBLE_BOUNCES:
+        if not address and self._level() >= Feature.DOUBLE_BOUNCES:
             self._recipients.find("postmaster", "", lambda answer: found(_postmasters(answer)))
-        elif self._book.serves(split(address)[1]) and self._recipients.is_needed and self._level() >= ADDRESSED_NOTICES:
+        elif (
+            self._book.serves(split(address)[1])
+            and self._recipients.is_needed
+            and self._level() >= Feature.ADDRESSED_NOTICES
+        ):
             self._recipients.find(address, "", lambda answer: found(self._recipients_of(address, answer)))
         else:
             found(())

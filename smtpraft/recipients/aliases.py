@@ -18,13 +18,13 @@ from typing import Final
 
 import msgspec
 
+from smtpraft.features import Feature
 from smtpraft.mail.mailbox import canonical_address, canonical_domain, repaired, split
 from smtpraft.recipients.expansion import ADDRESS_BYTES_MAX, REACHED_MAX, ExpansionError, expanded, target_domain
 from smtpraft.spool.recordclient import LevelTooLow, Records
-from smtpraft.spool.records import KEPT_RECORDS_MAX, LEVEL, VALUE_BYTES_MAX, Space, SpaceFull
+from smtpraft.spool.records import KEPT_RECORDS_MAX, VALUE_BYTES_MAX, Space, SpaceFull
 
 TARGETS_MAX: Final = REACHED_MAX
-DOMAINS_LEVEL: Final = 3  # an older node would read an alias domain as a catch-all, and bounce its mail
 
 _DOMAIN: Final = re.compile(r"[^\s@<>\"\x00-\x20]+")
 
@@ -217,7 +217,7 @@ class Aliases(_Rules):
         key, stored = self._checked(name, targets)
         is_domain = stored.targets[0].startswith("@")
         try:
-            await self._write(key, _encode(stored), level=DOMAINS_LEVEL if is_domain else LEVEL)
+            await self._write(key, _encode(stored), level=Feature.ALIAS_DOMAINS if is_domain else Feature.RECORDS)
         except LevelTooLow as error:
             if is_domain:
                 raise LevelTooLow(f"alias domains need this release on all nodes, but {error}") from None
@@ -238,7 +238,7 @@ class Aliases(_Rules):
             raise UnknownAlias(f"there is no alias {name}")
         await self._write(key, None)
 
-    async def _write(self, key: str, value: bytes | None, *, level: int = LEVEL) -> None:
+    async def _write(self, key: str, value: bytes | None, *, level: int = Feature.RECORDS) -> None:
         """Write the record, provided that it is still at the revision that this node knows."""
         revision = self._records.revision(Space.ALIASES, key)
         await self._records.write(Space.ALIASES, key, value, expected=revision, level=level)

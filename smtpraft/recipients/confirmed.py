@@ -22,6 +22,7 @@ from smtpraft.errors import SmtpRaftError
 from smtpraft.mail.mailbox import split
 from smtpraft.recipients.lookup import AddressBook
 from smtpraft.recipients.result import RecipientAnswer
+from smtpraft.runtime.tasks import Tasks
 from smtpraft.spool.recordclient import Records
 
 log = logging.getLogger(__name__)
@@ -41,6 +42,7 @@ class ConfirmedBook:
         self._is_known_elsewhere = is_known_elsewhere
         self._records = records
         self._waiting: list[Callable[[bool], None]] = []
+        self._tasks = Tasks(log, vital=False)
         self._confirming: asyncio.Task[None] | None = None
 
     @property
@@ -125,7 +127,7 @@ class ConfirmedBook:
         """
         self._waiting.append(confirmed)
         if self._confirming is None:
-            self._confirming = asyncio.get_running_loop().create_task(self._confirm_all(), name="addresses-confirm")
+            self._confirming = self._tasks.start(self._confirm_all(), "addresses-confirm")
 
     async def _confirm_all(self) -> None:
         try:

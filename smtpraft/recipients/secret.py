@@ -10,6 +10,7 @@ from typing import Final
 
 from smtpraft.errors import SmtpRaftError
 from smtpraft.recipients.srs import KEY_BYTES
+from smtpraft.runtime.tasks import Tasks
 from smtpraft.spool.keyvalues import ABSENT
 from smtpraft.spool.recordclient import LevelTooLow, Records
 from smtpraft.spool.records import Space
@@ -26,6 +27,7 @@ class ClusterKey:
     def __init__(self, records: Records) -> None:
         self._records = records
         self._waiting: list[Callable[[bytes | None], None]] = []
+        self._tasks = Tasks(log, vital=False)
         self._making: asyncio.Task[None] | None = None
 
     @property
@@ -43,7 +45,7 @@ class ClusterKey:
             return
         self._waiting.append(got)
         if self._making is None:
-            self._making = asyncio.get_running_loop().create_task(self._make(), name="srs-key")
+            self._making = self._tasks.start(self._make(), "srs-key")
 
     async def _make(self) -> None:
         key = None

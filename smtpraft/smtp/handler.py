@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 from smtpraft.config import ENGINE_AIOSMTPD, SmtpSettings, configured_filters
 from smtpraft.errors import NotReplicated, OutcomeUnknown, Stopped
+from smtpraft.features import Feature
 from smtpraft.history.refusals import RECIPIENTS_MAX, RefusedMail, encode_refusal
 from smtpraft.mail.benchdomain import BENCH_ADDRESS, DISCARDED, LEVEL_TOO_LOW
 from smtpraft.recipients.result import RecipientAnswer, forwarded
@@ -194,7 +195,7 @@ class MailHandler:
 
     def keeps_details(self) -> bool:
         """True if a message's log entry may have its Message-ID, TLS and transaction id. The fast path asks too."""
-        return self._services.takes_held()
+        return self._services.level() >= Feature.DETAILS
 
     def record_refusal(
         self, client: Client, envelope: Transaction, stage: str, reply: str, rule: str, address: str = ""
@@ -234,7 +235,7 @@ class MailHandler:
     def bench_reply(self, client: Client) -> str:
         """Return the reply to VRFY for the benchmark's address; see `mail.benchdomain`."""
         return self.relay_refusal(client, BENCH_ADDRESS) or (
-            DISCARDED if self._services.discards_bench() else LEVEL_TOO_LOW
+            DISCARDED if self._services.level() >= Feature.BENCH_DOMAIN else LEVEL_TOO_LOW
         )
 
     def needs_lookup(self, domain: str, is_utf8: bool = False) -> bool:
@@ -437,7 +438,7 @@ class MailHandler:
 
     def _dsn_request(self, envelope: Transaction) -> DsnRequest | None:
         """Return the sender's DSN parameters, if any. For an alias, ORCPT defaults to the address given in RCPT."""
-        names_originals = (envelope.originals or envelope.overlapping) and self._services.takes_dsn()
+        names_originals = (envelope.originals or envelope.overlapping) and self._services.level() >= Feature.NOTICES
         if not (envelope.dsn or envelope.envelope_id or envelope.returned or names_originals):
             return None
         recipients = []

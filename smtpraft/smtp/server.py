@@ -26,6 +26,7 @@ from smtpraft.cluster.commands.lane import Lane
 from smtpraft.cluster.commands.proposals import ASK_AFTER_S
 from smtpraft.config import ENGINE_AIOSMTPD, Address, ListenerRole, SmtpSettings, parse_listener
 from smtpraft.dkim.keys import DkimKey
+from smtpraft.runtime.tasks import Tasks
 from smtpraft.smtp.admission import Counts, LocalCounts
 from smtpraft.smtp.fastpath import Front, FrontProtocol
 from smtpraft.smtp.host import SessionHost
@@ -70,7 +71,7 @@ class SmtpServer:
         self.statistics = self.host.statistics
         self._listeners: list[asyncio.Server] = []
         self._gates: set[ProxyGate] = set()
-        self._sweeper: asyncio.Task[None] | None = None
+        self._tasks = Tasks(log, vital=True)
         self._lane: Lane | None = None
         self._queue: SpoolClient | None = None
         self.configure(settings, keys, certificates)
@@ -138,7 +139,7 @@ class SmtpServer:
             self._close_listeners()
             raise
         self.host.start_filters()
-        self._sweeper = loop.create_task(self._sweep(), name="smtp-timeouts")
+        self._tasks.start(self._sweep(), "smtp-timeouts")
         log.info("listening addresses=%s", ",".join(f"{host}:{port}" for host, port in self.addresses))
 
     def session(self, loop: asyncio.AbstractEventLoop) -> SessionProtocol | FrontProtocol:
@@ -164,10 +165,7 @@ class SmtpServer:
         self._stop_accepting()
         for session in list(self.host.admission.sessions):
             session.abandon()
-        if self._sweeper is not None:
-            self._sweeper.cancel()
-            await asyncio.gather(self._sweeper, return_exceptions=True)
-            self._sweeper = None
+        await self._tasks.close()
         await self.host.close_filters()
         if self.host.tls is not None:
             self.host.tls.close()

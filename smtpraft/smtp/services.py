@@ -44,12 +44,8 @@ class Services:
     """True if the disk has too little space for a message. MAIL and the final dot are then answered with 452."""
     ready_cache_s: float = 0.0
     """How long the fast path may rely on a favourable answer from `ready` and `full`."""
-    takes_dsn: Callable[[], bool] = lambda: False
-    """True if all nodes support delivery status notifications. Once true, it stays true."""
-    discards_bench: Callable[[], bool] = lambda: False
-    """True if all nodes discard mail for `bench.invalid`. Once true, it stays true."""
-    takes_held: Callable[[], bool] = lambda: False
-    """True if all nodes know version 4 of ACCEPT, with a quarantine and a Message-ID. Once true, it stays true."""
+    level: Callable[[], int] = lambda: 1
+    """The cluster's level, to compare with a `Feature`. It never falls."""
     record_refusal: Callable[[bytes], None] = lambda refusal: None
     """Adds an encoded `RefusedMail` to the node's history. It never blocks."""
     nameservers: tuple[str, ...] = ()

@@ -21,6 +21,7 @@ from functools import partial
 from time import monotonic
 from typing import Any, Final, TypeVar
 
+from smtpraft.features import Feature
 from smtpraft.logins.conversation import Conversation, LoginResult, Step
 from smtpraft.mail.benchdomain import BENCH_ADDRESS
 from smtpraft.mail.mailbox import canonical_domain
@@ -358,7 +359,8 @@ class SmtpSession(ClientConnection):
         Untrusted clients may not: `NOTIFY=SUCCESS` with a forged sender would make us write to any address. Their own
         server reports the relay to us instead.
         """
-        return (self.session.rights.relay or self.session.needs_login) and self._host.services.takes_dsn()
+        is_own_client = self.session.rights.relay or self.session.needs_login
+        return is_own_client and self._host.services.level() >= Feature.NOTICES
 
     # MAIL and RCPT.
 

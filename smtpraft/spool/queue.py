@@ -17,6 +17,7 @@ from typing import Final
 import msgspec
 
 from smtpraft.cluster.base.machine import Command, NodeDown, NodeUp
+from smtpraft.features import Feature
 from smtpraft.spool import commands
 from smtpraft.spool.changes import CHANGES_MAX, ChangeSet
 from smtpraft.spool.commands import (
@@ -69,22 +70,6 @@ from smtpraft.types import NodeId
 
 CACHED_RECIPIENTS_MAX: Final = 20_000  # about 20 MB of messages cached between batches
 UPLOAD_MS_MAX: Final = 10 * 60 * 1000  # chunks are proposed within one commit deadline (seconds) of each other
-LATE_DELIVERIES: Final = 2
-"""From this cluster level on, a delivery is recorded even if the message has moved to another node meanwhile."""
-NOTICES: Final = 2
-"""From this cluster level on, senders can also be notified of a delivery, and once of a delay."""
-POISON: Final = 3
-"""From this cluster level on, a node may hold a message that it cannot process (a poison message)."""
-ADDRESSED_NOTICES: Final = 3
-"""From this cluster level on, an outcome may name the recipients of its notification."""
-DOUBLE_BOUNCES: Final = 3
-"""From this cluster level on, a notification that fails may be reported to the postmaster."""
-QUARANTINE: Final = 3
-"""From this cluster level on, a message may be accepted as held: see `Envelope.held`."""
-DETAILS: Final = 3
-"""From this cluster level on, commands carry what only the history needs, such as the Message-ID."""
-QUARANTINE_ENDS: Final = 4
-"""From this cluster level on, a quarantine may expire, and does not return if a released message is held again."""
 POISON_STATUS: Final = "4.3.0"
 HISTORY_RECIPIENTS: Final = 20  # recipients kept per message in the history, failures first
 
@@ -238,7 +223,7 @@ class Queue:
             if message is None or not (
                 message.counts_for(outcome)
                 if message.owner == item.node and message.epoch == outcome.epoch
-                else item.level >= LATE_DELIVERIES and message.completed_by(outcome)
+                else item.level >= Feature.LATE_DELIVERIES and message.completed_by(outcome)
             ):
                 counted.append(False)
                 effect.append(0)
@@ -385,7 +370,7 @@ class Queue:
             self.counters.add(message, -1)
             message.held = held
             self.has_released |= not held
-            was_quarantined = item.level >= QUARANTINE_ENDS and message.is_quarantined
+            was_quarantined = item.level >= Feature.QUARANTINE_ENDS and message.is_quarantined
             self._change(message, message.end_quarantine() if was_quarantined else ())
             if ours:
                 (changes.held if held else changes.released)[number] = None
@@ -607,7 +592,7 @@ class Queue:
 
 def _is_notice(item: Command, message: QueuedMessage, outcome: OutcomeHeader) -> bool:
     """True if a notification that reports no failure is to be queued. Marks the message if it is a delay warning."""
-    if item.level < NOTICES:
+    if item.level < Feature.NOTICES:
         return False
     if outcome.bounce_flags & FLAG_WARNED:
         if message.flags & FLAG_WARNED:
@@ -623,7 +608,7 @@ def _is_double_bounce(item: Command, message: QueuedMessage, outcome: OutcomeHea
     report that comes back by SMTP is an ordinary message from the null sender.
     """
     return (
-        item.level >= DOUBLE_BOUNCES
+        item.level >= Feature.DOUBLE_BOUNCES
         and message.flags & (FLAG_BOUNCE | FLAG_DOUBLE_BOUNCE) == FLAG_BOUNCE
         and isinstance(outcome, FullOutcomeHeader)
         and bool(outcome.bounce_recipients)

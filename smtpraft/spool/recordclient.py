@@ -13,12 +13,14 @@ from types import MappingProxyType
 from typing import Final
 
 from smtpraft.errors import NotReplicated, SmtpRaftError, Stopped
+from smtpraft.features import Feature
+from smtpraft.runtime.tasks import Tasks
 from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.commands import Refusal, encode_record
 from smtpraft.spool.keyclient import KeyReplicator
 from smtpraft.spool.keyvalues import ABSENT, KeyConflict, KeyResult, check_revision
 from smtpraft.spool.machine import SpoolMachine
-from smtpraft.spool.records import GRANTS_LEVEL, LEVEL, Space, SpaceFull, check_record
+from smtpraft.spool.records import Space, SpaceFull, check_record
 from smtpraft.spool.types import Changes, Record
 
 log = logging.getLogger(__name__)
@@ -48,6 +50,7 @@ class Records:
         self._revisions: dict[Space, dict[str, int]] = {space: {} for space in Space}
         self._keys: dict[Space, tuple[str, ...]] = {}
         self._subscribers: list[Callable[[Space], None]] = []
+        self._tasks = Tasks(log, vital=True)
         self._reading: asyncio.Task[None] | None = None
         self._read_again = False
         self.has_caught_up = False
@@ -111,7 +114,7 @@ class Records:
         value: bytes | None,
         *,
         expected: int | None = None,
-        level: int = LEVEL,
+        level: int = Feature.RECORDS,
         deadline_s: float = DEADLINE_S,
     ) -> None:
         """Write a record, or delete it if `value` is None. With `expected`, do so only if it is at that revision.
@@ -131,7 +134,7 @@ class Records:
         """
         check_record(key, value or b"")
         check_revision(expected)
-        level = max(level, GRANTS_LEVEL if space is Space.GRANTS else LEVEL)
+        level = max(level, Feature.GRANTS if space is Space.GRANTS else Feature.RECORDS)
         until = asyncio.get_running_loop().time() + RISE_S
         while self._level() < level and asyncio.get_running_loop().time() < until:  # noqa: ASYNC110 - rare, and short
             await asyncio.sleep(0.05)
@@ -180,7 +183,7 @@ class Records:
     def _read(self) -> None:
         self._read_again = True
         if self._reading is None:
-            self._reading = asyncio.get_running_loop().create_task(self._read_all(), name="records-read")
+            self._reading = self._tasks.start(self._read_all(), "records-read")
 
     async def _read_all(self) -> None:
         reader = self._machine.reader

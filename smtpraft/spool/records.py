@@ -12,8 +12,8 @@
 When full, SUSPENDED, POLICIES and BANS evict their oldest record; the other spaces refuse new records. Remote domains
 choose the size of their policies, so POLICIES is also limited in bytes.
 
-The table is created with the first record. Older releases ignore it, and `LEVEL` ensures that they have left the
-cluster before it has a row.
+The table is created with the first record. Older releases ignore it, and `Feature.RECORDS` ensures that they have left
+the cluster before it has a row.
 """
 
 from __future__ import annotations
@@ -26,16 +26,13 @@ import apsw
 
 from smtpraft.cluster.base.machine import Command
 from smtpraft.errors import SmtpRaftError
+from smtpraft.features import Feature
 from smtpraft.spool.commands import RecordHeader, Refusal
 from smtpraft.spool.database.store import CorruptRow
 from smtpraft.spool.database.sums import row_sum
 from smtpraft.spool.keyvalues import ABSENT, KeyResult
 from smtpraft.spool.types import Record
 
-LEVEL: Final = 2
-GRANTS_LEVEL: Final = 3
-DISABLED_LEVEL: Final = 4
-POLICIES_BOUND_LEVEL: Final = 3
 POLICIES_BYTES_MAX: Final = 8 * 1024 * 1024  # 10,000 real policies take 2 MB
 RECORDS_MAX: Final = 10_000
 KEPT_RECORDS_MAX: Final = 100_000
@@ -106,7 +103,7 @@ def change_record(
     if not header.present:
         cursor.execute("DELETE FROM records WHERE space = ? AND key = ?", (space, key))
         changed = [Record(space, key, None, ABSENT)]
-        if space == Space.USERS and item.level >= GRANTS_LEVEL:
+        if space == Space.USERS and item.level >= Feature.GRANTS:
             changed += _delete(cursor, Space.GRANTS, key)
         return KeyResult(True, revision), changed, _EFFECT.pack(1, revision, len(changed))
     full = not found and _count(cursor, space) >= (KEPT_RECORDS_MAX if space in _KEPT else RECORDS_MAX)
@@ -122,7 +119,7 @@ def change_record(
         changed.append(Record(space, cast(str, oldest), None, ABSENT))
     columns = (space, key, value, item.index)
     cursor.execute("INSERT OR REPLACE INTO records VALUES (?, ?, ?, ?, ?)", (*columns, row_sum(columns)))
-    if space == Space.POLICIES and item.level >= POLICIES_BOUND_LEVEL:
+    if space == Space.POLICIES and item.level >= Feature.POLICIES_BOUND:
         changed += _evict_policies(cursor, key)
     return KeyResult(True, item.index), changed, _EFFECT.pack(1, item.index, len(changed))
 

@@ -14,6 +14,7 @@ from operator import itemgetter
 from typing import Final
 
 from smtpraft.errors import NotReplicated, OutcomeUnknown, Stopped
+from smtpraft.runtime.tasks import Tasks
 from smtpraft.spool import commands
 from smtpraft.spool.commands import OUTCOMES_MAX, OutcomeHeader, Refusal
 from smtpraft.spool.types import CHUNK_BYTES, Outcome
@@ -57,8 +58,8 @@ class Reports:
         self._names_servers = names_servers
         self._replicate = replicate
         self._waiting: deque[_Waiting] = deque()
+        self._tasks = Tasks(log, vital=False)
         self._task: asyncio.Task[None] | None = None
-        self._commands: set[asyncio.Task[None]] = set()
         self._closed = False
 
     async def report(self, outcomes: Sequence[Outcome], committed: Committed | None = None) -> list[bool]:
@@ -80,16 +81,13 @@ class Reports:
             for place, (header, outcome, size) in enumerate(zip(headers, outcomes, sizes, strict=True))
         ]
         if self._task is None:
-            self._task = asyncio.create_task(self._run(), name="spool-reports")
+            self._task = self._tasks.start(self._run(), "spool-reports")
         return await report.future
 
     async def close(self) -> None:
         """Stop proposing. Reports that are still pending fail with Stopped."""
         self._closed = True
-        tasks = [*self._commands] if self._task is None else [self._task, *self._commands]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await self._tasks.close()
         self._fail((), Stopped())
 
     async def _run(self) -> None:
@@ -97,9 +95,7 @@ class Reports:
             while self._waiting:
                 batch = self._take()
                 committed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-                task = asyncio.create_task(self._record(batch, committed), name="spool-report")
-                self._commands.add(task)
-                task.add_done_callback(self._commands.discard)
+                self._tasks.start(self._record(batch, committed), "spool-report")
                 try:
                     await committed
                 except BaseException as error:

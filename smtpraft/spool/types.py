@@ -171,10 +171,10 @@ class Envelope(msgspec.Struct, frozen=True, gc=False):
     held: str = ""
     """Unless empty, the message is held until an operator releases it, and this is the reason that the queue shows.
 
-    May be set only from cluster level `queue.QUARANTINE` on.
+    May be set only from cluster level `Feature.QUARANTINE` on.
     """
     trace: str = ""
-    """The id in our `Received:` line. This and the next fields may be set only from level `queue.DETAILS` on."""
+    """The id in our `Received:` line. This and the next fields may be set only from level `Feature.DETAILS` on."""
     tls: str = ""
     """The version and cipher of the client's TLS."""
     message_id: str = ""

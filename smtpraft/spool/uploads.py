@@ -14,6 +14,7 @@ from math import inf
 from typing import Final
 
 from smtpraft.errors import NotReplicated, OutcomeUnknown, Stopped
+from smtpraft.runtime.tasks import Tasks
 from smtpraft.spool import commands
 from smtpraft.spool.commands import Refusal, envelope_bytes
 from smtpraft.spool.types import CHUNK_BYTES, Envelope
@@ -45,13 +46,11 @@ class ChunkSize:
 
 
 class Uploads:
-    """Replicates large messages in chunks. Background tasks are added to `tasks`; `random_bits` makes upload ids."""
+    """Replicates large messages in chunks. `random_bits` makes upload ids."""
 
-    def __init__(
-        self, replicate: Replicate, tasks: set[asyncio.Task[object]], random_bits: Callable[[int], int]
-    ) -> None:
+    def __init__(self, replicate: Replicate, random_bits: Callable[[int], int]) -> None:
         self._replicate = replicate
-        self._tasks = tasks
+        self._tasks = Tasks(log, vital=False)
         self._random_bits = random_bits
 
     async def accept(self, envelope: Envelope, content: Sequence[bytes], deadline_s: float) -> object:
@@ -126,9 +125,11 @@ class Uploads:
                 log.debug("upload not forgotten yet error=%s", type(error).__name__)
             return None
 
-        task: asyncio.Task[object] = asyncio.create_task(forget(), name="spool-forget-upload")
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        self._tasks.start(forget(), "spool-forget-upload")
+
+    async def close(self) -> None:
+        """Stop asking the cluster to forget failed uploads."""
+        await self._tasks.close()
 
 
 def _chunks(content: Sequence[bytes], size: ChunkSize) -> Iterator[list[memoryview]]:

@@ -21,6 +21,7 @@ from smtpraft.cluster.commands.commit_replies import CommitReplies
 from smtpraft.cluster.commands.proposals import Proposals
 from smtpraft.config import SmtpSettings
 from smtpraft.errors import NotReplicated
+from smtpraft.features import Feature
 from smtpraft.node.signing import signer_of
 from smtpraft.recipients.result import RecipientAnswer
 from smtpraft.smtp import People, Services, server
@@ -297,7 +298,7 @@ class Side:
                 Services(
                     submit=client.submit,
                     ready=ready,
-                    takes_held=lambda: has_details,
+                    level=lambda: Feature.DETAILS if has_details else 1,
                     record_refusal=self.refusals.append,
                     ready_cache_s=ready_cache_s,
                     clock=lambda: 0.0,

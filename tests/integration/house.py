@@ -12,6 +12,7 @@ from contextlib import asynccontextmanager
 from email.message import Message
 from pathlib import Path
 
+from smtpraft.cluster.base.level import LEVEL
 from smtpraft.config import DeliverySettings, RouteSettings
 from smtpraft.delivery import Delivery
 from smtpraft.delivery.interfaces import FindRecipients, QueueSigner
@@ -29,9 +30,8 @@ class House:
     """A queue, a node and the delivery between them."""
 
     def __init__(self, tmp_path: Path) -> None:
-        self.notifies_all = False
         self.sandbox: Sandbox | None = None
-        self.marks_poison = True
+        self.level = LEVEL
         self.find_recipients: FindRecipients | None = None
         self.signer: QueueSigner | None = None
         self.has_worker = False
@@ -55,11 +55,10 @@ class House:
             hostname="mx.example.org",
             data_dir=str(self._tmp_path),
             rng=random.Random(7),
-            on_failure=self.failures.append,
+            on_failure=lambda _, error: self.failures.append(error),
             loaded_max=loaded_max,
-            notifies_all=lambda: self.notifies_all,
             sandbox=self.sandbox,
-            marks_poison=lambda: self.marks_poison,
+            level=lambda: self.level,
             find_recipients=self.find_recipients,
             signer=self.signer,
             network=network,

@@ -13,6 +13,7 @@ import pytest
 
 from smtpraft.delivery import reporter
 from smtpraft.delivery.outcomes import UNREPORTED_MAX
+from smtpraft.features import Feature
 from smtpraft.spool.reports import fits_one_command
 from smtpraft.spool.types import DsnRequest, RecipientState
 from tests.integration.house import House
@@ -26,9 +27,7 @@ ASKED = DsnRequest("HDRS", "QQ+2B1", (("SUCCESS,FAILURE", "rfc822;Old+2BA@exampl
 
 @pytest.fixture
 def house(tmp_path: Path) -> House:
-    house = House(tmp_path)
-    house.notifies_all = True
-    return house
+    return House(tmp_path)
 
 
 def told(bounce: bytes) -> tuple[Message, list[Message]]:
@@ -122,7 +121,7 @@ async def test_a_delay_is_told_once_to_those_who_want_to_know(house: House) -> N
 
 
 async def test_an_older_node_in_the_cluster_keeps_all_as_it_was(house: House) -> None:
-    house.notifies_all = False
+    house.level = Feature.NOTICES - 1
     async with (
         Sink(refuses("451 4.7.1 later")) as sink,
         house.deliver(("*", sink.url), retry_s=[0.1], expire_s=3600.0, delay_notice_s=0.2),

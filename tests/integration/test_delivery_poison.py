@@ -11,6 +11,7 @@ from smtpraft.delivery import bounce
 from smtpraft.delivery.destination import REHEARSING_MAX
 from smtpraft.delivery.outcomes import UNREPORTED_MAX, Concluder
 from smtpraft.errors import NotReplicated
+from smtpraft.features import Feature
 from smtpraft.runtime.sandbox import ForkServer, ProcessSandbox, StepFailed
 from smtpraft.spool.types import DsnRequest, MessageInfo, RecipientState
 from tests.integration.fake_queue import CONTENT, ME, OTHER
@@ -124,7 +125,7 @@ async def test_released_poison_is_rehearsed_again(house: House) -> None:
 
 
 async def test_beside_an_older_release_poison_is_held_without_the_mark(house: House) -> None:
-    house.marks_poison = False
+    house.level = Feature.POISON - 1
     async with Sink() as sink, house.deliver(("*", sink.url)):
         taken_over(house, POISON)
         await wait_only_held(house)
@@ -185,7 +186,7 @@ async def test_if_no_bounce_can_be_written_only_the_deliveries_are_recorded(hous
 
 
 async def test_a_delivered_message_is_not_held_for_its_notification(house: House, tmp_path, caplog) -> None:
-    house.sandbox.failing, house.notifies_all = "notification", True
+    house.sandbox.failing = "notification"
     async with house.deliver(("*", f"maildir:{tmp_path}/box")):
         house.queue.accept([A], POISON, dsn=DsnRequest(recipients=(("SUCCESS", ""),)))
         await house.queue.wait_empty()

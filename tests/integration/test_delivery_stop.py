@@ -37,7 +37,7 @@ class Frozen:
 @pytest.fixture(params=[False, True], ids=["node", "worker"])
 def house(request: pytest.FixtureRequest, tmp_path: Path) -> House:
     house = House(tmp_path)
-    house.has_worker, house.notifies_all = request.param, True
+    house.has_worker = request.param
     return house
 
 

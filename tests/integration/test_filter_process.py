@@ -16,6 +16,7 @@ import msgspec
 import pytest
 
 from smtpraft.config import FilterSettings
+from smtpraft.features import Feature
 from smtpraft.history.refusals import RefusedMail
 from smtpraft.recipients.result import RecipientAnswer
 from smtpraft.smtp.external import process
@@ -132,7 +133,7 @@ async def test_a_milter_is_told_the_session_and_its_quarantine_waits_for_the_lev
         room = await start(milters=[FilterSettings(use)])
         client = await greeted(room)
         assert (await send(client)).startswith(b"451 4.7.1 Error: the message cannot be quarantined")
-        object.__setattr__(room.server.host.services, "takes_held", lambda: True)
+        object.__setattr__(room.server.host.services, "level", lambda: Feature.QUARANTINE)
         assert (
             await client.ask(b"EHLO other.example", b"MAIL FROM:<a@b>", b"RCPT TO:<c@d>", b"DATA", b"A: 1\r\n.") == 250
         )

@@ -14,7 +14,7 @@ import pytest
 PACKAGE: Final = Path(__file__).parents[2] / "smtpraft"
 FILES_MAX: Final = 25
 
-BOTTOM: Final = {"types", "errors", "versions", "mail", "compiled", "runtime", "keyfiles"}
+BOTTOM: Final = {"types", "errors", "versions", "features", "mail", "compiled", "runtime", "keyfiles"}
 LIBRARY: Final = {"consensus", "storage", "cluster", "fastlog", "config", *BOTTOM}
 
 # The packages that each top-level package may import. Every package must be listed here.
@@ -55,6 +55,7 @@ MAY_IMPORT: Final = {
     "config": BOTTOM,
     "types": set(),
     "errors": set(),
+    "features": set(),
     "versions": {"errors"},
     "mail": {"compiled"},
     "version": {"compiled"},

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple, Protocol
 
 from smtpraft.cluster.base.status import NodeStatus
-from smtpraft.spool.queue import DETAILS
+from smtpraft.features import Feature
 
 log = logging.getLogger(__name__)
 
@@ -100,7 +100,7 @@ class Readiness:
 
     def _awaits_level(self, status: NodeStatus) -> bool:
         """True if the level is too low for a quarantine or a Message-ID, and is likely to rise in a moment."""
-        if status.level >= DETAILS or not status.has_session:
+        if status.level >= Feature.DETAILS or not status.has_session:
             return False
         if self._session_since is None:
             self._session_since = self.clock()

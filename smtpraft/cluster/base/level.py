@@ -30,19 +30,12 @@ LEVEL: Final = 4
 """The level of this release: one above the previous release's, if it adds anything that needs a level.
 
  1   the first release, commit 4d336be
- 2   the second release, commit d13857e: a delivery that is reported late counts (`spool/queue.py`); a message keeps
-     the notifications that its sender asked for, including those of delivery and delay; forwarded mail may have a
-     rewritten sender (`spool/commands.py`); records (`spool/records.py`); the SYNCED frame (`network/wire.py`)
- 3   0.2.0, commit 69cfb317: no frames in clear text from a node that requires TLS (`network/tls.py`); grants, which
-     are deleted with their user, and a bound in bytes on MTA-STS policies (`spool/records.py`); messages held as
-     poison, and outcomes that name the recipients of their notification, and double bounces (`spool/queue.py`);
-     messages that are accepted as held, the Message-ID and TLS of a message, and the server and TLS of an attempt
-     (`spool/commands.py`); every node discards mail for `bench.invalid` (`mail/benchdomain.py`); alias domains
-     (`recipients/aliases.py`); further SCRAM keys and imported hashes in accounts (`logins/users.py`)
- 4   0.3.0: disabled logins, whose mail is accepted as held (`spool/records.py`); the expiry of quarantined messages,
-     and an operator's hold that ends a quarantine (`spool/queue.py`)
+ 2   the second release, commit d13857e: the SYNCED frame (`network/wire.py`)
+ 3   0.2.0, commit 69cfb317: no frames in clear text from a node that requires TLS (`network/tls.py`)
+ 4   0.3.0: answers to queries may come in pages (`network/member_facts.py`)
 
-Nothing may be added to a level that was released, because its nodes would not know the addition.
+`features.py` has what each level adds to the mail service. Nothing may be added to a level that was released, because
+its nodes would not know the addition.
 """
 
 UPGRADE: Final = "upgrade this node"

@@ -21,6 +21,7 @@ from smtpraft.cluster.base.clock import passed_s
 from smtpraft.cluster.base.durations import SNAPSHOT_BUCKETS_S, Durations
 from smtpraft.cluster.snapshot.format import Have, HaveState, SnapshotInfo, encode_begin, encode_chunk
 from smtpraft.fastlog import crc32c
+from smtpraft.runtime.tasks import Tasks
 from smtpraft.types import NodeId
 
 log = logging.getLogger("smtpraft.cluster.snapshot_sender")
@@ -109,6 +110,7 @@ class SnapshotSender:
         self._pace = pace
         self._report = report
         self._is_current = is_current
+        self._tasks = Tasks(log, vital=True)
         self._transfers: dict[NodeId, _Transfer] = {}
         self._failures: dict[NodeId, int] = {}
         self.sent_bytes = 0
@@ -135,7 +137,7 @@ class SnapshotSender:
         transfer = _Transfer(copy, term)
         self._transfers[peer] = transfer
         copy.users += 1
-        transfer.task = asyncio.get_running_loop().create_task(self._run(peer, transfer), name=f"snapshot-to-{peer}")
+        transfer.task = self._tasks.start(self._run(peer, transfer), f"snapshot-to-{peer}")
 
     def have(self, peer: NodeId, have: Have) -> None:
         """Process a HAVE frame from `peer`."""
@@ -205,7 +207,7 @@ class SnapshotSender:
         kind, head, tail = encode_begin(transfer.term, info)
         if failure := _send(pipe, kind, head, tail):
             return failure
-        watcher = loop.create_task(_notify_when_closed(pipe, transfer.news), name=f"snapshot-pipe-{peer}")
+        watcher = self._tasks.start(_notify_when_closed(pipe, transfer.news), f"snapshot-pipe-{peer}")
         file = await loop.run_in_executor(self._reader, os.open, transfer.copy.path, os.O_RDONLY | os.O_CLOEXEC)
         try:
             position = -1

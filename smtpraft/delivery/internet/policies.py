@@ -27,6 +27,7 @@ from smtpraft.delivery.internet.policy import BadPolicy, Mode, Policy, policy_id
 from smtpraft.delivery.internet.policy_records import FetchedPolicy, PolicyRecords
 from smtpraft.dns.resolver import Dns, Found, Kind
 from smtpraft.runtime.cache import ByteCache
+from smtpraft.runtime.tasks import Tasks
 
 log = logging.getLogger(__name__)
 
@@ -68,6 +69,7 @@ class Policies:
         self._retry_ms: ByteCache[str, int] = ByteCache(NOTES_BYTES_MAX)
         """The earliest time of the next request, for domains whose last request failed."""
         self._logged_expiry_ms: ByteCache[str, int] = ByteCache(NOTES_BYTES_MAX)
+        self._tasks = Tasks(log, vital=False)
         self._fetching: dict[str, asyncio.Task[Policy | None]] = {}
         self._renewals: dict[str, _Renewal] = {}
         """Invariant: every key is also in `_cache`, which thus bounds this table and `_due`."""
@@ -88,10 +90,7 @@ class Policies:
         """Stop all requests and renewals."""
         for domain in list(self._renewals):
             self._stop_renewing(domain)
-        tasks = [*self._fetching.values(), *self._renewers]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await self._tasks.close()
         if self._records is not None:
             await self._records.close()
 
@@ -139,7 +138,7 @@ class Policies:
         """Return the task that fetches a domain's policy; concurrent callers share it."""
         task = self._fetching.get(domain)
         if task is None:
-            task = self._fetching[domain] = asyncio.create_task(self._fetched(domain, id), name=f"mta-sts {domain}")
+            task = self._fetching[domain] = self._tasks.start(self._fetched(domain, id), f"mta-sts {domain}")
         return task
 
     async def _fetched(self, domain: str, id: str) -> Policy | None:
@@ -215,7 +214,7 @@ class Policies:
         self._renewals[domain].timer = None
         self._due[domain] = None
         if len(self._renewers) < RENEWERS_MAX:
-            self._renewers.add(asyncio.create_task(self._renew_due(), name="mta-sts renewal"))
+            self._renewers.add(self._tasks.start(self._renew_due(), "mta-sts renewal"))
 
     async def _renew_due(self) -> None:
         try:

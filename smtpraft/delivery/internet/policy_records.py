@@ -26,6 +26,7 @@ import msgspec
 from smtpraft.delivery.interfaces import RecordStore
 from smtpraft.delivery.internet.policy import Mode, Policy
 from smtpraft.errors import SmtpRaftError
+from smtpraft.runtime.tasks import Tasks
 from smtpraft.spool.records import RECORDS_MAX, Space
 
 log = logging.getLogger(__name__)
@@ -68,6 +69,7 @@ class PolicyRecords:
         self._recorded = records.of(Space.POLICIES)
         self._now_ms = now_ms
         self._waiting: dict[str, bytes] = {}
+        self._tasks = Tasks(log, vital=False)
         self._writer: asyncio.Task[None] | None = None
         self._surveyed_ms: int | None = None
         self._dispensable: deque[tuple[str, bytes]] = deque()
@@ -92,13 +94,11 @@ class PolicyRecords:
         else:
             self._waiting[domain] = record
             if self._writer is None:
-                self._writer = asyncio.create_task(self._write_all(), name="mta-sts records")
+                self._writer = self._tasks.start(self._write_all(), "mta-sts records")
 
     async def close(self) -> None:
         """Stop writing."""
-        if self._writer is not None:
-            self._writer.cancel()
-            await asyncio.gather(self._writer, return_exceptions=True)
+        await self._tasks.close()
 
     def _needs_write(self, domain: str, known: FetchedPolicy) -> bool:
         """True if the policy differs from its record, or the record is getting old. Each write is a log entry."""

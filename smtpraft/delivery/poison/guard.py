@@ -29,6 +29,7 @@ from smtpraft.delivery.poison.rehearsal import rehearsal
 from smtpraft.delivery.routes import RouteKind
 from smtpraft.delivery.workers import WorkSource
 from smtpraft.errors import NotReplicated, OutcomeUnknown, Stopped
+from smtpraft.features import Feature
 from smtpraft.runtime.sandbox import Sandbox, StepFailed
 from smtpraft.spool.types import INDEX_MAX, MessageId, MessageNotFound, index_of
 
@@ -52,18 +53,18 @@ class PoisonGuard:
         *,
         resume: Callable[[Job], None],
         start_task: Callable[[Coroutine[None, None, None], str], object],
-        can_mark: Callable[[], bool],
+        level: Callable[[], int],
     ) -> None:
         """`resume` returns a job that has passed to the front of its queue.
 
-        `can_mark` is true if all members know the command that marks a message as poison; until then it is only held.
+        `level` returns the cluster's level. Below `Feature.POISON` a message is only held, and not marked as poison.
         """
         self._source = source
         self._client = client
         self._sandbox = sandbox
         self._resume = resume
         self._start_task = start_task
-        self._can_mark = can_mark
+        self._level = level
         self._first_own_index = INDEX_MAX
         self._waiting: dict[Item, list[Job]] = {}
         self._places = asyncio.Semaphore(REHEARSALS_MAX)
@@ -132,7 +133,7 @@ class PoisonGuard:
         )
         while job.current:
             try:
-                if self._can_mark():
+                if self._level() >= Feature.POISON:
                     await self._client.hold_poison(message, job.epoch, f"held as poison: {error}")
                 else:
                     await self._client.hold([message])

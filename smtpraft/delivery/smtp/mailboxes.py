@@ -26,6 +26,7 @@ from smtpraft.delivery.smtp.session import Server, Timeouts
 from smtpraft.delivery.smtp.source import SourceAddresses
 from smtpraft.delivery.tls.client import TlsClient
 from smtpraft.mail.mailboxstate import MailboxState
+from smtpraft.runtime.tasks import Tasks
 
 log = logging.getLogger(__name__)
 
@@ -164,6 +165,7 @@ class _Server:
         self._servers = servers_of(destination, SourceAddresses(settings.source_address), self._rules.silence_s)
         self._tls = TlsClient(offered=settings.tls != "off")
         self._waiting: dict[str, list[Answered]] = {}
+        self._tasks = Tasks(log, vital=False)
         self._task: asyncio.Task[None] | None = None
         self._connection: SmtpConnection | None = None
         self._is_silent = False
@@ -180,16 +182,14 @@ class _Server:
         else:
             self._waiting[address] = [answered]
             if self._task is None:
-                self._task = self._loop.create_task(self._run(), name=f"mailboxes {self._destination}")
+                self._task = self._tasks.start(self._run(), f"mailboxes {self._destination}")
 
     def failure(self, within_s: float) -> str | None:
         reason, at = self._last_failure
         return reason if self._is_silent and self._loop.time() - at < within_s else None
 
     async def close(self) -> None:
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.gather(self._task, return_exceptions=True)
+        await self._tasks.close()
         self._answer(list(self._waiting), MailboxState.UNKNOWN)
         self._leave()
 

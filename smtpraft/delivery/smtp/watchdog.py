@@ -18,6 +18,7 @@ from weakref import WeakSet
 
 from smtpraft.delivery.attempt import DestinationFailed
 from smtpraft.delivery.smtp.client import SmtpConnection
+from smtpraft.runtime.tasks import Tasks
 
 log = logging.getLogger(__name__)
 
@@ -41,6 +42,7 @@ class Watchdog:
         self._sessions: WeakSet[SmtpConnection] = WeakSet()
         self._opened = 0
         self._is_watching = False
+        self._tasks = Tasks(log, vital=False)
         self._probe: asyncio.Task[None] | None = None
 
     def add(self, session: SmtpConnection) -> None:
@@ -63,7 +65,7 @@ class Watchdog:
 
     def _check(self, before: tuple[int, dict[int, int]]) -> None:
         if before[1] and before == self._progress():
-            self._probe = asyncio.create_task(self._end_if_frozen(before), name="delivery-watchdog")
+            self._probe = self._tasks.start(self._end_if_frozen(before), "delivery-watchdog")
         else:
             self._wait()
 

@@ -91,18 +91,14 @@ class NodeState(msgspec.Struct, array_like=True, frozen=True):
     term: int
     log_level: str
     log_format: str
-    takes_dsn: bool = False
-    """True if all nodes support delivery status notifications."""
+    level: int = 1
+    """The cluster's level."""
     mechanisms: tuple[str, ...] = ()
     """The SASL mechanisms that are available now."""
     asks_recipients: bool = False
     """True if workers must look up local recipients in the node (`Recipients.is_needed`)."""
     banned: frozenset[str] = frozenset()
     """The networks from which logins are banned."""
-    discards_bench: bool = False
-    """True if all nodes discard mail for `bench.invalid`."""
-    takes_held: bool = False
-    """True if all nodes can accept a message into quarantine."""
 
 
 class Configuration(msgspec.Struct, array_like=True, frozen=True):

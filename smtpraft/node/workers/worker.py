@@ -134,10 +134,6 @@ class LinkToNode(Link):
         """True if the disk has too little space for a message."""
         return self.state.full
 
-    def takes_dsn(self) -> bool:
-        """True if all nodes support delivery status notifications."""
-        return self.state.takes_dsn
-
     def more_to_send(self) -> bytes:
         return self._long.popleft() if self._long else b""
 
@@ -245,9 +241,7 @@ class Worker:
                 record_refusal=link.record_refusal,
                 ready=link.ready,
                 full=link.full,
-                takes_dsn=link.takes_dsn,
-                discards_bench=lambda: link.state.discards_bench,
-                takes_held=lambda: link.state.takes_held,
+                level=lambda: link.state.level,
                 nameservers=begin.nameservers,
                 people=people,
                 signer_of=self._signer_of,

@@ -22,7 +22,6 @@ from smtpraft.smtp import Services, SmtpServer
 from smtpraft.spool import SpoolClient
 from smtpraft.spool.client import Submission
 from smtpraft.spool.machine import SpoolMachine
-from smtpraft.spool.queue import DETAILS, POISON
 
 PORT: Final = 25
 DESTINATIONS: Final = {domain: (f"192.0.2.{number}", PORT) for number, domain in enumerate(DOMAINS, 1)}
@@ -101,7 +100,7 @@ class MailSide:
                 submit=self._submit,
                 ready=lambda: True,  # Even without a majority: the commit decides whether a message is accepted.
                 full=lambda: node.short_of_room,
-                takes_held=lambda: node.status().level >= DETAILS,
+                level=lambda: node.status().level,
                 clock=wall,
                 instance=node.id,
             ),
@@ -115,9 +114,9 @@ class MailSide:
             hostname=f"{node.id}.example",
             data_dir=directory,
             rng=random,
-            on_failure=on_failure,
+            on_failure=lambda _, error: on_failure(error),
             sandbox=VirtualSandbox(bug),
-            marks_poison=lambda: node.status().level >= POISON,
+            level=lambda: node.status().level,
         )
         self._delivery.bug = bug
 

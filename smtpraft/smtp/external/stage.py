@@ -14,6 +14,7 @@ from collections.abc import Callable, Sequence
 from typing import Final, Protocol
 
 from smtpraft.config import SmtpSettings, configured_filters
+from smtpraft.features import Feature
 from smtpraft.filters.frames import FILTER_FAILED, DataStep, FilterEvent, MailChange, MailStep, RcptStep, StepResult
 from smtpraft.filters.interface import ClientFacts
 from smtpraft.mail.mailbox import canonical_domain, split
@@ -150,7 +151,7 @@ class ExternalFilters(Filter):
         if result.refusal:
             return result.refusal
         envelope.is_discarded, envelope.held = conversation.is_discarded, conversation.held
-        if envelope.held and not envelope.is_discarded and not self.services.takes_held():
+        if envelope.held and not envelope.is_discarded and self.services.level() < Feature.QUARANTINE:
             log.warning("quarantine needs all nodes at level 3, so the message is deferred trace=%s", envelope.trace)
             return CANNOT_HOLD
         if (change := result.change) is None:

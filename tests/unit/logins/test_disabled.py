@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 
 from smtpraft.config import Config
+from smtpraft.features import Feature
 from smtpraft.logins.conversation import LoginResult, Logins, Step
 from smtpraft.logins.failed_logins import A_MINUTE
 from smtpraft.logins.node import NodeLogins
 from smtpraft.spool import recordclient
 from smtpraft.spool.recordclient import LevelTooLow
-from smtpraft.spool.records import DISABLED_LEVEL
 
 from .clients import plain, scram
 from .conftest import Site
@@ -43,7 +43,7 @@ async def test_a_session_from_before_stays_revoked_after_enable(site: Site) -> N
 
 async def test_it_waits_until_no_node_would_ignore_it(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(recordclient, "RISE_S", 0.0)
-    site.level = DISABLED_LEVEL - 1
+    site.level = Feature.DISABLED_LOGINS - 1
     node = NodeLogins(Config(), site.records, now_ms=site.clock)
     with pytest.raises(LevelTooLow, match="queue hold --user"):
         await node.disabled.disable(ANN)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from smtpraft.spool import records as table
+from smtpraft.features import Feature
 from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.recordclient import Records
 from tests.unit.spool.journal import Bench, Single
@@ -28,6 +28,6 @@ async def records(tmp_path: Path) -> AsyncIterator[Records]:
     bench = Bench(str(tmp_path / "spool.db"))
     client = SpoolClient(Node(bench), bench.machine)
     client.attach(asyncio.get_running_loop())
-    yield Records(Node(bench), bench.machine, client, level=lambda: table.GRANTS_LEVEL)
+    yield Records(Node(bench), bench.machine, client, level=lambda: Feature.GRANTS)
     await client.close()
     bench.machine.close()

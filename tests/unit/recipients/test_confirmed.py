@@ -11,6 +11,7 @@ import pytest
 
 from smtpraft.config import Config, SmtpSettings
 from smtpraft.errors import NotReplicated
+from smtpraft.features import Feature
 from smtpraft.recipients.aliases import Aliases
 from smtpraft.recipients.confirmed import UNCERTAIN, ConfirmedBook
 from smtpraft.recipients.lookup import UNKNOWN, AddressBook
@@ -65,7 +66,7 @@ class Site:
         self.start()
 
     def records(self, node: Node, changes: SpoolClient | Late) -> Records:
-        return Records(node, self.bench.machine, cast(SpoolClient, changes), level=lambda: table.LEVEL)
+        return Records(node, self.bench.machine, cast(SpoolClient, changes), level=lambda: Feature.RECORDS)
 
     def start(self) -> None:
         """Have a node that begins: it has read nothing yet."""

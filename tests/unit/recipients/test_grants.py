@@ -6,9 +6,10 @@ import asyncio
 
 import pytest
 
+from smtpraft.features import Feature
 from smtpraft.recipients.grants import GrantError, Grants, UnknownGrant
 from smtpraft.spool.recordclient import LevelTooLow, Records
-from smtpraft.spool.records import GRANTS_LEVEL, Space
+from smtpraft.spool.records import Space
 
 pytestmark = pytest.mark.virtual_time
 
@@ -46,7 +47,7 @@ async def test_concurrent_grants_all_count(records: Records) -> None:
 async def test_nothing_is_written_while_an_older_release_takes_part(
     records: Records, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(records, "_level", lambda: GRANTS_LEVEL - 1)
+    monkeypatch.setattr(records, "_level", lambda: Feature.GRANTS - 1)
     with pytest.raises(LevelTooLow, match="upgrade"):
         await Grants(records).grant(ANN, "@example.org")
     assert not records.of(Space.GRANTS)

@@ -9,13 +9,14 @@ import msgspec
 import pytest
 
 from smtpraft.config import Config, SmtpSettings
+from smtpraft.features import Feature
 from smtpraft.mail.mailboxstate import MailboxState
 from smtpraft.recipients.lookup import AddressBook
 from smtpraft.recipients.result import RecipientAnswer, forwarded
 from smtpraft.recipients.secret import ClusterKey
 from smtpraft.spool import recordclient
 from smtpraft.spool.recordclient import Records
-from smtpraft.spool.records import LEVEL, Space
+from smtpraft.spool.records import Space
 from smtpraft.spool.types import Forwarded
 
 STRANGER = "stranger@far.example"
@@ -290,7 +291,7 @@ async def test_mail_leaves_as_it_is_only_while_an_older_release_takes_part(
     assert (await found()).refusal[:9] == "451 4.3.0"
     monkeypatch.setattr(recordclient, "RISE_S", 0.0)
     with monkeypatch.context() as old:
-        old.setattr(records, "_level", lambda: LEVEL - 1)
+        old.setattr(records, "_level", lambda: Feature.RECORDS - 1)
         assert await found() == RecipientAnswer(addresses=("shop@elsewhere.example",))
     assert (await found()).sender.startswith("SRS0=")
 

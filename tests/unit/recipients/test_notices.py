@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from smtpraft.features import Feature
 from smtpraft.node.notices import NoticeRecipients
-from smtpraft.spool.queue import ADDRESSED_NOTICES, DOUBLE_BOUNCES
 from smtpraft.spool.recordclient import Records
 
 from .test_lookup import Store, Town
@@ -13,7 +13,7 @@ from .test_lookup import Store, Town
 ANNA = "anna@example.org"
 
 
-def notified(town: Town, address: str, level: int = ADDRESSED_NOTICES) -> Sequence[str] | None:
+def notified(town: Town, address: str, level: int = Feature.ADDRESSED_NOTICES) -> Sequence[str] | None:
     found: list[Sequence[str] | None] = []
     NoticeRecipients(town.book, town.book, level=lambda: level).find(address, found.append)
     (recipients,) = found
@@ -24,7 +24,7 @@ async def test_recipients_are_named_only_if_they_differ_and_all_members_can_read
     town = Town(records, Store("lmtp", (ANNA,)))
     await town.alias("sales@example.org", ANNA)
     assert notified(town, "sales@example.org") == (ANNA,)
-    assert notified(town, "sales@example.org", ADDRESSED_NOTICES - 1) == ()
+    assert notified(town, "sales@example.org", Feature.ADDRESSED_NOTICES - 1) == ()
     for address in (ANNA, "nobody@example.org", "sales@far.example"):
         assert notified(town, address) == ()
 
@@ -53,5 +53,5 @@ async def test_a_double_bounce_goes_where_mail_for_the_postmaster_goes(records: 
     town = Town(records, Store("lmtp", (ANNA,)), postmaster="admins@example.org")
     await town.alias("admins@example.org", ANNA, "help@far.example")
     assert notified(town, "") == (ANNA, "help@far.example")
-    assert notified(town, "", DOUBLE_BOUNCES - 1) == ()
+    assert notified(town, "", Feature.DOUBLE_BOUNCES - 1) == ()
     assert notified(Town(records, Store("lmtp", (ANNA,))), "") == ()  # `postmaster` has no mailbox

@@ -8,6 +8,7 @@ from typing import Any
 
 from smtpraft.config import SmtpSettings
 from smtpraft.dkim.keys import DkimKey
+from smtpraft.features import Feature
 from smtpraft.smtp import Services, services
 from smtpraft.smtp.policy import STRANGER
 from smtpraft.smtp.server import SmtpServer
@@ -93,7 +94,7 @@ class Peer:
                 clock=lambda: 0.0,
                 instance="t",
                 signer_of=signer_of,
-                takes_dsn=lambda: takes_dsn,
+                level=lambda: Feature.NOTICES if takes_dsn else 1,
                 people=services.People(people, people),
                 hooks=hooks,
             ),

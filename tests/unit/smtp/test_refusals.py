@@ -9,6 +9,7 @@ import msgspec
 import pytest
 
 from smtpraft.errors import NotReplicated
+from smtpraft.features import Feature
 from smtpraft.history.refusals import RefusedMail
 
 from .peer import Peer, codes
@@ -77,7 +78,7 @@ async def test_the_message_id_is_always_logged_and_is_replicated_only_from_its_l
 ) -> None:
     caplog.set_level(logging.INFO)
     peer = Peer()
-    object.__setattr__(peer.server.host.services, "takes_held", lambda: has_details)
+    object.__setattr__(peer.server.host.services, "level", lambda: Feature.DETAILS if has_details else 1)
     await peer.say(ENVELOPE + TEXT + ENVELOPE + b"Subject: it gets one\r\n.\r\n")
     ids = ["<1@b>", "<t-2@mx.test>"]
     assert [line.partition(" message_id=")[2] for line in caplog.messages if "Reception" in line] == list(

@@ -10,10 +10,10 @@ import pytest
 from msgspec.structs import replace
 
 from smtpraft.cluster.base.level import LEVEL
+from smtpraft.features import Feature
 from smtpraft.spool import commands, quarantine
 from smtpraft.spool.client import SpoolClient, SubmissionCall, encode_message
 from smtpraft.spool.journal import EXPIRED, JournalBatch
-from smtpraft.spool.queue import QUARANTINE_ENDS
 from smtpraft.spool.types import CHUNK_BYTES, Changes, DsnRequest, MessageId, MessageInfo, deferred, number_of
 from tests.waiting import until
 
@@ -96,7 +96,7 @@ async def test_a_quarantine_expires_at_its_owner_and_no_other_hold_does(bench: B
     bench.journal.stamp += DAY_S * 1000
     young = bench.accept(HELD)
     assert await client.expire_quarantined(2 * DAY_S * 1000) == 0
-    below_level = SpoolClient(Single(bench), bench.machine, level=lambda: QUARANTINE_ENDS - 1)
+    below_level = SpoolClient(Single(bench), bench.machine, level=lambda: Feature.QUARANTINE_ENDS - 1)
     assert await below_level.expire_quarantined(DAY_S * 1000) == 0
     batches: list[JournalBatch] = []
     bench.machine.on_journal = batches.append

@@ -9,6 +9,7 @@ from pathlib import Path
 import apsw
 import pytest
 
+from smtpraft.features import Feature
 from smtpraft.spool import records as table
 from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.commands import Refusal, encode_record
@@ -37,7 +38,7 @@ async def settled(records: Records) -> None:
 
 
 async def test_a_record_is_there_for_all_who_come_later(client: SpoolClient, bench: Bench) -> None:
-    records = Records(Single(bench), bench.machine, client, level=lambda: table.LEVEL)
+    records = Records(Single(bench), bench.machine, client, level=lambda: Feature.RECORDS)
     told: list[Space] = []
     records.subscribe(told.append)
     await records.write(Space.SUSPENDED, "mx:example.org", b"spam")
@@ -46,7 +47,7 @@ async def test_a_record_is_there_for_all_who_come_later(client: SpoolClient, ben
     await records.write(Space.POLICIES, "example.net", None)
     await asyncio.sleep(0)
     assert told == [Space.SUSPENDED, Space.POLICIES, Space.POLICIES, Space.POLICIES]
-    later = Records(Single(bench), bench.machine, client, level=lambda: table.LEVEL)
+    later = Records(Single(bench), bench.machine, client, level=lambda: Feature.RECORDS)
     later.start()
     await settled(later)
     for each in (records, later):
@@ -55,14 +56,14 @@ async def test_a_record_is_there_for_all_who_come_later(client: SpoolClient, ben
 
 
 async def test_nothing_is_written_while_an_older_release_takes_part(client: SpoolClient, bench: Bench) -> None:
-    records = Records(Single(bench), bench.machine, client, level=lambda: table.LEVEL - 1)
+    records = Records(Single(bench), bench.machine, client, level=lambda: Feature.RECORDS - 1)
     with pytest.raises(LevelTooLow):
         await records.write(Space.SUSPENDED, "mx:example.org", b"")
     assert not bench.journal.items
 
 
 async def test_of_two_who_change_the_same_record_one_is_told(client: SpoolClient, bench: Bench) -> None:
-    records = Records(Single(bench), bench.machine, client, level=lambda: table.LEVEL)
+    records = Records(Single(bench), bench.machine, client, level=lambda: Feature.RECORDS)
     await records.write(Space.USERS, "anna", b"1", expected=0)
     with pytest.raises(KeyConflict):
         await records.write(Space.USERS, "anna", b"another anna", expected=0)
@@ -83,7 +84,7 @@ async def test_of_two_who_change_the_same_record_one_is_told(client: SpoolClient
 
 async def test_who_catches_up_waits_for_what_is_being_read(client: SpoolClient, bench: Bench) -> None:
     bench.do(encode_record(Space.USERS, "anna", b"1"))
-    records = Records(Single(bench), bench.machine, client, level=lambda: table.LEVEL)
+    records = Records(Single(bench), bench.machine, client, level=lambda: Feature.RECORDS)
     records.start()
     await records.catch_up()
     assert dict(records.of(Space.USERS)) == {"anna": b"1"}
@@ -94,7 +95,7 @@ async def test_a_full_space_of_what_operators_entered_refuses(
     client: SpoolClient, bench: Bench, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setattr(table, "KEPT_RECORDS_MAX", 2)
-    records = Records(Single(bench), bench.machine, client, level=lambda: table.LEVEL)
+    records = Records(Single(bench), bench.machine, client, level=lambda: Feature.RECORDS)
     for space in (Space.USERS, Space.ALIASES, Space.SECRETS):
         await records.write(space, "a", b"")
         await records.write(space, "b", b"")
@@ -143,7 +144,7 @@ def test_a_record_that_the_disk_changed_is_found(bench: Bench) -> None:
 
 async def test_deleting_a_user_deletes_the_grants_in_the_same_entry(client: SpoolClient, bench: Bench) -> None:
     bench.raise_level()
-    records = Records(Single(bench), bench.machine, client, level=lambda: table.GRANTS_LEVEL)
+    records = Records(Single(bench), bench.machine, client, level=lambda: Feature.GRANTS)
     for space in (Space.USERS, Space.GRANTS):
         for name in ("ann@example.org", "bob@example.org"):
             await records.write(space, name, b"x")
@@ -160,7 +161,7 @@ async def test_the_largest_policies_are_evicted_from_level_3_on(
     monkeypatch.setattr(table, "POLICIES_BYTES_MAX", 1000)
     if is_raised:
         bench.raise_level()
-    records = Records(Single(bench), bench.machine, client, level=lambda: table.LEVEL)
+    records = Records(Single(bench), bench.machine, client, level=lambda: Feature.RECORDS)
     sizes = {"small": 10, "large": 300, "largest": 400, "new": 500}
     for key, size_bytes in sizes.items():
         await records.write(Space.POLICIES, key, bytes(size_bytes))

@@ -1,0 +1,47 @@
+"""The cluster level that each feature of the mail service needs: `if level >= Feature.QUARANTINE: …`
+
+`cluster/base/level.py` says how the level rises. Nothing may be added to a level that was released, because its nodes
+would not know the addition.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+
+class Feature:
+    """The level from which all nodes support each feature."""
+
+    LATE_DELIVERIES: Final = 2
+    """A delivery is recorded even if the message has moved to another node meanwhile."""
+    NOTICES: Final = 2
+    """Senders can also be notified of a delivery, and once of a delay (RFC 3461). Forwarded mail may have a rewritten
+    sender."""
+    RECORDS: Final = 2
+    """The cluster stores records, such as users and aliases."""
+
+    POISON: Final = 3
+    """A node may hold a message that it cannot process."""
+    ADDRESSED_NOTICES: Final = 3
+    """An outcome may name the recipients of its notification."""
+    DOUBLE_BOUNCES: Final = 3
+    """A notification that fails may be reported to the postmaster."""
+    QUARANTINE: Final = 3
+    """A message may be accepted as held: see `Envelope.held`."""
+    DETAILS: Final = 3
+    """Commands carry what only the history needs: the Message-ID and TLS of a message, the server of an attempt."""
+    BENCH_DOMAIN: Final = 3
+    """Every node discards mail for `bench.invalid`. An older node would route it by `*`."""
+    GRANTS: Final = 3
+    """Users may be granted further addresses. The grants are deleted with their user."""
+    POLICIES_BOUND: Final = 3
+    """MTA-STS policies have a bound in bytes."""
+    ALIAS_DOMAINS: Final = 3
+    """A domain may be an alias of another. An older node would read that as a catch-all, and bounce its mail."""
+    FURTHER_KEYS: Final = 3
+    """An account may have further SCRAM keys, and an imported hash."""
+
+    DISABLED_LOGINS: Final = 4
+    """A login may be disabled. Its mail is then accepted as held."""
+    QUARANTINE_ENDS: Final = 4
+    """A quarantine may expire, and does not return if a released message is held again."""
