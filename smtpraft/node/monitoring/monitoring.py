@@ -69,6 +69,7 @@ class Monitoring:
         identities: Identities,
         not_ready: Callable[[], Sequence[str]],
         admin_address: Callable[[], tuple[str, int]],
+        failed_tasks: Callable[[], Sequence[str]] = tuple,
     ) -> None:
         self._node = node
         self._smtp = smtp
@@ -91,6 +92,7 @@ class Monitoring:
             not_ready=not_ready,
             wall_ahead_ms=client.wall_ahead_ms,
             admin_address=admin_address,
+            failed_tasks=failed_tasks,
         )
         self._ageing = QueueAgeing(client, self._condition.is_ours)
         self._domains = DomainHandlers(self._condition.domains, self._check_dns)
