@@ -1,7 +1,7 @@
 """The pending HTTP-01 challenges (RFC 8555 §8.3) of all members, in memory.
 
 A name that all nodes share has an address for each, and the authority may ask any of them. So before a node lets the
-authority validate, it sends its key authorizations to all members, as the `member_facts` query `acme-challenges`:
+authority validate, it sends its key authorizations to all members, as the query `acme-challenges`:
 
     request  {"authorizations": ["TOKEN.THUMBPRINT", …]}
     answer   true if the member's listener is open
@@ -14,43 +14,44 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Callable, Sequence
-from typing import Final, Protocol
+from typing import Annotated, Final
+
+from msgspec import Meta, Struct
 
 from smtpraft.acme.messages import ORDER_S
-from smtpraft.cluster.network.member_facts import MemberFacts
-from smtpraft.cluster.network.rpc import Arguments, Declined
+from smtpraft.cluster.base.queries import Members, Query
+from smtpraft.cluster.network.rpc import Declined
 from smtpraft.config import ACME_NAMES_MAX
 from smtpraft.errors import SmtpRaftError
-from smtpraft.types import NodeId, node_order
+from smtpraft.types import NodeId
 
-OPERATION: Final = "acme-challenges"
-ASK_S: Final = 2.0
 TOKENS_MAX: Final = 1000
 TOKEN: Final = r"[A-Za-z0-9_-]{1,128}"  # noqa: S105 - a pattern; real tokens have 43 characters
 _AUTHORIZATION: Final = re.compile(rf"({TOKEN})\.{TOKEN}")
 
+AskingNode = Members
 
-class AskingNode(Protocol):
-    """The part of `cluster.Node` that this module uses."""
 
-    member_facts: MemberFacts
+class Authorizations(Struct):
+    """The key authorizations that a member is to serve."""
 
-    async def ask_members(
-        self, operation: str, arguments: Arguments, *, timeout_s: float
-    ) -> dict[NodeId, object | None]: ...
+    authorizations: Annotated[list[str], Meta(max_length=ACME_NAMES_MAX)]
+
+
+CHALLENGES: Final = Query("acme-challenges", Authorizations, bool, timeout_s=2.0)
 
 
 class Challenges:
     """The key authorizations that this node serves. Each is kept for as long as an order can last."""
 
     def __init__(
-        self, node: AskingNode, is_listening: Callable[[], bool], clock: Callable[[], float] = time.monotonic
+        self, node: Members, is_listening: Callable[[], bool], clock: Callable[[], float] = time.monotonic
     ) -> None:
         self._node = node
         self._is_listening = is_listening
         self._clock = clock
         self._by_token: dict[str, tuple[str, float]] = {}  # with the time of expiry; the oldest first
-        node.member_facts.answer(OPERATION, self._receive)
+        node.serve(CHALLENGES, self._receive)
 
     def find(self, token: str) -> str:
         """Return the key authorization of `token`, or "" if no such challenge is pending."""
@@ -59,20 +60,17 @@ class Challenges:
 
     async def share(self, authorizations: Sequence[str]) -> list[NodeId]:
         """Have all members serve `authorizations`, this one included. Return the members that do not."""
-        arguments = {"authorizations": list(authorizations)}
+        request = Authorizations(list(authorizations))
         try:
-            await self._receive(arguments)  # a node that has just joined may not know yet that it is a member
-            answers = await self._node.ask_members(OPERATION, arguments, timeout_s=ASK_S)
+            await self._receive(request)  # a node that has just joined may not know yet that it is a member
+            answers = await self._node.ask_all(CHALLENGES, request)
         except SmtpRaftError:  # the node is stopping, or the authority's token is invalid: the validation fails
             return []
-        return sorted((member for member, serves in answers.items() if serves is not True), key=node_order)
+        return [member for member in answers.members if not answers.by_node.get(member)]
 
-    async def _receive(self, arguments: Arguments) -> bool:
-        given = arguments.get("authorizations")
-        if not isinstance(given, list) or len(given) > ACME_NAMES_MAX:
-            raise Declined(f"expected a list of at most {ACME_NAMES_MAX} key authorizations")
-        for authorization in given:
-            found = _AUTHORIZATION.fullmatch(authorization) if isinstance(authorization, str) else None
+    async def _receive(self, request: Authorizations) -> bool:
+        for authorization in request.authorizations:
+            found = _AUTHORIZATION.fullmatch(authorization)
             if found is None:
                 raise Declined("not a key authorization")
             self._by_token.pop(found[1], None)

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Annotated, Final, Protocol
+from dataclasses import replace
+from typing import Annotated, Final
 
 import msgspec
 from aiohttp import web
@@ -16,22 +17,12 @@ from msgspec import Struct, structs
 
 from smtpraft.admin.answers import ApiError
 from smtpraft.admin.routes import AccessRole, Handlers, get, post
-from smtpraft.admin.views import JsonObject, choices, doc, from_member
-from smtpraft.cluster.network.rpc import Arguments
+from smtpraft.admin.views import JsonObject, choices, doc
+from smtpraft.cluster.base.queries import NO_ARGUMENTS, Members, NoArguments, Query
 from smtpraft.errors import SmtpRaftError
-from smtpraft.types import NodeId, node_order
 
-OPERATION: Final = "certificates"
 ASK_S: Final = 2.0
 RENEW_S: Final = 25.0  # below the thirty seconds that `smtpraft cert renew` waits
-
-
-class AskingNode(Protocol):
-    """The part of `cluster.Node` that this handler uses."""
-
-    async def ask_members(
-        self, operation: str, arguments: Arguments, *, timeout_s: float
-    ) -> dict[NodeId, object | None]: ...
 
 
 class CertificateView(Struct):
@@ -65,6 +56,10 @@ class CertificateReport(Struct):
     acme: Annotated[AcmeView | None, doc("null on a node without [acme].")] = None
 
 
+CERTIFICATES: Final = Query("certificates", NoArguments, CertificateReport, timeout_s=ASK_S)
+OPERATION: Final = CERTIFICATES
+
+
 class MemberCertificatesView(CertificateReport, kw_only=True):
     """The certificates of one member."""
 
@@ -92,7 +87,7 @@ class NodeCertificates(Handlers):
     tag = "look"
 
     def __init__(
-        self, node: AskingNode, own: Callable[[], JsonObject], renew: Callable[[], Awaitable[str | None]]
+        self, node: Members, own: Callable[[], JsonObject], renew: Callable[[], Awaitable[str | None]]
     ) -> None:
         """`own` returns the fields of this node's `CertificateReport`.
 
@@ -102,9 +97,9 @@ class NodeCertificates(Handlers):
         self._node = node
         self._own = own
 
-    async def own(self, arguments: Arguments) -> object:
-        """Answer the RPC of another member."""
-        return self._own()
+    async def own(self, _: NoArguments) -> CertificateReport:
+        """Answer `CERTIFICATES`."""
+        return msgspec.convert(self._own(), CertificateReport)
 
     @get("/v1/certificates", AccessRole.READ)
     async def get_certificates(self) -> CertificatesView:
@@ -127,18 +122,18 @@ class NodeCertificates(Handlers):
             result = "failed" if problem else "issued"
         except TimeoutError:
             problem, result = None, "ordering"
-        own = msgspec.convert(self._own(), CertificateReport)
+        own = await self.own(NO_ARGUMENTS)
         if own.acme is None:
             raise ApiError(409, "this node has no [acme]; replace the files of [tls], and run `smtpraft reload`")
         return RenewalView(result, problem or own.acme.problem, own.certificates[0])
 
 
-async def member_certificates(node: AskingNode, timeout_s: float) -> CertificatesView:
+async def member_certificates(node: Members, timeout_s: float) -> CertificatesView:
     """Ask all members for their certificates."""
-    answers = await node.ask_members(OPERATION, {}, timeout_s=timeout_s)
+    answers = await node.ask_all(replace(CERTIFICATES, timeout_s=timeout_s), NO_ARGUMENTS)
     nodes = []
-    for member in sorted(answers, key=node_order):
-        report = from_member(answers[member], CertificateReport)
+    for member in answers.members:
+        report = answers.by_node.get(member)
         if report is None:
             nodes.append(MemberCertificatesView([], "", id=member, answers=False))
         else:

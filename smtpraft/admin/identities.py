@@ -15,26 +15,40 @@ from msgspec import Struct
 
 from smtpraft.admin.routes import AccessRole, Handlers, get
 from smtpraft.admin.views import JsonObject, doc
-from smtpraft.cluster.network.rpc import Arguments
+from smtpraft.cluster.base.queries import Answers, Members, Query
 from smtpraft.errors import SmtpRaftError
-from smtpraft.types import NodeId, node_order
+from smtpraft.types import NodeId
 
-OPERATION: Final = "identity"
-ASK_S: Final = 2.0
 FIRST_S: Final = 1.0
 KEEP_S: Final = 60.0
-KEYS_BYTES_MAX: Final = 8 * 1024  # of names and fingerprints in one answer: RPC answers must be small
+KEYS_BYTES_MAX: Final = 8 * 1024  # of names and fingerprints in one answer: nodes below level 4 cannot page
 TEXT_MAX: Final = 255
 
 
-class IdentityNode(Protocol):
+class IdentityNode(Members, Protocol):
     """The part of `cluster.Node` that `Identities` uses."""
 
     def members(self) -> list[dict[str, object]]: ...
 
-    async def ask_members(
-        self, operation: str, arguments: Arguments, *, timeout_s: float
-    ) -> dict[NodeId, object | None]: ...
+
+class IdentityRequest(Struct, omit_defaults=True):
+    """What a member wants to know besides the hostname."""
+
+    keys: bool = False
+    sources: bool = False
+
+
+class IdentityReport(Struct, omit_defaults=True):
+    """A member's answer. For the fields, see `MemberIdentityView`."""
+
+    hostname: str
+    keys: dict[str, str] | None = None
+    digest: str | None = None
+    sources: list[tuple[str, bool, bool]] | None = None
+
+
+IDENTITY: Final = Query("identity", IdentityRequest, IdentityReport, timeout_s=2.0)
+OPERATION: Final = IDENTITY
 
 
 class SourceView(Struct):
@@ -94,56 +108,49 @@ class Identities(Handlers):
         """Return this node's hostname and the known hostnames of the members."""
         return [self._hostname(), *self._names.values()]
 
-    async def own(self, arguments: Arguments) -> object:
-        """Answer the RPC of a member: this node's hostname and, if requested, its key fingerprints and sources."""
-        facts: JsonObject = {"hostname": self._hostname()}
-        if arguments.get("keys"):
-            facts |= fingerprints(await asyncio.to_thread(self._keys))
-        if arguments.get("sources"):
-            facts["sources"] = [list(source) for source in self._sources()]
-        return facts
+    async def own(self, request: IdentityRequest) -> IdentityReport:
+        """Answer `IDENTITY`."""
+        keys = fingerprints(await asyncio.to_thread(self._keys)) if request.keys else {}
+        return IdentityReport(self._hostname(), **keys, sources=list(self._sources()) if request.sources else None)
 
     async def keep(self) -> None:
         """Refresh the members' hostnames periodically, until cancelled."""
         pause_s = FIRST_S
         while True:
-            answers = await self._ask({})
+            answers = await self._ask(IdentityRequest())
             await asyncio.sleep(pause_s)
-            pause_s = KEEP_S if answers and all(answers.values()) else min(2 * pause_s, KEEP_S)
+            pause_s = KEEP_S if answers.by_node and not answers.missing else min(2 * pause_s, KEEP_S)
 
-    async def _ask(self, arguments: Arguments) -> dict[NodeId, JsonObject]:
-        """Return each member's answer, empty if it did not respond, and remember the hostnames."""
+    async def _ask(self, request: IdentityRequest) -> Answers[IdentityReport]:
+        """Return the members' answers, and remember the hostnames."""
         try:
-            found = await self._node.ask_members(OPERATION, arguments, timeout_s=ASK_S)
+            answers = await self._node.ask_all(IDENTITY, request)
         except SmtpRaftError:
-            return {}  # the node is starting or stopping
-        answers = {node: answer if isinstance(answer, dict) else {} for node, answer in found.items()}
-        names = {node: str(answer["hostname"])[:TEXT_MAX] for node, answer in answers.items() if answer.get("hostname")}
-        self._names = {node: name for node, name in (self._names | names).items() if node in answers}
+            return Answers([], {}, {})  # the node is starting or stopping
+        names = {node: report.hostname[:TEXT_MAX] for node, report in answers.by_node.items() if report.hostname}
+        self._names = {node: name for node, name in (self._names | names).items() if node in answers.members}
         return answers
 
     @get("/v1/identities", AccessRole.READ)
     async def get_identities(self) -> IdentitiesView:
         """List each member's hostname, its source addresses and the fingerprints of its DKIM keys."""
-        answers = await self._ask({"keys": True, "sources": True})
+        answers = await self._ask(IdentityRequest(keys=True, sources=True))
         addresses = {str(member["id"]): str(member["address"]) for member in self._node.members()}
-        nodes = [
-            MemberIdentityView(
-                id=node,
-                address=addresses.get(node),
-                hostname=self._names.get(node),
-                answers=bool(answers[node]),
-                keys=answers[node].get("keys"),
-                digest=answers[node].get("digest"),
-                sources=_source_views(answers[node].get("sources")),
+        nodes = []
+        for node in answers.members:
+            report = answers.by_node.get(node) or IdentityReport("")
+            nodes.append(
+                MemberIdentityView(
+                    id=node,
+                    address=addresses.get(node),
+                    hostname=self._names.get(node),
+                    answers=node in answers.by_node,
+                    keys=report.keys,
+                    digest=report.digest,
+                    sources=None if report.sources is None else [SourceView(*row) for row in report.sources],
+                )
             )
-            for node in sorted(answers, key=node_order)
-        ]
         return IdentitiesView(nodes, dict(await asyncio.to_thread(self._keys)))
-
-
-def _source_views(rows: list[tuple[str, bool, bool]] | None) -> list[SourceView] | None:
-    return None if rows is None else [SourceView(*row[:3]) for row in rows]
 
 
 def fingerprints(records: Mapping[str, str]) -> JsonObject:

@@ -1,49 +1,47 @@
-"""The overview of the cluster: the state of every member, collected by RPC and combined.
+"""The overview of the cluster: the state of every member, collected and combined.
 
-`facts` answers that RPC for this node. The overview is cached for about a second however many clients request it.
+`facts` answers `FACTS` for this node. The overview is cached for about a second however many clients request it.
 `keep` collects the members' recent history even if none does.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import os
 import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Annotated, Any, Final, Protocol
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from typing import Annotated, Final, Protocol
 
 import msgspec
 from msgspec import UNSET, Struct, UnsetType
-from msgspec.structs import asdict
+from msgspec.structs import replace
 
 from smtpraft._version import __version__
 from smtpraft.admin.certificates import member_certificates
-from smtpraft.admin.events.history import SLOT_S, SLOTS, ClusterHistory, History, Slot, quantile_ms
+from smtpraft.admin.events.history import SLOT_S, SLOTS, ClusterHistory, History, PackedSlot, Slot, quantile_ms
 from smtpraft.admin.events.watch import Moment, Watch, epoch_of
 from smtpraft.admin.routes import AccessRole, Handlers, get
-from smtpraft.admin.troubles import condition
 from smtpraft.admin.troubles.ageing import AgedMail
-from smtpraft.admin.troubles.condition import NodeCondition
+from smtpraft.admin.troubles.condition import CONDITION, NodeCondition, cut
 from smtpraft.admin.troubles.rules import ClusterFacts, TroublesView, judge
-from smtpraft.admin.views import QUEUE_STATES, DifferenceView, DiskStateName, Time, doc, from_member
+from smtpraft.admin.views import QUEUE_STATES, DifferenceView, DiskStateName, Time, doc
+from smtpraft.cluster.base.queries import NO_ARGUMENTS, Members, NoArguments, Query
 from smtpraft.cluster.base.status import NodeStatus
-from smtpraft.cluster.network.rpc import Arguments
-from smtpraft.types import NodeId, node_order
+from smtpraft.types import NodeId
 
-OPERATION: Final = "facts"
 ASK_S: Final = 0.7
 FRESH_S: Final = 0.9
 DISK_SPACE_S: Final = 5.0
 RECENT_SLOTS: Final = 4  # the current rates are averages over 12 seconds
 DESTINATIONS_MAX: Final = 20
 TEXT_MAX: Final = 200
+SHORT_TEXT_BYTES: Final = 100  # of a reason, if the whole report is too long for an older node
 
 Destination = tuple[str, int, int, str]
 """Name, messages waiting on this node, connections, and the reason why it is down ("" if it is not)."""
 
 
-class OverviewNode(Protocol):
+class OverviewNode(Members, Protocol):
     """The part of `cluster.Node` that `Overview` uses."""
 
     def status(self) -> NodeStatus: ...
@@ -51,13 +49,9 @@ class OverviewNode(Protocol):
     @property
     def loop_lag_s(self) -> float: ...
 
-    async def ask_members(
-        self, operation: str, arguments: Arguments, *, timeout_s: float
-    ) -> dict[NodeId, object | None]: ...
-
 
 class NodeFacts(Struct, kw_only=True):
-    """The part of a member's RPC answer that the overview shows unchanged."""
+    """The part of a `NodeReport` that the overview shows unchanged."""
 
     id: str
     version: str
@@ -84,6 +78,40 @@ class NodeFacts(Struct, kw_only=True):
     connections: Annotated[int, doc("Open SMTP connections.")]
     owned: Annotated[int, doc("Messages that it has to deliver.")]
     clock: Annotated[float, doc("Its clock when it answered, in seconds since 1970.")] | UnsetType = UNSET
+
+
+class NodeReport(NodeFacts, kw_only=True):
+    """A member's answer to `FACTS`."""
+
+    round_trips: dict[str, float] = {}
+    """By peer, in milliseconds."""
+    destinations: list[Destination] = []
+    """The busiest first."""
+    next_tries: dict[str, float] = {}
+    slot: int = 0
+    """The number of its current slot."""
+    slots: list[PackedSlot] = []
+    """The oldest first."""
+
+
+def _shorter(report: NodeReport) -> Iterator[NodeReport]:
+    """Yield ever shorter reports: cut the reasons, then drop old slots, then the least busy destinations."""
+    rows = [(name, count, links, _cut_reason(why)) for name, count, links, why in report.destinations]
+    yield (report := replace(report, destinations=rows))
+    while len(report.slots) > 2 * RECENT_SLOTS:
+        yield (report := replace(report, slots=report.slots[len(report.slots) // 2 :]))
+    while rows := rows[:-1]:
+        names = {row[0] for row in rows}
+        next_tries = {name: at for name, at in report.next_tries.items() if name in names}
+        yield replace(report, destinations=rows, next_tries=next_tries)
+
+
+def _cut_reason(text: str) -> str:
+    start = cut(text, SHORT_TEXT_BYTES)
+    return text if start == text else f"{start}…"
+
+
+FACTS: Final = Query("facts", NoArguments, NodeReport, timeout_s=ASK_S, shorter=_shorter)
 
 
 class UpMemberView(NodeFacts, kw_only=True, tag_field="state", tag="up"):
@@ -235,13 +263,13 @@ class Overview(Handlers):
 
     # ---- this node --------------------------------------------------------------------------------------------------
 
-    async def facts(self, arguments: Arguments) -> object:
-        """Answer the RPC of a member: this node's `NodeFacts`, its destinations and its history."""
+    async def facts(self, _: NoArguments) -> NodeReport:
+        """Answer `FACTS` with this node's state, its destinations and its history."""
         status = self._node.status()
         recent = self._history.recent(RECENT_SLOTS)
         await self._refresh_disk_space()
         waiting = sorted(self._destinations(), key=lambda found: (-found[1], found[0]))[:DESTINATIONS_MAX]
-        facts = NodeFacts(
+        return NodeReport(
             id=status.node_id,
             version=__version__,
             role=status.role,
@@ -267,14 +295,12 @@ class Overview(Handlers):
             connections=self._connections(),
             owned=self._counts().get("owned", 0),
             clock=round(time.time(), 3),
+            round_trips={peer.id: peer.round_trip_ms for peer in status.peers if peer.round_trip_ms is not None},
+            destinations=[(name[:TEXT_MAX], count, links, _shortened(why)) for name, count, links, why in waiting],
+            next_tries={name: round(at, 1) for name, at in self._next_tries().items()},
+            slot=History.slot_now(),
+            slots=[slot.packed() for slot in self._history.slots],
         )
-        return msgspec.to_builtins(facts) | {
-            "round_trips": {peer.id: peer.round_trip_ms for peer in status.peers if peer.round_trip_ms is not None},
-            "destinations": [[name[:TEXT_MAX], count, links, _shortened(why)] for name, count, links, why in waiting],
-            "next_tries": {name: round(at, 1) for name, at in self._next_tries().items()},
-            "slot": History.slot_now(),
-            "slots": [slot.packed() for slot in self._history.slots],
-        }
 
     async def _refresh_disk_space(self) -> None:
         now = time.monotonic()
@@ -310,27 +336,24 @@ class Overview(Handlers):
 
     async def keep(self) -> None:
         """Collect the members' recent history, so that it is known if a member is lost."""
-        answers = await self._node.ask_members(OPERATION, {}, timeout_s=ASK_S)
-        self._merge({node: answer for node, answer in answers.items() if isinstance(answer, dict)})
+        self._merge((await self._node.ask_all(FACTS, NO_ARGUMENTS)).by_node)
 
     async def _make(self) -> OverviewView:
         answers, told, certificates, (age_s, aged) = await asyncio.gather(
-            self._node.ask_members(OPERATION, {}, timeout_s=ASK_S),
-            self._node.ask_members(condition.OPERATION, {}, timeout_s=ASK_S),
+            self._node.ask_all(FACTS, NO_ARGUMENTS),
+            self._node.ask_all(CONDITION, NO_ARGUMENTS),
             member_certificates(self._node, ASK_S),
             self._ages(),
         )
         status = self._node.status()
         now = time.time()
-        members = sorted(answers, key=node_order)
-        facts = {node: found for node in members if (found := from_member(answers[node], NodeFacts)) is not None}
-        reports = {node: answer for node in facts if isinstance(answer := answers[node], dict)}
+        members, facts = answers.members, answers.by_node
         commit = max([status.commit_index, *(each.commit_index for each in facts.values())])
         leader = next((each for each in facts.values() if each.role == "leader" and each.term >= status.term), None)
-        trips = reports[NodeId(leader.id)].get("round_trips") or {} if leader else {}
-        destinations = self._merge(reports)
+        trips = leader.round_trips if leader else {}
+        destinations = self._merge(facts)
         counts = self._counts()
-        conditions = {str(node): own for node in facts if (own := from_member(told.get(node), NodeCondition))}
+        conditions = {str(node): own for node, own in told.by_node.items() if node in facts}
         judged = ClusterFacts(
             now=now,
             voters=status.voters,
@@ -396,7 +419,7 @@ class Overview(Handlers):
             view = SilentMemberView if peer is not None and peer.reachable else UnreachableMemberView
             return view(node, address, voter, epoch_of(self._watch.lost_since.get(node)), round_trip_ms)
         return UpMemberView(
-            **asdict(facts),
+            **{name: getattr(facts, name) for name in NodeFacts.__struct_fields__},
             address=address,
             voter=voter,
             lag=max(0, commit - facts.applied_index),
@@ -414,22 +437,19 @@ class Overview(Handlers):
             return None, await self._aged(None, 0)  # if the disk hangs, still report the rest
         return round(age_s, 1), await self._aged(age_s, ASK_S)
 
-    def _merge(self, reports: Mapping[NodeId, Mapping[str, Any]]) -> list[DestinationView]:
+    def _merge(self, reports: Mapping[NodeId, NodeReport]) -> list[DestinationView]:
         """Add the members' slots to the cluster's history, and return the sum of their destinations."""
         suspended = self._suspended()
         views = {name: DestinationView(name, 0, 0, None, None, why) for name, why in suspended.items()}
         next_tries: dict[str, float] = {}
         for node, report in reports.items():
-            if isinstance(tries := report.get("next_tries"), dict):
-                next_tries |= {str(name): at for name, at in tries.items() if isinstance(at, float | int)}
-            with contextlib.suppress(TypeError, ValueError, LookupError):  # another release may use another format
-                slots = map(Slot.unpacked, report.get("slots", []))
-                self._cluster_history.update(node, int(report.get("slot", 0)), slots)
-                for name, waiting, connections, why in report.get("destinations", []):
-                    view = views.setdefault(str(name), DestinationView(str(name), 0, 0, None, None, None))
-                    view.waiting += int(waiting)
-                    view.connections += int(connections)
-                    view.down = view.down or str(why) or None
+            next_tries |= report.next_tries
+            self._cluster_history.update(node, report.slot, map(Slot.unpacked, report.slots))
+            for name, waiting, connections, why in report.destinations:
+                view = views.setdefault(name, DestinationView(name, 0, 0, None, None, None))
+                view.waiting += waiting
+                view.connections += connections
+                view.down = view.down or why or None
         for view in views.values():
             if view.down:
                 view.next_try = next_tries.get(view.name)

@@ -6,16 +6,13 @@ its class name without the suffix `View`. A field whose value is `UNSET` is left
 
 from __future__ import annotations
 
-from typing import Annotated, Any, Final, TypeVar
+from typing import Annotated, Any, Final
 
-import msgspec
 from msgspec import Meta, Struct
 
 QUEUE_STATES: Final = ("queued", "deferred", "held")
 
 JsonObject = dict[str, Any]
-
-_View = TypeVar("_View", bound=Struct)
 
 
 def doc(description: str) -> Meta:
@@ -26,17 +23,6 @@ def doc(description: str) -> Meta:
 def choices(*values: str) -> Meta:
     """Return the annotation that lists the values of a string field. Unlike `Literal`, it is not enforced."""
     return Meta(extra_json_schema={"enum": list(values)})
-
-
-def from_member(answer: object, kind: type[_View]) -> _View | None:
-    """Return a member's RPC answer as a `kind`, or None if there was no answer or it has another format.
-
-    Unknown fields are ignored. A field that older releases do not send must have a default.
-    """
-    try:
-        return msgspec.convert(answer, kind)
-    except msgspec.ValidationError:
-        return None
 
 
 Time = Annotated[float, doc("Seconds since 1970.")]

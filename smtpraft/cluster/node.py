@@ -9,7 +9,7 @@ import asyncio
 import logging
 import math
 import threading
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import replace
 from functools import partial
@@ -21,6 +21,7 @@ from smtpraft.cluster.base import envelope, timekeeping
 from smtpraft.cluster.base.clock import passed_s
 from smtpraft.cluster.base.durations import COMMIT_BUCKETS_S, Durations
 from smtpraft.cluster.base.machine import StateDamaged, StateMachine
+from smtpraft.cluster.base.queries import NO_ARGUMENTS, Answer, Answers, Query, Request
 from smtpraft.cluster.base.settings import NodeOptions
 from smtpraft.cluster.base.status import NodeStatus, PeerStatus
 from smtpraft.cluster.commands.lane import Lane
@@ -29,7 +30,7 @@ from smtpraft.cluster.memory import MemoryMachine
 from smtpraft.cluster.network.heartbeats import Heartbeats
 from smtpraft.cluster.network.link import PeerStats
 from smtpraft.cluster.network.member_facts import MemberFacts
-from smtpraft.cluster.network.rpc import Arguments
+from smtpraft.cluster.network.rpc import Arguments, Requests
 from smtpraft.cluster.operations.changes import MembershipChanges, role_of
 from smtpraft.cluster.operations.discovery import with_cluster
 from smtpraft.cluster.operations.handover import hand_over, hand_over_on_request
@@ -42,6 +43,7 @@ from smtpraft.cluster.upkeep.disk_health import DiskState
 from smtpraft.consensus import ProposalDropped, Role
 from smtpraft.consensus.config import ELECTION_RAFT
 from smtpraft.errors import CommandFailed, NotReplicated, SmtpRaftError, Stopped
+from smtpraft.runtime.tasks import Tasks
 from smtpraft.storage import Identity, RealDisk, Wal, WalStats
 from smtpraft.storage.identity import check_identity
 from smtpraft.types import NodeId, node_order
@@ -67,8 +69,8 @@ class Node:
             machine.serve(self.id)
         self.commit_times = Durations(COMMIT_BUCKETS_S)
         """The time from each successful call of `replicate` to its result."""
-        self.member_facts = MemberFacts(self.id)
-        """The read-only queries that each member answers for itself; see `ask_members`."""
+        self.member_facts = MemberFacts(self.id, self._requests, self._member_ids)
+        """The queries that each member answers for itself; see `serve`, `ask` and `ask_all`."""
         self._stopping = False
         self._loop: asyncio.AbstractEventLoop
         self._thread = 0  # the id of the event loop's thread; 0 before `start`
@@ -76,7 +78,7 @@ class Node:
         self._wal: Wal | None = None
         self._driver: Driver
         self._started = False
-        self._seeking: asyncio.Task[None] | None = None
+        self._tasks = Tasks(log, vital=True, on_failure=lambda _, error: self._driver.fail(error))
         self._started_at = passed_s()
 
     if not TYPE_CHECKING:
@@ -158,8 +160,7 @@ class Node:
             recovery.torn_bytes,
         )
         await driver.start()
-        self._seeking = self._loop.create_task(self._changes.seek(), name="preference")
-        self._seeking.add_done_callback(self._priority_task_done)
+        self._tasks.start(self._changes.seek(), "preference")
 
     def attach(self, driver: Driver, changes: MembershipChanges) -> None:
         """Connect this node to a constructed `driver`. Used by `start`, and by the simulator with its own driver."""
@@ -167,10 +168,10 @@ class Node:
         self._loop, self._thread, self._failed = asyncio.get_running_loop(), threading.get_ident(), driver.failed
         self.commit_times = driver.proposals.commit_times
         clock = driver.clock
-        clock.ask_members = partial(self.ask_members, timekeeping.QUESTION, {}, timeout_s=timekeeping.ASK_AGAIN_S)
+        clock.ask_members = partial(self.ask_all, timekeeping.CLOCK, NO_ARGUMENTS)
         clock.on_set = self._publish_time
-        if not self.member_facts.knows(timekeeping.QUESTION):
-            self.member_facts.answer(timekeeping.QUESTION, clock.answer)
+        if not self.member_facts.knows(timekeeping.CLOCK.name):
+            self.serve(timekeeping.CLOCK, clock.answer)
         self._started = True
 
     def _publish_time(self) -> None:
@@ -181,10 +182,6 @@ class Node:
             driver.core.propose([b""])
         driver.want_turn()
 
-    def _priority_task_done(self, task: asyncio.Task[None]) -> None:
-        if not task.cancelled() and (error := task.exception()) is not None:
-            self._driver.fail(error)
-
     async def stop(self) -> None:
         """Stop gracefully: end the session so that other nodes take over its work, transfer leadership, and close.
 
@@ -193,8 +190,7 @@ class Node:
         if self._stopping:
             return
         self._stopping = True
-        if self._seeking is not None:
-            self._seeking.cancel()
+        self._tasks.cancel()
         if self._started:
             self._driver.on_early_expiry()
             if self._driver.membership.roster.has_others and not self._failed.done():
@@ -667,25 +663,25 @@ class Node:
 
     # ---- requests between members, and helpers ----------------------------------------------------------------------
 
-    async def ask_members(
-        self, operation: str, arguments: Arguments, *, timeout_s: float
-    ) -> dict[NodeId, object | None]:
-        """Send a `member_facts` query to all members, this one included. A member that is too slow maps to None."""
-        self._check_running()
-        membership = self._driver.membership
-        return await self.member_facts.ask_all(
-            membership.requests, membership.roster.members, operation, arguments, timeout_s
-        )
+    def serve(self, query: Query[Request, Answer], handler: Callable[[Request], Awaitable[Answer]]) -> None:
+        """See `Members.serve`. It may be called before `start`."""
+        self.member_facts.serve(query, handler)
 
-    async def ask_member(self, member: NodeId, operation: str, arguments: Arguments, *, timeout_s: float) -> object:
-        """Send a `member_facts` query to one other member, and return its answer.
+    async def ask(self, member: NodeId, query: Query[Request, Answer], request: Request) -> Answer:
+        """See `Members.ask`."""
+        return await self.member_facts.ask(member, query, request)
 
-        Raises:
-            Declined: the member refused the query, or does not know it.
-            NotReplicated, OutcomeUnknown: the member is unreachable, or did not answer in time.
-        """
+    async def ask_all(self, query: Query[Request, Answer], request: Request) -> Answers[Answer]:
+        """See `Members.ask_all`."""
+        return await self.member_facts.ask_all(query, request)
+
+    def _requests(self) -> Requests:
         self._check_running()
-        return await self._driver.membership.requests.ask(member, operation, arguments, timeout_s)
+        return self._driver.membership.requests
+
+    def _member_ids(self) -> Iterable[NodeId]:
+        self._check_running()
+        return self._driver.membership.roster.members
 
     async def _carry_out(self, operation: str, arguments: Arguments) -> object:
         self._check_running()

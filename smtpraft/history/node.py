@@ -9,7 +9,7 @@ from pathlib import Path
 from smtpraft.cluster.node import Node
 from smtpraft.config import Config
 from smtpraft.history.keeper import DiskLimits, HistoryKeeper
-from smtpraft.history.search import OPERATION, MailSearch
+from smtpraft.history.search import MailSearch
 from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.machine import SpoolMachine
 from smtpraft.storage.identity import IDENTITY_FILE
@@ -24,7 +24,6 @@ class NodeHistory:
         keeper.replaced_at_ms = partial(_replaced_at_ms, node, client, data_dir)
         self.search = MailSearch(node, client, keeper)
         machine.on_journal = keeper.add_journal if keeper.is_on else None
-        node.member_facts.answer(OPERATION, self.search.answer)
 
     async def close(self) -> None:
         """Write what is pending. Call it after the node has stopped."""

@@ -1,22 +1,14 @@
 """Searches the mail of the whole cluster: the histories of all nodes, and the queue.
 
-    1. Each node returns the positions of the messages that match, and its own refusals.
-    2. The queue adds the messages that are older than the histories, and says what state a message is in.
-    3. The stories come from this node's history, and from the others where that has a gap.
-
-Nodes ask each other with `member_facts` queries. A request and its answer are MessagePack. An answer is sent in pages:
-
-    {"find" or "stories": request}   ─▶   [key, size, first page]
-    {"key": key, "at": offset}       ─▶   [key, size, that page]
-
-A request for stories also has the search's filter, as "wanted". Release 0.2.0 neither sends nor reads it.
+1. Each node returns the positions of the messages that match, and its own refusals.
+2. The queue adds the messages that are older than the histories, and says what state a message is in.
+3. The stories come from this node's history, and from the others where that has a gap.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import secrets
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from itertools import pairwise
 from typing import Final, NamedTuple, Protocol, TypeVar
@@ -24,11 +16,21 @@ from typing import Final, NamedTuple, Protocol, TypeVar
 import msgspec
 from msgspec.structs import replace
 
+from smtpraft.cluster.base.queries import InvalidAnswer, Members
 from smtpraft.cluster.base.status import NodeStatus
-from smtpraft.cluster.network.rpc import Arguments, Declined
+from smtpraft.cluster.network.rpc import Declined
 from smtpraft.errors import NotReplicated, OutcomeUnknown
 from smtpraft.history.archive import NUMBER_MAX, Span, joined
 from smtpraft.history.keeper import HistoryKeeper, HistoryProblem, NodeFindings, NodeStories
+from smtpraft.history.queries import (
+    ASK_S,
+    FIND,
+    STORIES,
+    STORIES_PER_REQUEST,
+    FindRequest,
+    StoriesRequest,
+    serve_history,
+)
 from smtpraft.history.refusals import RefusedMail
 from smtpraft.history.scanning import NEWEST, SCAN_S, Position, Scan, asked_recipients
 from smtpraft.history.story import FAILURES, Story
@@ -37,30 +39,23 @@ from smtpraft.spool.selection import STATES_IN_QUEUE, MailQuery
 from smtpraft.spool.types import MessageInfo, Recipient, number_of
 from smtpraft.types import NodeId, node_order
 
-OPERATION: Final = "history"
 RESULT_STATES: Final = ("waiting", "held", "delivered", "returned", "deleted", "refused", "unknown")
 FILTER_STATES: Final = (*STATES_IN_QUEUE, "delivered", "returned", "deleted", "refused")
 RESULTS_MAX: Final = 200
-PAGE_BYTES: Final = 11 * 1024  # below `rpc.ANSWER_BYTES_MAX`
-ANSWERS_KEPT: Final = 8  # for their further pages
 ONE_SPELLING: Final = "it runs an older release, which misses other spellings of an address among its refusals"
-STORIES_PER_REQUEST: Final = 10  # a story can take 2 MB
 READ_INDEX_S: Final = 1.0
-ASK_S: Final = 4.0  # for all requests to a node in one step; its two archives may each take `SCAN_S`
 SEARCH_S: Final = 3.0  # no further round begins after this time
 
 _T = TypeVar("_T")
-_NO_ANSWER: Final = (Declined, NotReplicated, OutcomeUnknown, TimeoutError, msgspec.DecodeError)
+_NO_ANSWER: Final = (Declined, NotReplicated, OutcomeUnknown, TimeoutError, InvalidAnswer)
 
 
-class SearchNode(Protocol):
+class SearchNode(Members, Protocol):
     """The part of `cluster.Node` that a search uses."""
 
     def status(self) -> NodeStatus: ...
 
     async def read_index(self, *, deadline_s: float = 10.0) -> int: ...
-
-    async def ask_member(self, member: NodeId, operation: str, arguments: Arguments, *, timeout_s: float) -> object: ...
 
 
 class FoundMessage(NamedTuple):
@@ -118,12 +113,6 @@ class SearchResults(msgspec.Struct):
         return [(before.last_ms, after.first_ms) for before, after in pairwise(self.spans)]
 
 
-class _FindRequest(msgspec.Struct):
-    scan: Scan
-    accepted: bool
-    refused: bool
-
-
 class MailSearch:
     """Searches from this node, and answers the searches of the others. Event loop only."""
 
@@ -132,7 +121,7 @@ class MailSearch:
         self.queue = client
         self._keeper = keeper
         self._me = client.node_id
-        self._answers: dict[bytes, bytes] = {}
+        serve_history(node, self._own_findings, self._own_stories)
 
     async def search(self, wanted: MailQuery, limit: int, below: Position = NEWEST) -> SearchResults:
         """Return up to `limit` results below a position. Without a majority, they are those that can be found."""
@@ -160,12 +149,14 @@ class MailSearch:
         wanted = scan.wanted
         needs_history = bool(wanted.message_id or wanted.trace)
         is_in_queue = wanted.state in STATES_IN_QUEUE
-        request = _FindRequest(
+        request = FindRequest(
             scan,
             accepted=wanted.state != "refused" and (not is_in_queue or needs_history or wanted.any_message_id != ""),
             refused=wanted.state in ("", "refused") and not wanted.number,
         )
-        answers = await self._from_each(self._members(), page.unanswered, lambda node: self._find(node, request))
+        answers = await self._from_each(
+            self._members(), page.unanswered, lambda node: self._node.ask(node, FIND, request)
+        )
         _discount_older(answers, wanted, page.unanswered, has_refusals=request.refused)
         page.problems |= {node: answer.problems for node, answer in answers.items() if answer.problems}
         page.spans = joined([span for answer in answers.values() for span in answer.spans])
@@ -224,7 +215,7 @@ class MailSearch:
             whole_from = 0
             step = len(some) if node == self._me else STORIES_PER_REQUEST
             for at in range(0, len(some), step):
-                answer = await self._stories_of(node, some[at : at + step], wanted)
+                answer = await self._node.ask(node, STORIES, StoriesRequest(list(some[at : at + step]), wanted))
                 whole_from = max(whole_from, answer.whole_from)
                 for story in answer.stories:
                     parts[story.number].append(story)
@@ -256,7 +247,7 @@ class MailSearch:
 
         async def one(node: NodeId) -> None:
             try:
-                async with asyncio.timeout(ASK_S):
+                async with asyncio.timeout(ASK_S):  # for all requests and pages together
                     answers[node] = await ask(node)
             except _NO_ANSWER:
                 unanswered.add(node)
@@ -264,55 +255,14 @@ class MailSearch:
         await asyncio.gather(*(one(node) for node in nodes if node not in unanswered))
         return answers
 
-    async def _find(self, node: NodeId, request: _FindRequest) -> NodeFindings:
-        if node != self._me:
-            return await self._fetch(node, NodeFindings, find=request)
+    # Answering them.
+
+    async def _own_findings(self, request: FindRequest) -> NodeFindings:
         found = self._keeper.find(request.scan, accepted=request.accepted, refused=request.refused)
         return await asyncio.wrap_future(found)
 
-    async def _stories_of(self, node: NodeId, numbers: Sequence[int], wanted: MailQuery | None) -> NodeStories:
-        if node != self._me:
-            return await self._fetch(node, NodeStories, stories=numbers, wanted=wanted)
-        return await asyncio.wrap_future(self._keeper.stories(numbers, wanted))
-
-    async def _fetch(self, node: NodeId, kind: type[_T], **request: object) -> _T:
-        arguments: Arguments = {name: msgspec.msgpack.encode(value) for name, value in request.items()}
-        data = bytearray()
-        while True:
-            answer = await self._node.ask_member(node, OPERATION, arguments, timeout_s=ASK_S)
-            key, size_bytes, page = msgspec.convert(answer, tuple[bytes, int, bytes])
-            data += page
-            if len(data) >= size_bytes or not page:
-                return msgspec.msgpack.decode(data, type=kind)
-            arguments = {"key": key, "at": len(data)}
-
-    async def answer(self, arguments: Arguments) -> object:
-        """Answer a query of another node.
-
-        Raises:
-            Declined, KeyError, ValueError: the history is busy, the pages are gone, or the request is not valid.
-        """
-        if "key" in arguments:
-            key, at = arguments["key"], arguments["at"]
-            data = self._answers.pop(key)
-        else:
-            key, at = secrets.token_bytes(8), 0
-            data = msgspec.msgpack.encode(await self._own_answer(arguments))
-        if at + PAGE_BYTES < len(data):
-            self._answers[key] = data
-            if len(self._answers) > ANSWERS_KEPT:
-                del self._answers[next(iter(self._answers))]
-        return key, len(data), data[at : at + PAGE_BYTES]
-
-    async def _own_answer(self, arguments: Arguments) -> NodeFindings | NodeStories:
-        try:
-            if "find" in arguments:
-                return await self._find(self._me, msgspec.msgpack.decode(arguments["find"], type=_FindRequest))
-            numbers = msgspec.msgpack.decode(arguments["stories"], type=list[int])
-            wanted = msgspec.msgpack.decode(arguments["wanted"], type=MailQuery) if "wanted" in arguments else None
-            return await self._stories_of(self._me, numbers, wanted)
-        except msgspec.DecodeError as error:
-            raise Declined(f"not a search: {error}") from None
+    async def _own_stories(self, request: StoriesRequest) -> NodeStories:
+        return await asyncio.wrap_future(self._keeper.stories(request.numbers, request.wanted))
 
 
 def _discount_older(

@@ -1,6 +1,6 @@
 """Sends the changed rows of a node's tables to one other member, at a bounded rate.
 
-The request is the `member_facts` query `limits` with the fields of `RowBatch`. Its answer is the receiver's run. A
+The request of the query `limits` is a `RowBatch`. Its answer is the receiver's run. A
 member with a new run has lost its tables, and is sent all rows. A node sends an empty batch to announce its own run.
 
 A member of an older release, or one without a greylist or limits, declines; it is asked again every minute.
@@ -17,13 +17,13 @@ from typing import Annotated, Final
 
 import msgspec
 
+from smtpraft.cluster.base.queries import InvalidAnswer, Query
 from smtpraft.cluster.network.rpc import Declined
 from smtpraft.errors import SmtpRaftError
 from smtpraft.limits.tables import Table
 
 log = logging.getLogger(__name__)
 
-OPERATION: Final = "limits"
 PACE_S: Final = 0.25
 BATCH_BYTES_MAX: Final = 4096  # 256 time rows; with `PACE_S`, 16 KiB a second whatever strangers do
 CHANGES_MAX: Final = 1024  # that wait in one table for one member; further ones are found by a scan of the table
@@ -46,6 +46,9 @@ class RowBatch(msgspec.Struct, frozen=True):
     """The sender's cluster time."""
     rows: list[bytes]
     """For each table, its rows."""
+
+
+LIMITS: Final[Query[RowBatch, int]] = Query("limits", RowBatch, Run, timeout_s=ASK_S)
 
 
 class _Unsent:
@@ -98,7 +101,7 @@ class MemberFeed:
         member: str,
         tables: Sequence[Table],
         *,
-        send: Callable[[list[bytes]], Awaitable[object]],
+        send: Callable[[list[bytes]], Awaitable[int]],
         now_ms: Callable[[], int],
         on_confirmed: Callable[[], None],
     ) -> None:
@@ -172,8 +175,8 @@ class MemberFeed:
         slots = self._take_slots(is_paced)
         rows = [b"".join(map(unsent.table.row, taken)) for unsent, taken in zip(self._unsent, slots, strict=True)]
         try:
-            run = msgspec.convert(await self._send(rows), Run)
-        except (SmtpRaftError, msgspec.ValidationError) as error:
+            run = await self._send(rows)
+        except SmtpRaftError as error:
             for unsent, taken in zip(self._unsent, slots, strict=True):
                 for slot in taken:
                     unsent.add(slot)
@@ -202,7 +205,7 @@ class MemberFeed:
         return slots
 
     def _back_off(self, error: Exception) -> None:
-        is_refusal = isinstance(error, Declined | msgspec.ValidationError)
+        is_refusal = isinstance(error, Declined | InvalidAnswer)
         self._retry_s = min(2 * self._retry_s or PACE_S, DECLINED_RETRY_S_MAX if is_refusal else RETRY_S_MAX)
         self._due_at = asyncio.get_running_loop().time() + self._retry_s
         self._is_urgent = False

@@ -11,7 +11,6 @@ from collections.abc import Callable
 from functools import cached_property
 from typing import TYPE_CHECKING
 
-from smtpraft.cluster.network.rpc import Arguments
 from smtpraft.cluster.node import Node
 from smtpraft.config import SmtpSettings
 from smtpraft.limits.interface import OVER_LIMIT
@@ -38,10 +37,10 @@ class NodeLimits:
         is_needed = settings.greylist_s or settings.user_recipients_per_hour or settings.client_recipients_per_hour
         if self._is_sharing or not is_needed:
             return
-        from smtpraft.limits.exchange import OPERATION
+        from smtpraft.limits.exchange import LIMITS
 
         self._is_sharing = True
-        self._node.member_facts.answer(OPERATION, self._receive)
+        self._node.serve(LIMITS, self._shared.receive)
         self._cleanup.push_async_callback(self._shared.close)
         self._follow_members()
         self._cleanup.enter_context(self._node.polling(self._follow_members))
@@ -82,12 +81,9 @@ class NodeLimits:
             run=secrets.randbits(32),
             secret=options.secret or options.cluster_id,
             now_ms=self._now_ms,
-            ask=self._node.ask_member,
+            members=self._node,
             on_failure=self._on_failure,
         )
-
-    async def _receive(self, arguments: Arguments) -> object:
-        return self._shared.receive(arguments)
 
     def _follow_members(self) -> None:
         self._shared.set_members(str(member["id"]) for member in self._node.members())

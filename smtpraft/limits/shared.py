@@ -12,17 +12,19 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import logging
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Final, Protocol
+from typing import Final
 
-import msgspec
-
-from smtpraft.cluster.network.rpc import Arguments
-from smtpraft.limits.exchange import ASK_S, BATCH_BYTES_MAX, LOGINS, OPERATION, MemberFeed, RowBatch
+from smtpraft.cluster.base.queries import Members
+from smtpraft.limits.exchange import BATCH_BYTES_MAX, LIMITS, LOGINS, MemberFeed, RowBatch
 from smtpraft.limits.interface import OVER_LIMIT
 from smtpraft.limits.tables import KEY_BYTES, CountTable, TimeTable, period_of
+from smtpraft.runtime.tasks import Tasks
 from smtpraft.types import NodeId
+
+log = logging.getLogger(__name__)
 
 DAY_MS: Final = 24 * 3600 * 1000
 TRIES_MAX: Final = 200_000
@@ -37,12 +39,6 @@ _CLIENTS: Final = 2
 _TRIES: Final = 3
 
 
-class AskMember(Protocol):
-    """`Node.ask_member`."""
-
-    async def __call__(self, member: NodeId, operation: str, arguments: Arguments, *, timeout_s: float) -> object: ...
-
-
 class SharedLimits:
     """One node's copy of the tables. It implements `Limits`. Event loop thread only."""
 
@@ -53,7 +49,7 @@ class SharedLimits:
         run: int,
         secret: bytes,
         now_ms: Callable[[], int],
-        ask: AskMember,
+        members: Members,
         on_failure: Callable[[BaseException], None],
     ) -> None:
         """`run` is a random u32. `secret` keys the hash, and is the same on all nodes. `now_ms` is cluster time."""
@@ -63,8 +59,8 @@ class SharedLimits:
             key=hashlib.blake2b(secret, person=b"smtpraft limits").digest(), digest_size=KEY_BYTES
         )
         self._now_ms = now_ms
-        self._ask = ask
-        self._on_failure = on_failure
+        self._members = members
+        self._tasks = Tasks(log, vital=True, on_failure=lambda _, error: on_failure(error))
         self._logins = CountTable(COUNTS_MAX, run)
         self._networks = TimeTable(NETWORKS_MAX, NETWORK_KEPT_MS, keeps_earliest=False)
         self._clients = CountTable(COUNTS_MAX, run)
@@ -72,7 +68,7 @@ class SharedLimits:
         # In the order of `RowBatch.rows`.
         self._tables: list[CountTable | TimeTable] = [self._logins, self._networks, self._clients, self._tries]
         self._feeds: dict[str, MemberFeed] = {}
-        self._tasks: dict[str, asyncio.Task[None]] = {}
+        self._sending: dict[str, asyncio.Task[None]] = {}
         self._waiting: dict[bytes, list[tuple[int, Callable[[int], None]]]] = {}
 
     # The interface `Limits`.
@@ -121,19 +117,18 @@ class SharedLimits:
             send = partial(self._send, NodeId(member))
             feed = MemberFeed(member, self._tables, send=send, now_ms=self._now_ms, on_confirmed=self._resume)
             self._feeds[member] = feed
-            self._tasks[member] = asyncio.create_task(feed.run(), name=f"limits-{member}")
-            self._tasks[member].add_done_callback(self._feed_ended)
+            self._sending[member] = self._tasks.start(feed.run(), f"limits {member}")
+            self._sending[member].add_done_callback(lambda _: self._resume())
         for member in self._feeds.keys() - others:
             del self._feeds[member]
-            self._tasks.pop(member).cancel()
+            self._sending.pop(member).cancel()
 
-    def receive(self, arguments: Arguments) -> int:
+    async def receive(self, batch: RowBatch) -> int:
         """Merge a member's batch, and return this node's run.
 
         Raises:
             ValueError: the batch is invalid. Nothing was merged.
         """
-        batch = msgspec.convert(arguments, RowBatch)
         now_ms = self._now_ms()
         if len(batch.rows) < len(self._tables) or sum(map(len, batch.rows)) > BATCH_BYTES_MAX:
             raise ValueError("the batch lacks a table, or is too long")
@@ -150,19 +145,11 @@ class SharedLimits:
 
     async def close(self) -> None:
         """Stop sending."""
-        tasks = list(self._tasks.values())
         self.set_members(())
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await self._tasks.close()
 
-    async def _send(self, member: NodeId, rows: list[bytes]) -> object:
-        arguments = msgspec.structs.asdict(RowBatch(self._node, self._run, self._now_ms(), rows))
-        return await self._ask(member, OPERATION, arguments, timeout_s=ASK_S)
-
-    def _feed_ended(self, task: asyncio.Task[None]) -> None:
-        if task.cancelled():
-            self._resume()
-        elif error := task.exception():
-            self._on_failure(error)
+    async def _send(self, member: NodeId, rows: list[bytes]) -> int:
+        return await self._members.ask(member, LIMITS, RowBatch(self._node, self._run, self._now_ms(), rows))
 
     def _changed(self, table: int, slot: int | None, login: bytes = b"") -> None:
         if slot is not None:

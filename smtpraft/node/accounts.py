@@ -9,8 +9,7 @@ from typing import Final
 
 from smtpraft.admin.people.handlers import PeopleHandlers, submission_of
 from smtpraft.admin.routes import Route
-from smtpraft.cluster.network.rpc import Arguments
-from smtpraft.cluster.node import Node
+from smtpraft.cluster.base.queries import NO_ARGUMENTS, Members, NoArguments, Query
 from smtpraft.config import Config
 from smtpraft.delivery.routes import Routes
 from smtpraft.delivery.smtp.mailboxes import Mailboxes
@@ -22,12 +21,11 @@ from smtpraft.recipients.lookup import AddressBook
 from smtpraft.smtp import People
 from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.recordclient import Records
-from smtpraft.types import node_order
 
 BANNED_S: Final = 5.0  # bans expire without a notification, so the list is refreshed this often
-CATCH_UP: Final = "catch-up"
-"""The `member_facts` query that a node answers once it has applied all that was committed before it."""
 CATCH_UP_S: Final = 2.0
+CATCH_UP: Final = Query("catch-up", NoArguments, bool, timeout_s=CATCH_UP_S)
+"""The query that a node answers once it has applied all that was committed before it."""
 
 
 class Accounts:
@@ -42,11 +40,11 @@ class Accounts:
         *,
         client_facing_name: Callable[[str], str],
         is_known_elsewhere: Callable[[str], bool],
-        members: Node,
+        members: Members,
     ) -> None:
         """`client_facing_name` returns the server name for mail clients, given this node's hostname.
 
-        For `is_known_elsewhere`, see `ConfirmedBook`. `members` is the node through which all members are asked.
+        For `is_known_elsewhere`, see `ConfirmedBook`.
 
         Raises:
             ConfigError: `auth.users` is invalid, or a delivery route is.
@@ -54,7 +52,7 @@ class Accounts:
         self._config = config
         self._records = records
         self._members = members
-        members.member_facts.answer(CATCH_UP, self._catch_up)
+        members.serve(CATCH_UP, self._catch_up)
         self.logins = NodeLogins(config, records, now_ms=client.now_ms)
         self.mailboxes = Mailboxes(
             config.delivery,
@@ -82,10 +80,10 @@ class Accounts:
 
     async def _catch_up_all(self) -> list[str]:
         """Wait until every member has applied all that is committed. Return those that did not confirm it in time."""
-        answers = await self._members.ask_members(CATCH_UP, {}, timeout_s=CATCH_UP_S)
-        return [node for node in sorted(answers, key=node_order) if not answers[node]]
+        answers = await self._members.ask_all(CATCH_UP, NO_ARGUMENTS)
+        return [node for node in answers.members if not answers.by_node.get(node)]
 
-    async def _catch_up(self, _: Arguments) -> bool:
+    async def _catch_up(self, _: NoArguments) -> bool:
         try:
             await self._records.catch_up(deadline_s=CATCH_UP_S)
         except SmtpRaftError:

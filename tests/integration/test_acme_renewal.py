@@ -38,11 +38,10 @@ from smtpraft.acme.renewal import Renewal
 from smtpraft.acme.store import new_key
 from smtpraft.admin.answers import ApiError
 from smtpraft.admin.certificates import NodeCertificates
-from smtpraft.cluster.network.member_facts import MemberFacts
-from smtpraft.cluster.network.rpc import Arguments, Declined
+from smtpraft.cluster.network.rpc import Declined
 from smtpraft.config import AcmeSettings, Config, ConfigError, NodeSettings, SmtpSettings, TlsSettings
 from smtpraft.node.certificates import ServerCertificates
-from smtpraft.types import NodeId
+from tests.members import QueryMember, QueryNetwork, always
 
 from .certificates import Shop
 
@@ -60,15 +59,13 @@ def now() -> float:
     return EPOCH_S + asyncio.get_running_loop().time()
 
 
-class Members:
-    """This node, and a second member whose answer the test sets."""
+class Members(QueryMember):
+    """This node, and a second member that serves all challenges while it is up."""
 
     def __init__(self) -> None:
-        self.member_facts = MemberFacts(NodeId("a"))
-        self.other: object = True
-
-    async def ask_members(self, operation: str, arguments: Arguments, *, timeout_s: float) -> dict[NodeId, object]:
-        return {NodeId("a"): await self.member_facts.carry_out(operation, arguments), NodeId("b"): self.other}
+        self.network = QueryNetwork()
+        super().__init__(self.network, "a")
+        QueryMember(self.network, "b").serve(challenges.CHALLENGES, always(True))
 
 
 class Scene:
@@ -250,16 +247,16 @@ async def test_a_short_lived_certificate_gets_twenty_attempts_before_it_ends(sce
 @virtual_time
 async def test_an_order_is_repeated_when_the_missing_member_is_back(scene: Scene) -> None:
     async with scene.running() as renewal:
-        scene.failure, scene.members.other = OrderFailure(FailureKind.CHALLENGE, "x"), None
+        scene.failure, scene.members.network.down = OrderFailure(FailureKind.CHALLENGE, "x"), {"b"}
         await asyncio.sleep(renewal.wait_s + 60)
         assert len(scene.ordered_at) == 2
         assert renewal.not_serving == ["b"]
         assert "Not serving the challenge: b " in renewal.problem
-        scene.members.other = True
+        scene.members.network.down = set()
         await asyncio.sleep(60)
         assert len(scene.ordered_at) == 3
         assert (renewal.not_serving, renewal.problem) == ([], "x")
-        scene.failure, scene.members.other = None, None
+        scene.failure, scene.members.network.down = None, {"b"}
         await asyncio.sleep(renewal.wait_s + 1)
         assert (renewal.not_serving, renewal.problem) == ([], "")
 
@@ -466,7 +463,7 @@ async def test_the_challenges_of_members_are_checked_limited_and_forgotten() -> 
     pending = challenges.Challenges(members, lambda: True, lambda: time_s)
     for wrong in (None, "a.b", [1], ["a"], ["a.b\r\n"], ["a.ü"], ["a" * 129 + ".b"], ["a.b"] * 26):
         with pytest.raises(Declined):
-            await members.member_facts.carry_out(challenges.OPERATION, {"authorizations": wrong})
+            await members.carry_out("acme-challenges", {"authorizations": wrong})
     for number in range(challenges.TOKENS_MAX + 1):
         assert await pending.share([f"{number}.thumb"]) == []
     assert (pending.find("0"), pending.find("1")) == ("", "1.thumb")
@@ -474,9 +471,9 @@ async def test_the_challenges_of_members_are_checked_limited_and_forgotten() -> 
     assert pending.find("1") == ""
 
 
-async def test_a_node_serves_its_own_challenges_before_it_knows_the_members(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_node_serves_its_own_challenges_before_it_knows_the_members() -> None:
     members = Members()
-    monkeypatch.setattr(members, "ask_members", lambda *_, timeout_s: asyncio.sleep(0, {}))
+    members.network.members.clear()
     pending = challenges.Challenges(members, lambda: True)
     await pending.share(["token.thumb"])
     assert pending.find("token") == "token.thumb"

@@ -6,16 +6,21 @@ A response may not have a field that the description lacks. `tests/ops/test_api.
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
 import aiohttp
+import msgspec
 import pytest
 from jsonschema import Draft202012Validator
 
 from smtpraft.admin.openapi import all_handlers, describe
+from smtpraft.admin.overview import FACTS
 from smtpraft.cluster.base.level import LEVEL
+from smtpraft.cluster.base.queries import NO_ARGUMENTS
 from smtpraft.spool.types import Envelope
+from tests.members import QueryMember, QueryNetwork, always
 from tests.waiting import LIMIT_S, until
 
 from .test_admin_api import Bench
@@ -140,17 +145,17 @@ async def test_the_overview_describes_members_of_any_release_and_state(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with daemon(tmp_path) as (node, session):
-        (own,) = (await node.node.ask_members("facts", {}, timeout_s=LIMIT_S)).values()
-        assert isinstance(own, dict)
+        report = await node.node.ask(node.node.id, replace(FACTS, timeout_s=LIMIT_S), NO_ARGUMENTS)
+        own = msgspec.to_builtins(report)
         own["destinations"] = [["example.org", 2, 1, "421 busy"]]
         older = {name: value for name, value in own.items() if name not in ("clear_text_peers", "next_tries")}
         newer = {"id": "c", "role": "follower", "news": 1, "next_tries": {"example.org": 5.0}}
-        answers = {own["id"]: own, "b": older | {"id": "b", "role": "follower"}, "c": own | newer, "d": None}
-
-        async def ask_members(*_: object, **__: object) -> object:
-            return answers
-
-        monkeypatch.setattr(node.node, "ask_members", ask_members)
+        answers = {own["id"]: own, "b": older | {"id": "b", "role": "follower"}, "c": own | newer}
+        network = QueryNetwork()
+        for name, told in answers.items():
+            QueryMember(network, name).serve(FACTS, always(told))
+        asking = QueryMember(network, "d")  # it serves no query
+        monkeypatch.setattr(node.node, "ask_all", asking.ask_all)
         async with session.get("/v1/overview") as answer:
             overview = await answer.json()
     assert violations({"$ref": "#/components/schemas/Overview"}, overview) == []

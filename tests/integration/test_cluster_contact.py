@@ -4,19 +4,30 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from smtpraft.cluster import Node
 from smtpraft.cluster.base import envelope
-from smtpraft.cluster.network.rpc import Arguments, Declined
+from smtpraft.cluster.base.queries import NO_ARGUMENTS, NoArguments, Query
+from smtpraft.cluster.network.rpc import Declined
 from smtpraft.errors import NotReplicated, OutcomeUnknown, Removed, Stopped
 from tests.waiting import LIMIT_S, until
 
 from .cluster import Cluster, SteadyCluster
 
 TIMEOUT_S = 30.0
+
+
+class Number(msgspec.Struct):
+    number: int
+
+
+COUNT = Query("count", Number, list[int], timeout_s=LIMIT_S)
+HANG = Query("hang", NoArguments, bool, timeout_s=LIMIT_S)
 
 
 @pytest.fixture
@@ -96,26 +107,26 @@ async def test_only_the_member_that_is_asked_answers(cluster: Cluster) -> None:
     served = []
     for node in (leader, asking, asked):
 
-        async def double(arguments: Arguments, node: Node = node) -> object:
+        async def count(request: Number, node: Node = node) -> list[int]:
             served.append(node.id)
-            return 2 * arguments["number"]
+            return list(range(request.number))
 
-        node.member_facts.answer("double", double)
+        node.serve(COUNT, count)
     await until(lambda: asking._driver.transport.connected(asked.id) and asked._driver.transport.connected(asking.id))
-    assert await asking.ask_member(asked.id, "double", {"number": 21}, timeout_s=LIMIT_S) == 42
+    assert await asking.ask(asked.id, COUNT, Number(30_000)) == list(range(30_000))  # in pages
     assert served == [asked.id]
     with pytest.raises(Declined):
-        await asking.ask_member(asked.id, "triple", {}, timeout_s=LIMIT_S)
+        await asking.ask(asked.id, HANG, NO_ARGUMENTS)
 
 
 async def test_a_query_fails_if_the_member_is_silent_or_down_or_the_node_has_stopped(cluster: Cluster) -> None:
     leader, follower, _ = await leader_and_followers(cluster)
-    follower.member_facts.answer("hang", lambda _: asyncio.Event().wait())
+    follower.serve(HANG, lambda _: asyncio.Event().wait())
     with pytest.raises(OutcomeUnknown, match="did not answer"):
-        await leader.ask_member(follower.id, "hang", {}, timeout_s=0.01)
+        await leader.ask(follower.id, replace(HANG, timeout_s=0.01), NO_ARGUMENTS)
     await stop_at_once(cluster, follower)
     await until(lambda: leader._driver.transport.who(follower.id) is None)
     with pytest.raises(NotReplicated, match="cannot be reached"):
-        await leader.ask_member(follower.id, "hang", {}, timeout_s=LIMIT_S)
+        await leader.ask(follower.id, HANG, NO_ARGUMENTS)
     with pytest.raises(Stopped):
-        await follower.ask_member(leader.id, "hang", {}, timeout_s=LIMIT_S)
+        await follower.ask(leader.id, HANG, NO_ARGUMENTS)

@@ -20,24 +20,20 @@ import msgspec
 from msgspec import Meta, Struct
 
 from smtpraft.admin.answers import ApiError
-from smtpraft.admin.certificates import AskingNode
 from smtpraft.admin.events.history import Sample, quantile_ms
 from smtpraft.admin.routes import AccessRole, Handlers, get
-from smtpraft.admin.views import choices, doc, from_member
-from smtpraft.cluster.network.rpc import Arguments
-from smtpraft.types import node_order
+from smtpraft.admin.views import choices, doc
+from smtpraft.cluster.base.queries import Members, Query
 
 log = logging.getLogger("smtpraft.admin.server")
 
-OPERATION: Final = "charts"
 FILE_NAME: Final = "charts.json"
-ASK_S: Final = 0.7
 SAVE_EVERY: Final = 3
 SERIES: Final = ("accepted", "delivered", "deferred", "returned", "refused")
 
 
 class ChartPeriod(NamedTuple):
-    """The time that one chart covers. One node's slots of a period fit the answer to an RPC."""
+    """The time that one chart covers. One node's slots of a period fit one page of an answer."""
 
     step_s: int
     steps: int
@@ -74,6 +70,9 @@ class ChartQuery(Struct):
     period: Annotated[str, choices(*PERIODS)] = "hour"
 
 
+CHARTS: Final = Query("charts", ChartQuery, ChartSlots, timeout_s=0.7)
+
+
 class ChartView(Struct):
     """The mail of all members: one count for each step, oldest first. The last step is still being filled."""
 
@@ -96,7 +95,7 @@ class Charts(Handlers):
 
     def __init__(
         self,
-        node: AskingNode,
+        node: Members,
         node_id: str,
         data_dir: Path,
         first: Sample,
@@ -133,10 +132,9 @@ class Charts(Handlers):
         if self._calls % SAVE_EVERY == 0:
             await self.save()
 
-    async def own(self, arguments: Arguments) -> object:
-        """Answer the RPC of a member: this node's slots of one period."""
-        period = str(arguments.get("period"))
-        return msgspec.to_builtins(ChartSlots(self._current(period).get(self._me, []) if period in PERIODS else []))
+    async def own(self, query: ChartQuery) -> ChartSlots:
+        """Answer `CHARTS` with this node's slots of one period."""
+        return ChartSlots(self._current(query.period).get(self._me, []) if query.period in PERIODS else [])
 
     @get("/v1/charts", AccessRole.READ)
     async def get_charts(self, query: ChartQuery) -> ChartView:
@@ -166,7 +164,9 @@ class Charts(Handlers):
         except FileNotFoundError:
             return
         except (OSError, ValueError, msgspec.DecodeError) as error:
-            log.warning("the charts start empty path=%r reason=%r", str(self._path), str(error))
+            log.warning(
+                "cannot read the saved charts, so they start empty path=%r reason=%r", str(self._path), str(error)
+            )
             return
         for period in PERIODS:
             for node, slots in saved.get(period, {}).items():
@@ -193,14 +193,11 @@ class Charts(Handlers):
 
     async def _collect(self, period: str) -> list[str]:
         """Copy the other members' slots. Return the members that did not answer."""
-        answers = await self._node.ask_members(OPERATION, {"period": period}, timeout_s=ASK_S)
-        unanswered = []
-        for node in sorted(answers, key=node_order):
-            if (report := from_member(answers[node], ChartSlots)) is None:
-                unanswered.append(str(node))
-            elif node != self._me:
+        answers = await self._node.ask_all(CHARTS, ChartQuery(period))
+        for node, report in answers.by_node.items():
+            if node != self._me:
                 self._store(period, node, report.slots)
-        return unanswered
+        return list(answers.missing)
 
     def _add_own(self, period: str, slot: ChartSlot) -> None:
         known = self._slots[period].setdefault(self._me, {})

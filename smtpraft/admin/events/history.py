@@ -10,11 +10,14 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 SAMPLE_S: Final = 1.0
 SLOT_S: Final = 3
 SLOTS: Final = 100  # five minutes
+
+PackedSlot = tuple[int, int, int, int, list[tuple[int, int]]]
+"""The fields of a `Slot` without `syncs`, as they are sent to other members."""
 
 
 class Sample(NamedTuple):
@@ -65,19 +68,15 @@ class Slot:
         """The sum of the counts."""
         return self.accepted + self.delivered + self.failed
 
-    def packed(self) -> list[object]:
-        """Return the slot for an RPC answer, without `syncs`: each node reports its own sync quantiles."""
-        return [self.number, self.accepted, self.delivered, self.failed, [list(pair) for pair in self.acks.items()]]
+    def packed(self) -> PackedSlot:
+        """Return the slot for another member, without `syncs`: each node reports its own sync quantiles."""
+        return self.number, self.accepted, self.delivered, self.failed, list(self.acks.items())
 
     @classmethod
-    def unpacked(cls, value: Any) -> Slot:
-        """Return the slot that `packed` encoded.
-
-        Raises:
-            ValueError, TypeError, LookupError: `value` is not a packed slot.
-        """
-        head, acks = [int(part) for part in value[:4]], {int(bucket): int(count) for bucket, count in value[4]}
-        return cls(head[0], head[1], head[2], head[3], acks)
+    def unpacked(cls, packed: PackedSlot) -> Slot:
+        """Return the slot that `packed` encoded."""
+        number, accepted, delivered, failed, acks = packed
+        return cls(number, accepted, delivered, failed, dict(acks))
 
 
 def add_differences(into: dict[int, int], before: Sequence[int], now: Sequence[int]) -> None:

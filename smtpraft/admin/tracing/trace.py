@@ -15,7 +15,6 @@ import json
 import re
 from typing import Annotated, Final, Protocol
 
-import msgspec
 from aiohttp import web
 from msgspec import UNSET, Struct, UnsetType
 from msgspec.structs import asdict
@@ -23,9 +22,9 @@ from msgspec.structs import asdict
 from smtpraft.admin.answers import ApiError, stream, to_json
 from smtpraft.admin.routes import ALL_NODES_S, JSON, AccessRole, Handlers, get
 from smtpraft.admin.tracing.steps import TraceStepView, ended_steps, in_wall_time, story_steps
-from smtpraft.admin.views import MessageView, doc, from_member
+from smtpraft.admin.views import MessageView, doc
+from smtpraft.cluster.base.queries import Members, Query
 from smtpraft.cluster.base.status import NodeStatus
-from smtpraft.cluster.network.rpc import Arguments
 from smtpraft.errors import NotReplicated
 from smtpraft.history.search import FoundMessage, MailSearch
 from smtpraft.spool import commands
@@ -42,10 +41,7 @@ from smtpraft.spool.types import (
     number_of,
     parse_message_id,
 )
-from smtpraft.types import NodeId, node_order
 
-OPERATION: Final = "where"
-ASK_S: Final = 2.0
 SEARCH_S: Final = 8.0
 STEPS: Final = 50  # small entries between two yields to the loop
 SMALL_BYTES: Final = 32 * 1024  # a larger entry gets a turn of the loop to itself
@@ -56,16 +52,18 @@ _RECEIVED_ID: Final = re.compile(r"[0-9a-f]{4,16}-[0-9a-f]{1,16}")
 _ANY_ID: Final = {"id": "A queue id, or the id in the message's `Received:` line."}
 
 
-class TracingNode(Protocol):
+class TracingNode(Members, Protocol):
     """The part of `cluster.Node` that `Tracing` uses."""
 
     def status(self) -> NodeStatus: ...
 
     async def read_entry(self, index: int) -> bytes: ...
 
-    async def ask_members(
-        self, operation: str, arguments: Arguments, *, timeout_s: float
-    ) -> dict[NodeId, object | None]: ...
+
+class CopyRequest(Struct):
+    """Asks a member for its copy of the message with this queue id."""
+
+    id: str
 
 
 class CopyReport(Struct):
@@ -81,6 +79,9 @@ class CopyReport(Struct):
     durable_index: int | UnsetType = UNSET
     applied_index: int | UnsetType = UNSET
     role: str | UnsetType = UNSET
+
+
+WHERE: Final = Query("where", CopyRequest, CopyReport, timeout_s=2.0)
 
 
 class MemberCopyView(CopyReport, kw_only=True):
@@ -168,19 +169,19 @@ class Tracing(Handlers):
         except ValueError:
             raise MessageNotFound from None
 
-    async def here(self, arguments: Arguments) -> object:
-        """Answer the RPC of a member: report this node's copy of the message `arguments["id"]`.
+    async def here(self, request: CopyRequest) -> CopyReport:
+        """Answer `WHERE` with this node's copy of a message.
 
         Raises:
-            ValueError: that is not a queue id.
+            ValueError: the request has no valid queue id.
         """
-        message = parse_message_id(str(arguments.get("id")))
+        message = parse_message_id(request.id)
         status = self._node.status()
         info = await self._client.get(message, linearizable=False)
         ended = None if info else await self._client.ended(message)
         index = index_of(message)
         parts = [part.number >> ORDINAL_BITS for part in info.parts] if info else [index]
-        report = CopyReport(
+        return CopyReport(
             index=index,
             in_log=all(status.first_index <= part <= status.last_index for part in parts),
             synced=status.durable_index >= index,
@@ -192,17 +193,16 @@ class Tracing(Handlers):
             applied_index=status.applied_index,
             role=status.role,
         )
-        return msgspec.to_builtins(report)
 
     async def _where(self, message: MessageId) -> WhereView:
         # After a linearizable read, this node has applied every message that was answered with 250. Without a
         # majority, still report what the reachable members have.
         with contextlib.suppress(NotReplicated):
             await self._client.get(message)
-        answers = await self._node.ask_members(OPERATION, {"id": message}, timeout_s=ASK_S)
+        answers = await self._node.ask_all(WHERE, CopyRequest(message))
         nodes = []
-        for node in sorted(answers, key=node_order):
-            report = from_member(answers[node], CopyReport)
+        for node in answers.members:
+            report = answers.by_node.get(node)
             nodes.append(MemberCopyView(id=node, answers=report is not None, **asdict(report or CopyReport())))
         return WhereView(
             id=message,

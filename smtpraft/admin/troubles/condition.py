@@ -7,9 +7,9 @@ from typing import Final, Literal
 from msgspec import Struct
 
 from smtpraft.cluster.base.addresses import is_loopback
+from smtpraft.cluster.base.queries import NoArguments, Query
 
-OPERATION: Final = "condition"
-# With these limits, an answer fits the 12 KiB of an RPC.
+# With these limits, an answer fits in 12 KiB: release 0.2.0 cannot fetch a longer one.
 OUTAGES_MAX: Final = 4
 FILTERS_MAX: Final = 5
 TASKS_MAX: Final = 10
@@ -43,7 +43,7 @@ class FilterFailure(Struct):
 
 
 class NodeCondition(Struct, kw_only=True):
-    """A member's answer to the RPC."""
+    """A member's answer to `CONDITION`."""
 
     hostname: str = ""
     outages: list[ServerOutage] = []
@@ -69,6 +69,9 @@ class NodeCondition(Struct, kw_only=True):
         elif is_loopback(host) and not is_loopback(reached_at):
             return None
         return f"{'https' if self.admin_tls else 'http'}://{f'[{host}]' if ':' in host else host}:{self.admin_port}/"
+
+
+CONDITION: Final = Query("condition", NoArguments, NodeCondition, timeout_s=0.7)
 
 
 def cut(text: str, size_bytes: int) -> str:

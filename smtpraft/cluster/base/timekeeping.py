@@ -10,29 +10,27 @@ from the newest entry in its log.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import os
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
 from smtpraft.cluster.base.clock import Jump, StampClock, passed_s
-from smtpraft.types import NodeId
+from smtpraft.cluster.base.queries import Answers, NoArguments, Query
+from smtpraft.errors import Stopped
+from smtpraft.runtime.tasks import Tasks
 
 log = logging.getLogger("smtpraft.cluster.timekeeping")
 
 FILE: Final = "clock.json"
-QUESTION: Final = "clock"
 NOTE_S: Final = 60.0
 ASK_AGAIN_S: Final = 1.0
 ASKED_MAX: Final = 30
 SET_MS_MIN: Final = 500  # a smaller step does not show in the times that people read
-
-AskMembers = Callable[[], Awaitable[Mapping[NodeId, object | None]]]
 
 
 class _Note(msgspec.Struct):
@@ -51,6 +49,9 @@ class _Word(msgspec.Struct, array_like=True):
     was_there: bool
     now_ms: int
     guess_ms: int
+
+
+CLOCK: Final = Query("clock", NoArguments, _Word, timeout_s=ASK_AGAIN_S)
 
 
 def machine_start() -> str:
@@ -82,9 +83,9 @@ class Timekeeper(StampClock):
         self._saved_jumps = 0
         self._wall_ahead_ms = 0
         """How far this node's wall clock was ahead of cluster time when it last knew both."""
-        self._task: asyncio.Task[None] | None = None
-        self.ask_members: AskMembers
-        """Sends `QUESTION` to every member, including this one. Must be set before the node runs."""
+        self._tasks = Tasks(log, vital=False)
+        self.ask_members: Callable[[], Awaitable[Answers[_Word]]]
+        """Sends `CLOCK` to every member, including this one. Must be set before the node runs."""
         self.on_set: Callable[[], None] = lambda: None
         """Called when the members' replies have set this leader's clock ahead. The others learn that from an entry."""
         note = self._read()
@@ -110,7 +111,7 @@ class Timekeeper(StampClock):
         except FileNotFoundError:
             return None
         except (OSError, msgspec.DecodeError) as error:
-            log.warning("not used file=%s reason=%r", self._path, str(error))
+            log.warning("cannot read the clock file, so it is ignored file=%s reason=%r", self._path, str(error))
             return None
 
     def joined(self) -> None:
@@ -130,10 +131,10 @@ class Timekeeper(StampClock):
             return int(self._wall() * 1000) - self.now_ms()
         return self._wall_ahead_ms
 
-    async def answer(self, _arguments: object) -> object:
-        """Return this node's answer to `QUESTION`."""
+    async def answer(self, _: NoArguments) -> _Word:
+        """Return this node's answer to `CLOCK`."""
         guess_ms = int(self._wall() * 1000) - self._wall_ahead_ms
-        return msgspec.to_builtins(_Word(self._was_there, self.now_ms(), max(guess_ms, self.now_ms())))
+        return _Word(self._was_there, self.now_ms(), max(guess_ms, self.now_ms()))
 
     # ---- as leader --------------------------------------------------------------------------------------------------
 
@@ -143,19 +144,18 @@ class Timekeeper(StampClock):
         fresh = not self.known
         self.lead()
         if not (fresh or self._was_there):
-            self._task = asyncio.get_running_loop().create_task(self._inquire(majority), name="cluster-time")
+            self._tasks.start(self._inquire(majority), "cluster-time")
 
     def follow(self) -> None:
         """Stop asking the members, because this node is no longer the leader or is stopping."""
-        if self._task is not None:
-            self._task.cancel()
+        self._tasks.cancel()
 
     async def _inquire(self, majority: Callable[[], int]) -> None:
         for _ in range(ASKED_MAX):
-            words = []
-            for answer in (await self.ask_members()).values():
-                with contextlib.suppress(msgspec.ValidationError):  # no reply, or a release without this request
-                    words.append(msgspec.convert(answer, _Word))
+            try:
+                words = list((await self.ask_members()).by_node.values())
+            except Stopped:
+                return
             before_ms = self.now_ms()
             if self._take(words, majority()):
                 if self.now_ms() - before_ms >= SET_MS_MIN:
@@ -170,7 +170,8 @@ class Timekeeper(StampClock):
             self.heard(max(known), passed=True)
         elif len(words) >= majority:
             agreed_ms = sorted((word.guess_ms for word in words), reverse=True)[majority - 1]
-            log.info("nobody was there for_s=%d by='wall clocks of %d'", (agreed_ms - self.now_ms()) / 1000, len(words))
+            down_s = (agreed_ms - self.now_ms()) / 1000
+            log.info("all nodes were down for_s=%d by='wall clocks of %d'", down_s, len(words))
             self.heard(agreed_ms)
         else:
             return False
@@ -197,4 +198,4 @@ class Timekeeper(StampClock):
             new.write_bytes(note)
             os.replace(new, self._path)
         except OSError as error:
-            log.debug("not saved file=%s reason=%r", self._path, error.strerror)
+            log.debug("cannot save the clock file file=%s reason=%r", self._path, error.strerror)

@@ -29,8 +29,7 @@ import msgspec
 from smtpraft.cluster.base.settings import NodeOptions
 from smtpraft.cluster.network.distance import Distances
 from smtpraft.cluster.network.heartbeats import Heartbeats
-from smtpraft.cluster.network.member_facts import Requester
-from smtpraft.cluster.network.rpc import Declined
+from smtpraft.cluster.network.rpc import Declined, Requests
 from smtpraft.consensus import RawNode, Role
 from smtpraft.consensus.config import ELECTION_RAFT
 from smtpraft.errors import NotReplicated, OutcomeUnknown
@@ -117,7 +116,7 @@ class Placement:
         options: NodeOptions,
         core: RawNode,
         heartbeats: Heartbeats,
-        requests: Requester,
+        requests: Requests,
         distances: Distances,
         lags: Callable[[NodeId, float], str],
         clock: Callable[[], float],

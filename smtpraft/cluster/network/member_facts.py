@@ -1,71 +1,120 @@
-"""Read-only queries that each member answers for itself, such as those behind the cluster-wide status page.
+"""Sends and answers the queries between members (`base/queries.py`), as requests (`rpc.py`).
 
-They are sent as requests (`rpc.py`), outside Raft. If a member is down, too slow, or too old to know the query, only
-its own answer is missing.
+If a member is down, too slow, or too old to know a query, only its own answer is missing.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
-from typing import Final, Protocol
+from typing import Any, Final
 
-from smtpraft.cluster.network.rpc import Arguments, Declined
-from smtpraft.errors import NotReplicated, OutcomeUnknown, Stopped
-from smtpraft.types import NodeId
+import msgspec
+
+from smtpraft.cluster.base.queries import Absence, Answer, Answers, InvalidAnswer, Query, Request
+from smtpraft.cluster.network.rpc import Arguments, Declined, Requests, Shortenable
+from smtpraft.errors import NotReplicated, OutcomeUnknown, SmtpRaftError, Stopped
+from smtpraft.types import NodeId, node_order
 
 NOT_RUNNING: Final = "the node is not running"
 """The text with which a node that stops declines every query, in all releases."""
 
-Answering = Callable[[Arguments], Awaitable[object]]
-
-
-class Requester(Protocol):
-    """The part of `Requests` that this module uses."""
-
-    async def ask(self, peer: NodeId, operation: str, arguments: Arguments, timeout_s: float) -> object: ...
-
 
 class MemberFacts:
-    """The registry of queries that a node answers, and the means to ask all members. Event loop thread only."""
+    """One node's `Members`. Event loop thread only."""
 
-    def __init__(self, me: NodeId) -> None:
+    def __init__(self, me: NodeId, requests: Callable[[], Requests], members: Callable[[], Iterable[NodeId]]) -> None:
+        """`requests` and `members` are called for each query, and raise Stopped unless the node is running."""
         self._me = me
-        self._answering: dict[str, Answering] = {}
+        self._requests = requests
+        self._members = members
+        self._served: dict[str, tuple[Query[Any, Any], Callable[[Any], Awaitable[Any]]]] = {}
         self._is_closed = False
 
     def close(self) -> None:
         """Decline all queries from now on. Call it before the parts that answer them are closed."""
         self._is_closed = True
 
-    def answer(self, operation: str, answering: Answering) -> None:
-        """Register the handler of `operation`. Its result is sent as MessagePack, and must fit in 12 KiB."""
-        assert operation not in self._answering, operation
-        self._answering[operation] = answering
+    def serve(self, query: Query[Request, Answer], handler: Callable[[Request], Awaitable[Answer]]) -> None:
+        """See `Members.serve`."""
+        assert query.name not in self._served, query.name
+        self._served[query.name] = query, handler
 
-    def knows(self, operation: str) -> bool:
-        """True if this node answers `operation`."""
-        return operation in self._answering
+    answer = serve
 
-    async def carry_out(self, operation: str, arguments: Arguments) -> object:
-        """Return this node's own answer. Raises Stopped after `close`."""
+    def knows(self, name: str) -> bool:
+        """True if this node answers the query `name`."""
+        return name in self._served
+
+    async def carry_out(self, name: str, arguments: Arguments) -> object:
+        """Return this node's answer to a peer, for `Requests` to send.
+
+        Raises:
+            Declined: the arguments are invalid.
+            Stopped: `close` was called.
+        """
+        query, _ = self._served[name]
+        try:
+            request = msgspec.convert(arguments, query.request)
+        except msgspec.ValidationError as error:
+            raise Declined(f"not a valid query {name!r}: {error}") from None
+        answer = await self._own_answer(query, request)
+        return answer if query.shorter is None else Shortenable(answer, query.shorter(answer))
+
+    async def ask(self, member: NodeId, query: Query[Request, Answer], request: Request) -> Answer:
+        """See `Members.ask`."""
+        requests = self._requests()
+        if member == self._me:
+            try:
+                async with asyncio.timeout(query.timeout_s):
+                    return await self._own_answer(query, request)
+            except TimeoutError:
+                raise OutcomeUnknown(f"{member} did not answer within {query.timeout_s:g} s") from None
+        try:
+            if query.ask_older is not None and not requests.can_page(member):
+                return await query.ask_older(self, member, request)
+            arguments = msgspec.to_builtins(request, builtin_types=(bytes,))
+            return await requests.ask_for(
+                query.answer, member, query.name, arguments, query.timeout_s, query.answer_bytes_max
+            )
+        except msgspec.DecodeError as error:
+            raise InvalidAnswer(f"{member} sent an invalid answer to {query.name!r}: {error}") from None
+
+    async def ask_all(self, query: Query[Request, Answer], request: Request) -> Answers[Answer]:
+        """See `Members.ask_all`."""
+        found: dict[NodeId, Answer] = {}
+        missing: dict[NodeId, Absence] = {}
+
+        async def ask(member: NodeId) -> None:
+            try:
+                found[member] = await self.ask(member, query, request)
+            except (Declined, InvalidAnswer, NotReplicated, OutcomeUnknown, Stopped) as error:
+                missing[member] = _reason(error)
+
+        members = list(self._members())
+        await asyncio.gather(*map(ask, members))
+        members.sort(key=node_order)
+        return Answers(
+            members,
+            {member: found[member] for member in members if member in found},
+            {member: missing[member] for member in members if member in missing},
+        )
+
+    async def _own_answer(self, query: Query[Request, Answer], request: Request) -> Answer:
         if self._is_closed:
             raise Stopped(NOT_RUNNING)
-        return await self._answering[operation](arguments)
+        if query.name not in self._served:
+            raise Declined(f"{self._me} does not answer the query {query.name!r}")
+        handler: Callable[[Request], Awaitable[Answer]] = self._served[query.name][1]
+        return await handler(request)
 
-    async def ask_all(
-        self, requests: Requester, members: Iterable[NodeId], operation: str, arguments: Arguments, timeout_s: float
-    ) -> dict[NodeId, object | None]:
-        """Return the answer of each of `members`, or None for those that do not answer within `timeout_s`."""
 
-        async def ask(node: NodeId) -> object | None:
-            try:
-                if node == self._me:
-                    async with asyncio.timeout(timeout_s):
-                        return await self.carry_out(operation, arguments)
-                return await requests.ask(node, operation, arguments, timeout_s)
-            except (Declined, NotReplicated, OutcomeUnknown, Stopped, TimeoutError):
-                return None
-
-        nodes = list(members)
-        return dict(zip(nodes, await asyncio.gather(*map(ask, nodes)), strict=True))
+def _reason(error: SmtpRaftError) -> Absence:
+    match error:
+        case Declined() if str(error) != NOT_RUNNING:
+            return Absence.DECLINED
+        case InvalidAnswer():
+            return Absence.INVALID
+        case OutcomeUnknown():
+            return Absence.TOO_SLOW
+    return Absence.DOWN

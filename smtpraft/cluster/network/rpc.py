@@ -6,6 +6,11 @@ They use two of the driver's frame types on the control connection. Both hold Me
     34 ANSWER  (number, error or "", value)
 
 A request is never resent. Without a response it ends in `OutcomeUnknown`, and may have been carried out.
+
+A value that is too long for one frame gets the error `TOO_LONG`. From level 4 of the connection on, that response
+holds the first page of the encoded value (`pages.py`), and the asker requests the others:
+
+    answer-page  {"key": key, "at": offset}   ─▶   [key, size, that page]
 """
 
 from __future__ import annotations
@@ -13,14 +18,16 @@ from __future__ import annotations
 import asyncio
 import itertools
 import logging
-from collections.abc import Awaitable, Callable
-from typing import Any, Final
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Any, Final, NamedTuple, TypeVar
 
 import msgspec
 
+from smtpraft.cluster.network.pages import KeptAnswers, Page, read_pages
 from smtpraft.cluster.network.transport import Transport
 from smtpraft.errors import NotReplicated, OutcomeUnknown, SmtpRaftError
 from smtpraft.fastlog import CorruptFrame, encode_frame
+from smtpraft.runtime.tasks import Tasks
 from smtpraft.types import NodeId
 
 log = logging.getLogger("smtpraft.cluster.requests")
@@ -30,6 +37,11 @@ FRAME_ANSWER: Final = 34
 FRAMES: Final = (FRAME_ASK, FRAME_ANSWER)
 ASKED_MAX: Final = 64  # limit on the requests that are served concurrently
 ANSWER_BYTES_MAX: Final = 12 * 1024  # the frame limit of the control connection, less a margin
+TOO_LONG: Final = "the answer is too long for this connection"
+PAGE_OPERATION: Final = "answer-page"
+PAGING_LEVEL: Final = 4
+
+_T = TypeVar("_T")
 
 Arguments = dict[str, Any]
 Handler = Callable[[str, Arguments], Awaitable[object]]
@@ -37,6 +49,13 @@ Handler = Callable[[str, Arguments], Awaitable[object]]
 
 class Declined(SmtpRaftError):
     """The node refused the request. The message gives the reason."""
+
+
+class Shortenable(NamedTuple):
+    """A handler's result, with ever shorter forms of it for a peer that cannot page."""
+
+    value: object
+    shorter: Iterable[object]
 
 
 class _Ask(msgspec.Struct, array_like=True):
@@ -51,6 +70,11 @@ class _Answer(msgspec.Struct, array_like=True):
     value: object = None
 
 
+class _PageRequest(msgspec.Struct):
+    key: bytes
+    at: int
+
+
 class Requests:
     """Sends one node's requests, and serves those of its peers. Event loop thread only."""
 
@@ -58,8 +82,9 @@ class Requests:
         self._transport = transport
         self._carry_out = carry_out
         self._numbers = itertools.count(1)
-        self._waiting: dict[int, tuple[NodeId, asyncio.Future[object]]] = {}
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._waiting: dict[int, tuple[NodeId, asyncio.Future[_Answer]]] = {}
+        self._tasks = Tasks(log, vital=False)
+        self._kept = KeptAnswers()
 
     async def ask(self, peer: NodeId, operation: str, arguments: Arguments, timeout_s: float) -> object:
         """Send a request to `peer`, and return the value of its response.
@@ -69,8 +94,36 @@ class Requests:
             NotReplicated: the peer is unreachable, and nothing was sent.
             OutcomeUnknown: the peer did not respond in time.
         """
+        return _value(await self._exchange(peer, operation, arguments, timeout_s))
+
+    async def ask_for(
+        self, kind: type[_T], peer: NodeId, operation: str, arguments: Arguments, timeout_s: float, size_bytes_max: int
+    ) -> _T:
+        """Like `ask`, for a value of the type `kind` that may be long. `timeout_s` applies to each page.
+
+        Raises:
+            msgspec.DecodeError: the value is not a `kind`.
+            InvalidAnswer: it has more than `size_bytes_max`.
+        """
+        answer = await self._exchange(peer, operation, arguments, timeout_s)
+        if answer.error != TOO_LONG or answer.value is None:
+            return msgspec.convert(_value(answer), kind)
+        first = msgspec.convert(answer.value, Page)
+
+        async def page_at(offset: int) -> Page:
+            value = await self.ask(peer, PAGE_OPERATION, {"key": first.key, "at": offset}, timeout_s)
+            return msgspec.convert(value, Page)
+
+        return msgspec.msgpack.decode(await read_pages(first, page_at, size_bytes_max), type=kind)
+
+    def can_page(self, peer: NodeId) -> bool:
+        """True if `peer` is connected, and can send and fetch long values in pages."""
+        who = self._transport.who(peer)
+        return who is not None and who.version >= PAGING_LEVEL
+
+    async def _exchange(self, peer: NodeId, operation: str, arguments: Arguments, timeout_s: float) -> _Answer:
         number = next(self._numbers)
-        future: asyncio.Future[object] = asyncio.get_running_loop().create_future()
+        future: asyncio.Future[_Answer] = asyncio.get_running_loop().create_future()
         self._waiting[number] = peer, future
         try:
             word = msgspec.msgpack.encode(_Ask(number, operation, arguments))
@@ -96,12 +149,10 @@ class Requests:
             question = msgspec.msgpack.decode(head, type=_Ask)
         except msgspec.DecodeError as error:
             raise CorruptFrame(f"not a request or response: {error}") from None
-        if len(self._tasks) >= ASKED_MAX:
-            self._reply(peer, _Answer(question.number, "too many questions at once; try again"))
+        if len(self._tasks.running) >= ASKED_MAX:
+            self._reply(peer, _encode(question.number, "too many questions at once; try again"))
             return
-        task = asyncio.get_running_loop().create_task(self._serve(peer, question), name=f"asked-{question.operation}")
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        self._tasks.start(self._serve(peer, question), f"asked-{question.operation}")
 
     def lost(self, peer: NodeId) -> None:
         """Fail the outstanding requests to `peer` with `OutcomeUnknown`, because the connection was lost."""
@@ -113,27 +164,51 @@ class Requests:
 
     def close(self) -> None:
         """Cancel the requests that are being served."""
-        for task in self._tasks:
-            task.cancel()
+        self._tasks.cancel()
+        self._kept.clear()
 
     def _answered(self, peer: NodeId, answer: _Answer) -> None:
         asked, future = self._waiting.get(answer.number, (peer, None))
-        if future is None or future.done() or asked != peer:
-            return
-        if answer.error:
-            future.set_exception(Declined(answer.error))
-        else:
-            future.set_result(answer.value)
+        if future is not None and not future.done() and asked == peer:
+            future.set_result(answer)
 
     async def _serve(self, peer: NodeId, question: _Ask) -> None:
+        result: object
         try:
-            answer = _Answer(question.number, "", await self._carry_out(question.operation, question.arguments))
+            if question.operation == PAGE_OPERATION:
+                wanted = msgspec.convert(question.arguments, _PageRequest)
+                result = self._kept.page(wanted.key, wanted.at)
+            else:
+                result = await self._carry_out(question.operation, question.arguments)
+            response = self._response(peer, question.number, result)
         except (SmtpRaftError, ValueError, TypeError, KeyError) as error:
-            answer = _Answer(question.number, str(error) or type(error).__name__)
-        self._reply(peer, answer)
+            response = _encode(question.number, str(error) or type(error).__name__)
+            if len(response) > ANSWER_BYTES_MAX:
+                response = _encode(question.number, TOO_LONG)
+        self._reply(peer, response)
 
-    def _reply(self, peer: NodeId, answer: _Answer) -> None:
-        word = msgspec.msgpack.encode(answer)
-        if len(word) > ANSWER_BYTES_MAX:
-            word = msgspec.msgpack.encode(_Answer(answer.number, "the answer is too long for this connection"))
-        self._transport.send_control(peer, encode_frame(FRAME_ANSWER, word))
+    def _response(self, peer: NodeId, number: int, result: object) -> bytes:
+        """Return the response with all of `result`, its first page or a shorter form, whichever `peer` can take."""
+        value, shorter = result if isinstance(result, Shortenable) else (result, ())
+        encoded = msgspec.msgpack.encode(value)
+        if len(response := _encode(number, "", msgspec.Raw(encoded))) <= ANSWER_BYTES_MAX:
+            return response
+        if self.can_page(peer):
+            return _encode(number, TOO_LONG, self._kept.first_page(encoded))
+        for form in shorter:
+            if len(response := _encode(number, "", form)) <= ANSWER_BYTES_MAX:
+                return response
+        return _encode(number, TOO_LONG)
+
+    def _reply(self, peer: NodeId, response: bytes) -> None:
+        self._transport.send_control(peer, encode_frame(FRAME_ANSWER, response))
+
+
+def _encode(number: int, error: str, value: object = None) -> bytes:
+    return msgspec.msgpack.encode(_Answer(number, error, value))
+
+
+def _value(answer: _Answer) -> object:
+    if answer.error:
+        raise Declined(answer.error)
+    return answer.value

@@ -7,8 +7,6 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final, Literal
 
-import msgspec
-
 from smtpraft.admin.domains import DomainView
 from smtpraft.admin.troubles.condition import (
     FILTERS_MAX,
@@ -24,7 +22,7 @@ from smtpraft.admin.troubles.condition import (
     cut,
 )
 from smtpraft.admin.troubles.rules import FILTER_WINDOW_S
-from smtpraft.cluster.network.rpc import Arguments
+from smtpraft.cluster.base.queries import NoArguments
 from smtpraft.config import Config, configured_filters
 from smtpraft.delivery.attempt import Answer
 from smtpraft.delivery.delivery import Delivery
@@ -90,8 +88,8 @@ class OwnCondition:
         self._stores: tuple[Routes, dict[Destination, str]] | None = None
         self.filters = FilterFailures()
 
-    async def report(self, arguments: Arguments) -> object:
-        """Answer the RPC of a member with a `NodeCondition`."""
+    async def report(self, _: NoArguments) -> NodeCondition:
+        """Answer `CONDITION`."""
         config = self._config()
         host, port = self._admin_address()
         failed, broken = self.filters.recent(time.monotonic()), self._broken_filters()
@@ -105,7 +103,7 @@ class OwnCondition:
             for _, entry in configured_filters(config.smtp)
             if entry.use in failed or entry.use in broken
         ]
-        condition = NodeCondition(
+        return NodeCondition(
             hostname=config.smtp.hostname,
             outages=sorted(self._outages(), key=lambda outage: -outage.waiting)[:OUTAGES_MAX],
             filters=sorted(filters, key=lambda each: not each.problem)[:FILTERS_MAX],
@@ -117,7 +115,6 @@ class OwnCondition:
             admin_port=port,
             admin_tls=bool(config.admin.tls_cert_file),
         )
-        return msgspec.to_builtins(condition)
 
     def domains(self) -> Iterator[DomainView]:
         """Yield the local domains."""

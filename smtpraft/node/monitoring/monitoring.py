@@ -33,11 +33,12 @@ from smtpraft.cluster.node import Node
 from smtpraft.config import Config
 from smtpraft.delivery.delivery import Delivery
 from smtpraft.delivery.smtp.mailboxes import Mailboxes
-from smtpraft.errors import SmtpRaftError
+from smtpraft.errors import SmtpRaftError, Stopped
 from smtpraft.history.node import NodeHistory
 from smtpraft.node.monitoring.condition import OwnCondition
 from smtpraft.node.monitoring.dnscheck import DnsCheckRequest, check_dns, failed_check
 from smtpraft.node.workers.pool import SmtpWorkers
+from smtpraft.runtime.tasks import Tasks
 from smtpraft.smtp import SmtpServer
 from smtpraft.smtp.statistics import ACK_SECONDS_BOUNDS
 from smtpraft.spool.client import SpoolClient
@@ -77,7 +78,8 @@ class Monitoring:
         self._client = client
         self._config = config
         self._identities = identities
-        self._tasks: list[asyncio.Task[None]] = []
+        self._tasks = Tasks(log, vital=False)
+        self._is_started = False
         self._has_charts = False  # until the saved charts are loaded, they must not be overwritten
         self.feed = Feed()
         self._watch = Watch(self.feed, node.status, node.wait_changed, client.to_wall_ms)
@@ -127,26 +129,19 @@ class Monitoring:
     def start(self) -> None:
         """Start the tasks. Call it after the node has started."""
         self._client.subscribe(self._watch.queue_changed)
-        self._node.member_facts.answer(overview.OPERATION, self._overview.facts)
-        self._node.member_facts.answer(trace.OPERATION, self._tracing.here)
-        self._node.member_facts.answer(charts.OPERATION, self._charts.own)
-        self._node.member_facts.answer(condition.OPERATION, self._condition.report)
-        loop = asyncio.get_running_loop()
-        for work, name in (
-            (self._watch.run(), "watch"),
-            (self._record_history(), "history"),
-            (self._keep(), "overview"),
-        ):
-            task = loop.create_task(work, name=f"observing-{name}")
-            task.add_done_callback(self._ended)
-            self._tasks.append(task)
+        self._node.serve(overview.FACTS, self._overview.facts)
+        self._node.serve(trace.WHERE, self._tracing.here)
+        self._node.serve(charts.CHARTS, self._charts.own)
+        self._node.serve(condition.CONDITION, self._condition.report)
+        self._is_started = True
+        self._tasks.start(self._watch.run(), "observing-watch")
+        self._tasks.start(self._record_history(), "observing-history")
+        self._tasks.start(self._keep(), "observing-overview")
 
     async def close(self) -> None:
         """End the event streams, stop the tasks and save the charts."""
         self.feed.close()
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._tasks.close()
         await self._domains.close()
         await self._ageing.close()
         if self._has_charts:
@@ -175,7 +170,8 @@ class Monitoring:
     async def _keep(self) -> None:
         while True:
             await asyncio.sleep(KEEP_S)
-            await asyncio.gather(self._overview.keep(), self._charts.keep())
+            with contextlib.suppress(Stopped):
+                await asyncio.gather(self._overview.keep(), self._charts.keep())
 
     async def _check_dns(self) -> DnsCheckView:
         try:
@@ -184,14 +180,9 @@ class Monitoring:
             return failed_check(str(error))
         return await check_dns(DnsCheckRequest(self._config(), *map(msgspec.to_builtins, found)))
 
-    @staticmethod
-    def _ended(task: asyncio.Task[None]) -> None:
-        if not task.cancelled() and (error := task.exception()) is not None:
-            log.error("observing ended by a bug task=%s; please report it", task.get_name(), exc_info=error)
-
     def _sample(self) -> Sample:
         statistics, results = self._smtp.statistics, self._delivery.metrics.recipients
-        syncs = self._node.writer_stats.sync_counts if self._tasks else [0] * (len(SYNC_BUCKETS_S) + 1)
+        syncs = self._node.writer_stats.sync_counts if self._is_started else [0] * (len(SYNC_BUCKETS_S) + 1)
         returned = results["bounced"] + results["expired"]
         return Sample(
             accepted=statistics.messages_received,

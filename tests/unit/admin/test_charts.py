@@ -8,11 +8,10 @@ import msgspec
 import pytest
 
 from smtpraft.admin.answers import ApiError
-from smtpraft.admin.events.charts import FILE_NAME, PERIODS, SAVE_EVERY, ChartQuery, Charts, ChartView
+from smtpraft.admin.events.charts import CHARTS, FILE_NAME, PERIODS, SAVE_EVERY, ChartQuery, Charts, ChartView
 from smtpraft.admin.events.history import Sample
-from smtpraft.cluster.network.rpc import Arguments
 from smtpraft.smtp.statistics import ACK_SECONDS_BOUNDS
-from smtpraft.types import NodeId
+from tests.members import QueryMember, QueryNetwork
 
 BUCKETS = len(ACK_SECONDS_BOUNDS) + 1
 
@@ -23,17 +22,16 @@ class Members:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.now = 1_800_000_000.0
-        self.up: dict[str, Charts | None] = {}
+        self.network = QueryNetwork()
 
     async def start(self, node: str) -> Charts:
         (self.directory / node).mkdir(exist_ok=True)
-        charts = Charts(self, node, self.directory / node, sample(0), ACK_SECONDS_BOUNDS, lambda: self.now)
+        member = QueryMember(self.network, node)
+        charts = Charts(member, node, self.directory / node, sample(0), ACK_SECONDS_BOUNDS, lambda: self.now)
         await charts.load()
-        self.up[node] = charts
+        member.serve(CHARTS, charts.own)
+        self.network.down.discard(node)
         return charts
-
-    async def ask_members(self, operation: str, arguments: Arguments, *, timeout_s: float) -> dict[NodeId, object]:
-        return {NodeId(node): charts and await charts.own(arguments) for node, charts in self.up.items()}
 
 
 def sample(count: int) -> Sample:
@@ -61,7 +59,7 @@ async def test_the_share_of_a_member_that_is_down_stays_and_outlives_a_restart(t
     second.add(sample(5))
     for _ in range(SAVE_EVERY):
         await first.keep()
-    members.up["b"] = None
+    members.network.down.add("b")
     first = await members.start("a")
     first.add(sample(1))
     for period in PERIODS:
@@ -92,7 +90,7 @@ async def test_the_slots_of_a_busy_node_are_bounded_and_fit_one_answer(tmp_path:
     for minute in range(1, 200):
         members.now += 60
         charts.add(sample(minute * 10**9))
-    assert len(msgspec.msgpack.encode(await charts.own({"period": "hour"}))) < 11 * 1024
+    assert len(msgspec.msgpack.encode(await charts.own(ChartQuery("hour")))) < 11 * 1024
     assert max(period.steps for period in PERIODS.values()) == PERIODS["hour"].steps
 
 

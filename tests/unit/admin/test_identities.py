@@ -2,38 +2,25 @@
 
 from __future__ import annotations
 
-import asyncio
-
-from smtpraft.admin.identities import KEYS_BYTES_MAX, Identities, fingerprints
-from smtpraft.cluster.network.rpc import ANSWER_BYTES_MAX, Arguments
+from smtpraft.admin.identities import IDENTITY, KEYS_BYTES_MAX, Identities, IdentityRequest, fingerprints
+from smtpraft.cluster.network.rpc import ANSWER_BYTES_MAX
 from smtpraft.types import NodeId
+from tests.members import QueryMember, QueryNetwork
 
 
-class Members:
-    """What each of them answers."""
-
-    def __init__(self, **answers: object | None) -> None:
-        self.answers = answers
-
-    def members(self) -> list[dict[str, object]]:
-        return []
-
-    async def ask_members(
-        self, operation: str, arguments: Arguments, *, timeout_s: float
-    ) -> dict[NodeId, object | None]:
-        return {NodeId(node): answer for node, answer in self.answers.items()}
-
-
-def test_a_name_is_known_until_its_node_leaves_the_cluster() -> None:
-    members = Members(a={"hostname": "a.example"}, b={"hostname": "b.example"}, old=None)
-    identities = Identities(members, hostname=lambda: "a.example", keys=dict)
-    asyncio.run(identities._ask({}))
+async def test_a_name_is_known_until_its_node_leaves_the_cluster() -> None:
+    network = QueryNetwork()
+    identities = Identities(QueryMember(network, "a"), hostname=lambda: "a.example", keys=dict)
+    other = QueryMember(network, "b")
+    other.serve(IDENTITY, Identities(other, hostname=lambda: "b.example", keys=dict).own)
+    QueryMember(network, "old")
+    await identities._ask(IdentityRequest())
     assert set(identities.names()) == {"a.example", "b.example"}
-    members.answers["b"] = None
-    asyncio.run(identities._ask({}))
+    network.down.add("b")
+    await identities._ask(IdentityRequest())
     assert set(identities.names()) == {"a.example", "b.example"}
-    del members.answers["b"]
-    asyncio.run(identities._ask({}))
+    del network.members[NodeId("b")]
+    await identities._ask(IdentityRequest())
     assert set(identities.names()) == {"a.example"}
 
 

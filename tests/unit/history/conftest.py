@@ -8,12 +8,9 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-import msgspec
 import pytest
 
-from smtpraft.cluster.network.rpc import ANSWER_BYTES_MAX, Arguments
 from smtpraft.config import HistorySettings
-from smtpraft.errors import NotReplicated
 from smtpraft.history.keeper import DiskLimits, HistoryKeeper
 from smtpraft.history.refusals import RefusedMail, encode_refusal
 from smtpraft.history.scanning import NEWEST
@@ -33,14 +30,15 @@ from smtpraft.spool.types import (
     index_of,
 )
 from smtpraft.types import NodeId
+from tests.members import QueryMember, QueryNetwork
 from tests.unit.spool.journal import A, B, Journal
 
 ROOMY = DiskLimits(0, 0)
 
 
-class Member:
+class Member(QueryMember):
     def __init__(self, cluster: Cluster, name: NodeId) -> None:
-        self.cluster, self.name, self.is_up, self.asked = cluster, name, True, 0
+        self.cluster, self.name = cluster, name
         self.directory = cluster.directory / f"history-{name}"
         self.machine = SpoolMachine(str(cluster.directory / f"{name}.db"), name, background=False)
         self.machine.open()
@@ -53,6 +51,7 @@ class Member:
             HistorySettings(**settings), self.directory, self.name, lambda: journal.stamp, limits
         )
         self.machine.on_journal = self.keeper.add_journal if self.keeper.is_on else None
+        super().__init__(self.cluster.network, self.name)  # a new process, which serves no query yet
         self.search = MailSearch(self, self.client, self.keeper)
         self.keeper.start()
 
@@ -110,21 +109,13 @@ class Member:
     async def read_index(self, *, deadline_s: float = 0.0) -> int:
         return len(self.cluster.journal.items)
 
-    async def ask_member(self, member: NodeId, operation: str, arguments: Arguments, *, timeout_s: float) -> object:
-        other = self.cluster.members[member]
-        if not other.is_up:
-            raise NotReplicated
-        other.asked += 1
-        answer = msgspec.msgpack.encode(await other.search.answer(arguments))
-        assert len(answer) < ANSWER_BYTES_MAX - 100
-        return msgspec.msgpack.decode(answer)
-
 
 class Cluster:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.journal = Journal()
         self.wall_ahead_ms = 0
+        self.network = QueryNetwork()
         self.members = {name: Member(self, name) for name in (A, B)}
         self.a, self.b = self.members.values()
         self.journal.raised()

@@ -44,7 +44,7 @@ def apply_again(member: Member, journal: Journal, *ends: int, skipped_count: int
 
 
 async def test_entries_that_are_applied_again_are_kept_once(cluster: Cluster) -> None:
-    cluster.b.is_up = False
+    cluster.network.down.add(cluster.b.name)
     first = cluster.accept("bob@example.net")
     cluster.report(first, "delivered")
     cluster.a.restart()
@@ -57,7 +57,7 @@ async def test_entries_that_are_applied_again_are_kept_once(cluster: Cluster) ->
 
 
 async def test_a_replay_that_begins_with_entries_without_mail_is_of_the_same_log(cluster: Cluster) -> None:
-    cluster.b.is_up = False
+    cluster.network.down.add(cluster.b.name)
     first = cluster.accept("bob@example.net")
     cluster.report(first, "delivered")
     cluster.journal.skipped()
@@ -70,7 +70,7 @@ async def test_a_replay_that_begins_with_entries_without_mail_is_of_the_same_log
 
 async def test_the_history_of_another_log_is_deleted(cluster: Cluster) -> None:
     """After a backup is restored, the same queue ids stand for other messages."""
-    cluster.b.is_up = False
+    cluster.network.down.add(cluster.b.name)
     for _ in range(3):
         cluster.report(cluster.accept("old@example.net"), "delivered")
     cluster.a.restart()
@@ -82,7 +82,7 @@ async def test_the_history_of_another_log_is_deleted(cluster: Cluster) -> None:
 
 async def test_old_files_are_deleted(cluster: Cluster) -> None:
     cluster.a.restart(keep_s=1600)
-    cluster.b.is_up = False
+    cluster.network.down.add(cluster.b.name)
     for _ in range(6):
         cluster.journal.stamp += 600_000
         cluster.report(cluster.accept("bob@example.net"), "delivered")
@@ -98,7 +98,7 @@ async def test_old_files_are_deleted(cluster: Cluster) -> None:
 
 async def test_a_flood_of_refusals_stays_within_its_own_bytes_and_says_what_it_pushed_out(cluster: Cluster) -> None:
     cluster.a.restart(refusals_max_bytes=MIB)
-    cluster.b.is_up = False
+    cluster.network.down.add(cluster.b.name)
     message = cluster.accept("bob@example.net")
     cluster.report(message, "delivered")
     cluster.a.refuse("early@example.net")
@@ -125,7 +125,7 @@ async def test_the_queue_does_not_wait_for_a_history_that_hangs(
 ) -> None:
     monkeypatch.setattr(keeper, "PENDING_BYTES_MAX", 1000)
     cluster.b.stop()
-    cluster.b.is_up = False
+    cluster.network.down.add(cluster.b.name)
     hangs, go_on = threading.Event(), threading.Event()
     cluster.a.keeper._submit(lambda: (hangs.set(), go_on.wait()))  # type: ignore[func-returns-value]
     hangs.wait()
@@ -139,7 +139,7 @@ async def test_the_queue_does_not_wait_for_a_history_that_hangs(
 
 
 async def test_the_history_yields_the_disk_to_the_log(cluster: Cluster) -> None:
-    cluster.b.is_up = False
+    cluster.network.down.add(cluster.b.name)
     kept = cluster.accept("bob@example.net")
     cluster.report(kept, "delivered")
     cluster.a.restart(DiskLimits(write_bytes=NO_DISK, keep_bytes=0))
@@ -158,7 +158,7 @@ async def test_writing_resumes_after_an_error(cluster: Cluster) -> None:
     shutil.rmtree(cluster.a.directory)
     cluster.a.directory.write_text("in the way")
     cluster.a.start()
-    cluster.b.is_up = False
+    cluster.network.down.add(cluster.b.name)
     cluster.report(cluster.accept("bob@example.net"), "delivered")
     assert "cannot be written" in await problems(cluster.a)
     cluster.a.directory.unlink()
@@ -169,7 +169,7 @@ async def test_writing_resumes_after_an_error(cluster: Cluster) -> None:
 
 @pytest.mark.parametrize("pattern", ["history-a", "history-a/*", "history-a/*/*", "history-a/*/*.db"])
 async def test_an_operator_may_delete_the_history_of_a_running_node(cluster: Cluster, pattern: str) -> None:
-    cluster.b.is_up = False
+    cluster.network.down.add(cluster.b.name)
     cluster.report(cluster.accept("bob@example.net"), "delivered")
     cluster.a.refuse("early@example.net")
     await cluster.a.page()
@@ -210,5 +210,5 @@ async def test_a_damaged_file_is_reported_and_the_other_node_answers(cluster: Cl
     for _ in range(2):  # the first write may be the one that finds the damage
         later = cluster.accept("carl@example.net")
         await cluster.a.page()
-    cluster.b.is_up = False
+    cluster.network.down.add(cluster.b.name)
     assert await cluster.a.find(message_id=f"<{len(cluster.journal.items)}@example.org>") == [later]

@@ -14,7 +14,7 @@ from smtpraft.admin.tracing.search import _encode
 from smtpraft.admin.tracing.steps import story_steps
 from smtpraft.history import accepted, scanning, story
 from smtpraft.history.keeper import NodeFindings
-from smtpraft.history.search import ONE_SPELLING, FoundMessage
+from smtpraft.history.search import ONE_SPELLING, FoundMessage, MailSearch
 from smtpraft.spool import commands, selection
 from smtpraft.spool.selection import MailQuery, address_key
 from smtpraft.spool.types import DsnRequest, Outcome, RecipientState, Result, id_of_number, index_of, number_of
@@ -127,7 +127,7 @@ async def test_the_nodes_fill_each_others_gaps(cluster: Cluster) -> None:
         whats = [what for what, _ in await steps_of(member, message)]
         assert whats == ["accepted", "deferred", "deferred", "delivered", "done"]
         assert (await member.page()).gaps == []
-    cluster.b.is_up = False
+    cluster.network.down.add(cluster.b.name)
     page = await cluster.a.page(recipient="bob@example.net")
     assert [found.state for _, found in page.results if isinstance(found, FoundMessage)] == ["unknown"]
     assert (page.unanswered, len(page.gaps)) == ({B}, 1)
@@ -195,13 +195,17 @@ async def test_pages_have_each_result_once_and_in_order(
     assert await cluster.a.find(2, state="queued") == [each for each in expected[::-1] if "@" not in each]
 
 
-async def test_a_long_answer_comes_in_pages(cluster: Cluster) -> None:
+@pytest.mark.parametrize(("level", "query"), [(3, "history"), (4, "answer-page")])
+async def test_a_long_answer_comes_in_pages(cluster: Cluster, level: int, query: str) -> None:
+    cluster.network.level = level
     cluster.a.restart(keep_s=0)
     message = cluster.accept(*(f"recipient-{number}@example.net" for number in range(1500)))
     cluster.report(message, "failed", ordinal=1400)
     assert (await steps_of(cluster.a, message))[1][1].startswith("<recipient-1400@example.net>: ")
     assert cluster.b.asked > 4
-    assert cluster.b.search._answers == {}
+    assert await cluster.a.find() == [message]
+    assert cluster.network.queries[query] > 4
+    assert cluster.b.requests._kept.size_bytes == 0
 
 
 async def test_a_search_reads_only_the_blocks_that_the_index_names(
@@ -211,7 +215,7 @@ async def test_a_search_reads_only_the_blocks_that_the_index_names(
     ids = [cluster.propose(f"user{number}@example.net") for number in range(500)]
     cluster.apply()
     cluster.report(ids[7], "failed")
-    cluster.b.is_up = False
+    cluster.network.down.add(cluster.b.name)
     await cluster.a.page(1)
     decoded: list[bytes] = []
     decode = accepted._decode_block
@@ -240,7 +244,7 @@ def send_as_people(cluster: Cluster) -> list[str]:
 @pytest.mark.parametrize("release", ["this", "0.2.0"])
 async def test_mail_is_found_by_mailbox_login_and_client(cluster: Cluster, release: str) -> None:
     tagged, quoted, null, refused = send_as_people(cluster)
-    cluster.b.is_up = False
+    cluster.network.down.add(cluster.b.name)
     if release == "0.2.0":
         cluster.a.stop()
         shutil.rmtree(cluster.a.directory)
@@ -263,14 +267,17 @@ async def test_mail_is_found_by_mailbox_login_and_client(cluster: Cluster, relea
 
 async def test_a_node_that_ignores_a_filter_adds_no_results(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     _, quoted, null, _ = send_as_people(cluster)
-    answer = cluster.a.search._find
+    answer = MailSearch._own_findings
 
-    async def as_older_release(node: str, request: Any) -> NodeFindings:
+    async def as_older_release(search: MailSearch, request: Any) -> NodeFindings:
         wanted = msgspec.structs.replace(request.scan.wanted, user="", client="")
         request.scan = msgspec.structs.replace(request.scan, wanted=wanted)
-        return msgspec.structs.replace(await answer(A, request), knows_people=False)
+        return msgspec.structs.replace(await answer(search, request), knows_people=False)
 
-    monkeypatch.setattr(cluster.a.search, "_find", as_older_release)
+    with monkeypatch.context() as patch:
+        patch.setattr(MailSearch, "_own_findings", as_older_release)
+        cluster.a.restart()
+    cluster.network.level = 3
     assert await cluster.b.find(user="ann@example.org") == [null, quoted]
     assert (await cluster.b.page(client="192.0.2.7/32")).unanswered == {A}
     assert [each.text for each in (await cluster.b.page(sender="ann@example.org")).problems[A]] == [ONE_SPELLING]

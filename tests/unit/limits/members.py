@@ -6,12 +6,15 @@ import asyncio
 import itertools
 from collections import Counter
 from functools import partial
+from types import SimpleNamespace
 from typing import Final, Self
 
 import msgspec
 
-from smtpraft.cluster.network.rpc import Arguments, Declined
+from smtpraft.cluster.base.queries import Query
+from smtpraft.cluster.network.rpc import Declined
 from smtpraft.errors import NotReplicated, OutcomeUnknown
+from smtpraft.limits.exchange import RowBatch
 from smtpraft.limits.interface import OVER_LIMIT
 from smtpraft.limits.shared import SharedLimits
 from smtpraft.types import NodeId
@@ -59,7 +62,7 @@ class Members:
             run=next(self._runs),
             secret=b"the cluster's secret",
             now_ms=self.now_ms,
-            ask=partial(self._ask, name),
+            members=SimpleNamespace(ask=partial(self._ask, name)),
             on_failure=self._failures.append,
         )
         self.nodes[name].set_members(self.names)
@@ -82,22 +85,20 @@ class Members:
             count += 1
         return count
 
-    async def _ask(
-        self, sender: str, member: NodeId, operation: str, arguments: Arguments, *, timeout_s: float
-    ) -> object:
+    async def _ask(self, sender: str, member: NodeId, query: Query[RowBatch, int], batch: RowBatch) -> int:
         self.requests[sender, member] += 1
         if self.unreachable & {sender, member}:
             raise NotReplicated("unreachable")
         if self.silent & {sender, member}:
-            await asyncio.sleep(timeout_s)
+            await asyncio.sleep(query.timeout_s)
             raise OutcomeUnknown("no answer")
-        self.row_bytes[sender, member] += sum(map(len, arguments["rows"]))
-        encoded = msgspec.msgpack.encode(arguments)
+        self.row_bytes[sender, member] += sum(map(len, batch.rows))
+        encoded = msgspec.msgpack.encode(batch)
         await asyncio.sleep(ONE_WAY_S)
         if member in self.older:
-            raise Declined(f"unknown operation {operation}")
+            raise Declined(f"unknown operation {query.name}")
         try:
-            answer = self.nodes[member].receive(msgspec.msgpack.decode(encoded))
+            answer = await self.nodes[member].receive(msgspec.msgpack.decode(encoded, type=query.request))
         except ValueError as error:
             raise Declined(str(error)) from None
         await asyncio.sleep(ONE_WAY_S)

@@ -11,9 +11,11 @@ from typing import Any
 
 import pytest
 
-from smtpraft.limits.exchange import BATCH_BYTES_MAX, CHANGES_MAX, DECLINED_RETRY_S_MAX, PACE_S, RETRY_S_MAX
+from smtpraft.cluster.network.rpc import Declined
+from smtpraft.limits.exchange import BATCH_BYTES_MAX, CHANGES_MAX, DECLINED_RETRY_S_MAX, LIMITS, PACE_S, RETRY_S_MAX
 from smtpraft.limits.interface import OVER_LIMIT
 from smtpraft.limits.shared import DAY_MS
+from tests.members import QueryMember, QueryNetwork
 
 from .members import START_MS, Members
 
@@ -173,9 +175,11 @@ async def test_an_invalid_batch_is_declined_as_a_whole(wrong: dict[str, Any]) ->
     async with Members("1") as members:
         node = members.nodes["1"]
         valid = {"node": "2", "run": 7, "now_ms": START_MS, "rows": [b""] * 4}
-        node.receive(valid)
-        with pytest.raises(ValueError):
-            node.receive(valid | wrong)
+        member = QueryMember(QueryNetwork(), "1")
+        member.serve(LIMITS, node.receive)
+        await member.carry_out("limits", valid)
+        with pytest.raises((Declined, ValueError)):
+            await member.carry_out("limits", valid | wrong)
         assert not any(any(table._data.strip(b"\0")) for table in node._tables)
 
 

@@ -1,10 +1,6 @@
 """Keeps the profile of every member, also of those that are down, and sends this node's to the others.
 
-Nodes talk only when a connection comes up or a profile changes, so an idle cluster sends nothing. There are two queries
-(`cluster.network.member_facts`); older releases decline both:
-
-    settings        {node, stamps} → {node, stamps}       the stamp of each member's profile, as the sender knows it
-    settings-page   {digest, offset} → {size, data}       a part of a packed profile, which may exceed one answer
+Nodes talk only when a connection comes up or a profile changes, so an idle cluster sends nothing.
 
 Each side fetches the profiles that have a higher stamp than its own copy, so equal nodes transfer none. A node passes
 on what it knows of third members. Only a profile's own node raises its stamp: when the profile changes, and when
@@ -22,64 +18,41 @@ import os
 from collections import defaultdict
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Final, NamedTuple, Protocol
+from typing import Final, Protocol
 
 import msgspec
 
+from smtpraft.cluster.base.queries import InvalidAnswer, Members
 from smtpraft.cluster.base.status import NodeStatus
-from smtpraft.cluster.network.member_facts import NOT_RUNNING, MemberFacts
-from smtpraft.cluster.network.rpc import Arguments, Declined
+from smtpraft.cluster.network.member_facts import NOT_RUNNING
+from smtpraft.cluster.network.rpc import Declined
 from smtpraft.errors import SmtpRaftError
-from smtpraft.node.settings.comparison.profile import BYTES_MAX, Packed, Profile, unpack
+from smtpraft.node.settings.comparison.profile import Packed, Profile, unpack
+from smtpraft.node.settings.comparison.queries import PROFILE, STAMPS, ProfileRequest, Stamp, Stamps, serve_profiles
+from smtpraft.runtime.tasks import Tasks
 from smtpraft.types import NodeId
 
 log = logging.getLogger("smtpraft.node.comparison.exchange")
 
-STAMPS: Final = "settings"
-PAGE: Final = "settings-page"
 FILE_NAME: Final = "member-settings"
-PAGE_BYTES: Final = 10 * 1024  # an answer has at most 12 KiB
-ASK_S: Final = 2.0
 RETRY_FIRST_S: Final = 0.05
 RETRY_MAX_S: Final = 60.0
 RETRY_SILENT_MAX_S: Final = 1.0
 RETRY_FACTOR: Final = 4
 
 
-class ExchangeNode(Protocol):
+class ExchangeNode(Members, Protocol):
     """The part of `cluster.Node` that `ProfileExchange` uses."""
 
     @property
     def id(self) -> NodeId: ...
 
-    @property
-    def member_facts(self) -> MemberFacts: ...
-
     def status(self) -> NodeStatus: ...
 
     async def wait_changed(self, status: NodeStatus) -> None: ...
 
-    async def ask_member(self, member: NodeId, operation: str, arguments: Arguments, *, timeout_s: float) -> object: ...
-
-
-class Stamp(NamedTuple):
-    """The version of a member's profile. The higher of two stamps is the newer."""
-
-    version: int
-    digest: str
-
 
 _NO_STAMP: Final = Stamp(0, "")
-
-
-class _Stamps(msgspec.Struct):
-    node: NodeId
-    stamps: dict[NodeId, Stamp]
-
-
-class _Page(msgspec.Struct):
-    size: int
-    data: bytes
 
 
 class _Saved(msgspec.Struct):
@@ -99,6 +72,7 @@ class ProfileExchange:
         self._packed: dict[str, Packed] = {}
         self._theirs: dict[NodeId, Mapping[NodeId, Stamp]] = {}  # what each reachable peer last said that it knows
         self._asked: dict[NodeId, bool] = {}  # reachable peers that have been asked; True if they responded
+        self._tasks = Tasks(log, vital=True)  # delivery waits for the first exchange
         self._syncing: dict[NodeId, asyncio.Task[None]] = {}
         self._fetching: defaultdict[NodeId, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._saving: asyncio.Task[None] | None = None
@@ -109,8 +83,8 @@ class ProfileExchange:
         self.members: frozenset[NodeId] = frozenset({node.id})
         self.reachable: frozenset[NodeId] = frozenset()
         """The other members to which this node is connected."""
-        node.member_facts.answer(STAMPS, self._answer_stamps)
-        node.member_facts.answer(PAGE, self._answer_page)
+        node.serve(STAMPS, self._answer_stamps)
+        serve_profiles(node, self._answer_profile)
 
     @property
     def profiles(self) -> dict[NodeId, Profile]:
@@ -155,7 +129,7 @@ class ProfileExchange:
         await asyncio.gather(*self._syncing.values(), *filter(None, [self._saving]), return_exceptions=True)
 
     async def publish(self, own: Packed) -> None:
-        """Replace this node's profile. On return, the reachable members have it, unless they took over `ASK_S`."""
+        """Replace this node's profile. On return, the reachable members have it, unless they were too slow."""
         if self._set_own(own):
             await asyncio.gather(*map(self._exchange, self.reachable))
             self._changed()
@@ -213,12 +187,11 @@ class ProfileExchange:
     def _changed(self) -> None:
         if not self._is_running:
             return
-        loop = asyncio.get_running_loop()
         for peer in self.reachable - self._syncing.keys():
             if not self._agrees(peer):
-                self._syncing[peer] = loop.create_task(self._sync(peer), name=f"settings {peer}")
+                self._syncing[peer] = self._tasks.start(self._sync(peer), f"settings {peer}")
         if not self._is_saved and self._saving is None and len(self.members) > 1:
-            self._saving = loop.create_task(self._save(), name="settings-save")
+            self._saving = self._tasks.start(self._save(), "settings-save")
         self._on_change()
 
     # --- Asking
@@ -241,17 +214,18 @@ class ProfileExchange:
     async def _exchange(self, peer: NodeId) -> None:
         has_responded = False
         try:
-            answer = await self._node.ask_member(peer, STAMPS, self._own_stamps(), timeout_s=ASK_S)
+            answer = await self._node.ask(peer, STAMPS, self._own_stamps())
         except Declined as error:
             has_responded = str(error) != NOT_RUNNING  # an older release has nothing to say; a node that stops has
         except SmtpRaftError as error:
+            has_responded = isinstance(error, InvalidAnswer)  # a format that we cannot read must not hold up mail
             log.debug("settings not exchanged peer=%s reason=%r", peer, error)
         else:
             try:
-                await self._learn(peer, msgspec.convert(answer, _Stamps).stamps)
+                await self._learn(peer, answer.stamps)
                 has_responded = True
             except (SmtpRaftError, ValueError) as error:
-                has_responded = isinstance(error, ValueError)  # a format that we cannot read must not hold up mail
+                has_responded = isinstance(error, ValueError)  # likewise
                 log.debug("settings not fetched peer=%s reason=%r", peer, error)
         self._note_asked(peer, has_responded)
 
@@ -261,8 +235,8 @@ class ProfileExchange:
             if self._is_running and not self.is_complete:
                 self.observe(self._node.status())
 
-    def _own_stamps(self) -> Arguments:
-        return {"node": self._node.id, "stamps": self._current_stamps()}
+    def _own_stamps(self) -> Stamps:
+        return Stamps(self._node.id, self._current_stamps())
 
     async def _learn(self, peer: NodeId, stamps: Mapping[NodeId, Stamp]) -> None:
         """Take over the newer ones of `stamps`, with their profiles from `peer`."""
@@ -286,21 +260,12 @@ class ProfileExchange:
                     self._changed()
 
     async def _fetch(self, peer: NodeId, digest: str) -> Packed:
-        data = bytearray()
-        while True:
-            answer = await self._node.ask_member(peer, PAGE, {"digest": digest, "offset": len(data)}, timeout_s=ASK_S)
-            page = msgspec.convert(answer, _Page)
-            if not page.data or page.size > BYTES_MAX:
-                raise ValueError(f"a page of {len(page.data)} bytes, of {page.size}")
-            data += page.data
-            if len(data) >= page.size:
-                return await asyncio.to_thread(unpack, bytes(data), digest)
+        return await asyncio.to_thread(unpack, await self._node.ask(peer, PROFILE, ProfileRequest(digest)), digest)
 
     # --- Answering
 
-    async def _answer_stamps(self, arguments: Arguments) -> object:
+    async def _answer_stamps(self, theirs: Stamps) -> Stamps:
         """Answer only after fetching what is new, so that `publish` can rely on the answer."""
-        theirs = msgspec.convert(arguments, _Stamps)
         self.observe(self._node.status())  # the connection may be newer than the last sample
         try:
             await self._learn(theirs.node, theirs.stamps)
@@ -310,9 +275,8 @@ class ProfileExchange:
             self._note_asked(theirs.node, True)
         return self._own_stamps()
 
-    async def _answer_page(self, arguments: Arguments) -> object:
-        data, offset = self._packed[arguments["digest"]].data, arguments["offset"]
-        return _Page(len(data), data[offset : offset + PAGE_BYTES])
+    async def _answer_profile(self, request: ProfileRequest) -> bytes:
+        return self._packed[request.digest].data
 
     # --- The file
 

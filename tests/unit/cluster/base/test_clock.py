@@ -7,6 +7,7 @@ import asyncio
 import pytest
 
 from smtpraft.cluster.base.clock import StampClock
+from smtpraft.cluster.base.queries import NO_ARGUMENTS, Absence, Answers
 from smtpraft.cluster.base.timekeeping import Timekeeper
 
 pytestmark = pytest.mark.virtual_time
@@ -125,9 +126,9 @@ async def agree(leader, others, voters=3):
     asked = asyncio.Event()
 
     async def ask_members():
-        answers = {str(number): await member.answer({}) for number, member in enumerate(members)}
+        answers = {str(number): await member.answer(NO_ARGUMENTS) for number, member in enumerate(members)}
         asked.set()
-        return answers | {"old": None}
+        return Answers([*answers, "old"], answers, {"old": Absence.DECLINED})
 
     leader.ask_members = ask_members
     leader.begin(lambda: voters // 2 + 1)

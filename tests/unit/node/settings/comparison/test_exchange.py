@@ -4,24 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections import Counter
 from collections.abc import AsyncIterator
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, cast
+from typing import cast
 
-import msgspec
 import pytest
 
 from smtpraft.cluster.base.status import NodeStatus, PeerStatus
-from smtpraft.cluster.network.member_facts import MemberFacts
-from smtpraft.cluster.network.rpc import ANSWER_BYTES_MAX, Arguments, Declined
-from smtpraft.errors import NotReplicated, OutcomeUnknown
 from smtpraft.node.settings.comparison.comparison import Comparison
-from smtpraft.node.settings.comparison.exchange import FILE_NAME, PAGE, RETRY_SILENT_MAX_S
+from smtpraft.node.settings.comparison.exchange import FILE_NAME, RETRY_SILENT_MAX_S
 from smtpraft.node.settings.comparison.profile import Packed
+from smtpraft.node.settings.comparison.queries import PROFILE
 from smtpraft.smtp.policy import Terms
 from smtpraft.types import NodeId
+from tests.members import QueryMember, QueryNetwork
 from tests.waiting import until
 
 from .test_profile import packed
@@ -33,18 +30,11 @@ def serving(*domains: str) -> Packed:
     return packed(f"smtp.local_domains = {list(domains)}")
 
 
-def over_the_wire(value: object) -> Any:
-    data = msgspec.msgpack.encode(value)
-    assert len(data) <= ANSWER_BYTES_MAX
-    return msgspec.msgpack.decode(data)
-
-
-class Member:
+class Member(QueryMember):
     """Implements `ExchangeNode`."""
 
     def __init__(self, network: Network, name: NodeId) -> None:
-        self.id = name
-        self.member_facts = MemberFacts(name)
+        super().__init__(network, name)
         self._network = network
 
     def status(self) -> NodeStatus:
@@ -56,37 +46,26 @@ class Member:
     async def wait_changed(self, status: NodeStatus) -> None:
         raise AssertionError("the network calls `observe` itself")
 
-    async def ask_member(self, member: NodeId, operation: str, arguments: Arguments, *, timeout_s: float) -> object:
-        self._network.queries[operation] += 1
-        await asyncio.sleep(0)
-        if member not in self._network.up:
-            raise NotReplicated(member)
-        if member in self._network.silent:
-            raise OutcomeUnknown(member)
-        facts = self._network.up[member].member_facts
-        if not facts.knows(operation):
-            raise Declined(operation)
-        return over_the_wire(await facts.carry_out(operation, over_the_wire(arguments)))
 
-
-class Network:
+class Network(QueryNetwork):
     def __init__(self, directory: Path) -> None:
+        super().__init__()
         self.directory = directory
         self.names = NAMES
         self.up: dict[NodeId, Member] = {}
-        self.silent: set[NodeId] = set()
         self.nodes: dict[NodeId, Comparison] = {}
-        self.queries: Counter[str] = Counter()
 
     async def start(self, name: NodeId, profile: Packed | None) -> None:
         """Without a profile, the node runs an older release."""
         member = Member(self, name)
+        self.down.add(name)
         if profile is not None:
             (self.directory / name).mkdir(exist_ok=True)
             node = Comparison(member, self.directory / name, lambda: None)
             await node.exchange.load(profile)
             self.nodes[name] = node
         self.up[name] = member
+        self.down.remove(name)
         if profile is not None:
             self.nodes[name].exchange.start()
         await self.settle()
@@ -94,6 +73,7 @@ class Network:
     async def stop(self, *names: NodeId) -> None:
         for name in names:
             del self.up[name]
+            self.down.add(name)
             await self.nodes.pop(name).exchange.close()
         await self.settle()
 
@@ -124,18 +104,22 @@ async def test_equal_nodes_transfer_no_profile_and_then_stay_silent(network: Net
     await network.nodes[A].exchange.publish(serving("one.example"))
     await network.settle()
     assert network.queries == before
-    assert not before[PAGE]
+    assert not before[PROFILE.name]
     assert network.states(A) == ["current"] * 3
     assert network.nodes[A].differences == []
 
 
-async def test_thousands_of_domains_are_known_everywhere_when_publish_returns(network: Network) -> None:
+@pytest.mark.parametrize(("level", "query"), [(3, "settings-page"), (4, "answer-page")])
+async def test_thousands_of_domains_are_known_everywhere_when_publish_returns(
+    network: Network, level: int, query: str
+) -> None:
+    network.level = level
     for name in NAMES:
         await network.start(name, serving())
     domains = [f"{hashlib.sha256(bytes(number)).hexdigest()[:20]}.example" for number in range(3000)]
     await network.nodes[A].exchange.publish(serving(*domains))
     assert network.domains(B) == network.domains(C) == set(domains)
-    assert network.queries[PAGE] > 4
+    assert network.queries[query] > 4
     (difference,) = network.nodes[B].differences
     assert (difference.setting, difference.groups) == ("smtp.local_domains", [[B, C], [A]])
     assert difference.text.endswith("and 2997 more, unlike b, c")
