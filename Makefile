@@ -7,6 +7,7 @@
 PYTHON ?= $(shell command -v python3.11 || command -v python3)
 TESTS ?=
 ARGS ?=
+SLICE ?=
 BIN := .venv/bin
 SOURCES := pyproject.toml setup.py release/parts.py \
 	$(foreach room,smtpraft smtpraft/* smtpraft/*/*,$(wildcard $(addprefix $(room)/*,.pyx .pxi .pxd .h))) \
@@ -18,12 +19,16 @@ export PIP_ROOT_USER_ACTION := ignore
 # Many containers set this. Each process of a test run would then compile all tests again.
 unexport PYTHONDONTWRITEBYTECODE
 
-CHECKS := lint site demo test test-nodes test-slow test-faults test-internet test-parity test-ops test-distance test-scale \
-	simulate fuzz wheels deb
+CHECKS := lint site demo test test-nodes test-faults test-swarm test-slow test-internet test-parity test-ops test-distance \
+	test-scale test-swarm-long simulate fuzz wheels deb
+GROUPS := test interface bench peers lint ops release site
 # On uvloop the signal of pytest-timeout ends no test: faulthandler ends its process, and prints where it hung.
-IN_TWO := --numprocesses 2 --dist loadfile -o faulthandler_timeout=400 -o faulthandler_exit_on_timeout=true
+BY_FILE := --dist loadfile --no-loadscope-reorder -o faulthandler_timeout=400 -o faulthandler_exit_on_timeout=true
+# Tests with nodes mostly wait, but their elections are real: more processes than cores are at your own risk.
+NODE_PROCESSES ?= 2
 
-.PHONY: $(CHECKS) test-aiosmtpd test-all docs bench bench-peers clean
+.PHONY: $(CHECKS) test-aiosmtpd test-all rota lint-source simulate-again mail-programs ops-programs docs bench bench-peers \
+	bench-scale bench-distance clean
 .DELETE_ON_ERROR:
 
 demo: .venv/.run
@@ -31,19 +36,24 @@ demo: .venv/.run
 
 # What needs no real node and no server of others, and the main job (tests/suites.py). TESTS or ARGS choose others.
 test: .venv/.test
-	@$(BIN)/python -m pytest $(or $(strip $(TESTS) $(ARGS)),--suite quick $(IN_TWO))
+	@$(BIN)/python -m pytest $(or $(strip $(TESTS) $(ARGS)),-m '' --suite quick --numprocesses 2 $(BY_FILE))
 
-# The rest of what a change has to pass. A test whose program is missing, or that needs root, is skipped and says so.
+# The tests with real nodes. A test whose program is missing, or that needs root, is skipped and says so.
 test-nodes: test-aiosmtpd
-	@$(BIN)/python -m pytest --suite nodes $(IN_TWO) $(ARGS)
+	@$(BIN)/python -m pytest -m '' --suite nodes --numprocesses $(NODE_PROCESSES) $(BY_FILE) $(ARGS)
+
+# The slice of .ci/rota.toml whose turn it is, or the one that SLICE names.
+rota: .venv/.test
+	@$(BIN)/python -m tests.rota $(SLICE)
 
 # Every check, one after the other, also after one has failed. As root on Debian; it takes hours.
 test-all:
 	@$(MAKE) --no-print-directory --keep-going --jobs=1 $(CHECKS)
 
-# The long forms of tests with real nodes.
+# The long forms, and the fault tests whose turn it is not, with or without workers.
 test-slow: .venv/.test
-	@$(BIN)/python -m pytest -m "slow and not privileged" tests/fault tests/integration $(ARGS)
+	@$(BIN)/python -m pytest -m "slow and not privileged" tests/fault tests/integration tests/unit $(ARGS)
+	@test "$$(id -u)" != 0 || $(if $(strip $(ARGS)),true,false) || $(BIN)/python -m pytest -m "privileged and other_half" tests/fault
 
 # aiosmtpd's own tests, which are installed with it, against our two engines in its place; what does not apply to them is
 # listed, each with its reason, in tests/integration/aiosmtpd_suite/left_out.toml.
@@ -58,12 +68,23 @@ test-faults: .venv/.test
 	@test "$$(id -u)" = 0 || { echo "make test-faults mounts file systems: run it as root"; exit 1; }
 	@command -v strace mkfs.ext4 fsfreeze >/dev/null && test "$$(command -v strace mkfs.ext4 fsfreeze | wc -l)" = 3 \
 		|| { apt-get update -qq && apt-get install -qq -y strace e2fsprogs util-linux >/dev/null; }
-	@$(BIN)/python -m pytest -m "fault and (privileged or not slow)" tests/fault/test_disk_room.py \
-		tests/fault/test_cluster_disks.py tests/fault/test_journal_abort.py $(ARGS)
+	@$(BIN)/python -m pytest -m '' --suite faults $(ARGS)
+
+# The product as users run it, under faults, for a minute: as root, in network namespaces of its own.
+test-swarm: .venv/.test
+	@$(BIN)/python -m pytest -m '' --suite swarm tests/swarm $(ARGS)
+
+# An hour of it, over twelve seeds.
+test-swarm-long: .venv/.test
+	@$(BIN)/python -m tests.swarm $(or $(strip $(ARGS)),--seed 1 --seeds 12 --seconds 300)
 
 # Beside real nodes: Prometheus, Chromium, HAProxy, the releases before, checkers of others. As root on Debian it installs
 # what is missing; elsewhere a test whose program is missing is left out, and says so. Screenshots: .screenshots
-test-ops: .venv/.ops
+test-ops: ops-programs
+	@test "$$(id -u)" != 0 || export SMTPRAFT_REQUIRE_PROGRAMS=1; PATH="$(CURDIR)/$(BIN):$$PATH" SMTPRAFT_SCREENSHOTS="$${SMTPRAFT_SCREENSHOTS:-$(CURDIR)/.screenshots}" \
+		$(BIN)/python -m pytest -m ops tests/ops $(ARGS)
+
+ops-programs: .venv/.ops mail-programs
 	@command -v prometheus promtool haproxy chromium openssl git >/dev/null \
 		&& test "$$(command -v prometheus promtool haproxy chromium openssl git | wc -l)" = 6 || test "$$(id -u)" != 0 \
 		|| { apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get install -qq -y --no-install-recommends \
@@ -71,39 +92,41 @@ test-ops: .venv/.ops
 	@test "$$(id -u)" != 0 || $(BIN)/python -m tests.ops.caddy
 	@test "$$(id -u)" != 0 || $(BIN)/python -m tests.ops.domain
 	@test "$$(id -u)" != 0 || $(BIN)/python -m tests.ops.containers
-	@test "$$(id -u)" != 0 || export SMTPRAFT_REQUIRE_PROGRAMS=1; PATH="$(CURDIR)/$(BIN):$$PATH" SMTPRAFT_SCREENSHOTS="$${SMTPRAFT_SCREENSHOTS:-$(CURDIR)/.screenshots}" \
-		$(BIN)/python -m pytest -m ops tests/ops $(ARGS)
+
+# Name servers and mail servers of others, as root on Debian. None of them is started.
+mail-programs: .venv/.dependencies
+	@test "$$(id -u)" != 0 || ! command -v apt-get >/dev/null || $(BIN)/python -m tests.internet.programs
 
 # Mail to Postfix, Exim and names of others, in a network of its own that no packet leaves: as root on Debian, where it
 # installs what is missing. What takes seconds is in `make test-nodes` too.
-test-internet: .venv/.test
+test-internet: .venv/.test mail-programs
 	@test "$$(id -u)" = 0 || { echo "make test-internet makes a network of its own: run it as root"; exit 1; }
-	@$(BIN)/python -m tests.internet.programs
 	@SMTPRAFT_REQUIRE_PROGRAMS=1 $(BIN)/python -m pytest -m internet --durations=5 tests/internet $(ARGS)
 
 # The same situations for a real Postfix and a node, in a network of their own (docs/postfix.md): as root on Debian, where it
 # installs what is missing. ARGS='-k NAME' runs one. A sample is in `make test-nodes` too.
-test-parity: .venv/.test
+test-parity: .venv/.test mail-programs
 	@test "$$(id -u)" = 0 || { echo "make test-parity makes a network of its own: run it as root"; exit 1; }
-	@$(BIN)/python -m tests.internet.programs
 	@SMTPRAFT_REQUIRE_PROGRAMS=1 $(BIN)/python -m pytest -m "" tests/parity $(ARGS)
 
-# Thousands of destinations, half of them dead, and a long queue that is looked at and changed: as root on Debian, an hour on two
-# cores of its own. SMTPRAFT_SCALE=0.1 makes it three minutes.
-test-scale: .venv/.test
+# Thousands of destinations, half of them dead, and a long queue that is looked at and changed: as root on Debian, on two cores
+# of its own. SMTPRAFT_SCALE=0.1 is the short form.
+test-scale: .venv/.test mail-programs
 	@test "$$(id -u)" = 0 || { echo "make test-scale gives its nodes a name server of their own: run it as root"; exit 1; }
-	@$(BIN)/python -m tests.internet.programs
 	@$(BIN)/python -m pytest -m slow tests/fault/test_scale.py tests/internet/test_scale.py $(ARGS)
 
-# Nodes at sites 2, 20 and 80 ms apart, beside the last release, in a network of their own: as root, 25 minutes on an idle machine.
-test-distance: .venv/.test
+# Nodes at sites 2, 20 and 80 ms apart, in a network of their own: as root. SMTPRAFT_SCALE=0.1 is the short form.
+test-distance: .venv/.test mail-programs
 	@test "$$(id -u)" = 0 || { echo "make test-distance makes a network of its own: run it as root"; exit 1; }
-	@command -v ip >/dev/null || { apt-get update -qq && apt-get install -qq -y iproute2 >/dev/null; }
 	@$(BIN)/python -m pytest -m distance -s tests/distance $(ARGS)
 
 # Fresh seeds for some minutes, then the planted bugs, with their table in docs/planted-bugs.md.
 simulate: .venv/.test
 	@$(BIN)/smtpraft simulate --fresh --seeds 500 --seconds 20 --jobs 2 $(ARGS)
+	@$(MAKE) --no-print-directory simulate-again
+
+# The planted bugs alone, each first on the seed that caught it last.
+simulate-again: .venv/.test
 	@$(BIN)/python -m tests.simulation.planted --again --jobs 2
 
 # Into dist/: built in clean trees, checked, installed into fresh environments and tried there (ARGS=--twice: built again, byte for byte).
@@ -119,8 +142,8 @@ docs: .venv/.run
 	@$(BIN)/python -m release.reference
 
 # docs/ as a site, in site/: every warning is an error.
-site: .venv/.site
-	@$(BIN)/sphinx-build -q -W --keep-going -b html docs site
+site: .venv/.group-site
+	@$(BIN)/python -m sphinx -q -W --keep-going -b html docs site
 	@echo "site: site/index.html"
 
 # A million inputs to the parsers of untrusted bytes, compiled against pure Python, from a fresh seed: some minutes.
@@ -133,6 +156,10 @@ bench: .venv/.bench
 		--benchmark-columns=median,iqr,min,max,rounds --benchmark-warmup=on --benchmark-autosave $(ARGS)
 	@$(BIN)/python -m benches.ratios
 
+# The runs of test-scale and test-distance as measurements: their times are compared with other runs, and with targets.
+bench-scale bench-distance: bench-%:
+	@$(MAKE) --no-print-directory test-$* ARGS="--measure -s $(ARGS)"
+
 # Everything with peers beside it, as root on Debian: half an hour. ARGS=--quick, '--only real.mx,peers', '--write docs/performance.md'
 bench-peers: .venv/.peers
 	@test "$$(id -u)" = 0 || { echo "make bench-peers installs and starts Postfix, Exim and etcd: run it as root"; exit 1; }
@@ -141,9 +168,12 @@ bench-peers: .venv/.peers
 	@$(BIN)/python -m benches.system --install
 	@$(BIN)/python -m benches.system $(ARGS)
 
-lint: .venv/.lint
+# The part of lint that needs no build.
+lint-source: .venv/.group-lint
 	@echo "lint: ruff" && $(BIN)/ruff check . && $(BIN)/ruff format --check --quiet .
 	@echo "lint: mypy" && $(BIN)/mypy
+
+lint: lint-source .venv/.lint
 	@echo "lint: what a release is made of" && $(BIN)/python -m release.wheels --lists
 	@if $(BIN)/python -c "import smtpraft._fastlog" 2>/dev/null; \
 		then echo "lint: stubtest" && $(BIN)/python -m mypy.stubtest --mypy-config-file pyproject.toml smtpraft._fastlog smtpraft.smtp.scan._fastscan smtpraft.storage._fastwal smtpraft.spool._fastapply smtpraft.cluster.replication._fastready smtpraft.node._lines smtpraft.delivery._laststep smtpraft.mail._fastbody; fi
@@ -155,15 +185,29 @@ lint: .venv/.lint
 	@$(BIN)/python -m pip install -qq --upgrade 'pip>=25.1'
 	@touch $@
 
-# compileall: a node that is started by hand under PYTHONDONTWRITEBYTECODE would compile all modules each time.
-.venv/.run: .venv/.made $(SOURCES)
+# The package and its dependencies are installed apart, so that `.ci/run` can use the dependencies during the compile.
+.venv/.dependencies: .venv/.made pyproject.toml
+	@echo "venv: what smtpraft needs"
+	@$(BIN)/python -c "import tomllib; print(*tomllib.load(open('pyproject.toml', 'rb'))['project']['dependencies'], sep='\n')" \
+		> .venv/dependencies.txt
+	@$(BIN)/python -m pip install -qq --requirement .venv/dependencies.txt
+	@touch $@
+
+.venv/.built: .venv/.made $(SOURCES)
 	@echo "venv: smtpraft"
-	@$(BIN)/python -m pip install -qq --editable .
+	@$(BIN)/python -m pip install -qq --no-deps --editable .
+	@touch $@
+
+# compileall: a node that is started by hand under PYTHONDONTWRITEBYTECODE would compile all modules each time.
+.venv/.run: .venv/.dependencies .venv/.built
 	@$(BIN)/python -m compileall -q smtpraft
 	@$(BIN)/python -c "from smtpraft import fastlog; print('venv: compiled half:', 'yes' if fastlog.COMPILED else 'NO')"
 	@touch $@
 
-.venv/.test .venv/.interface .venv/.bench .venv/.peers .venv/.lint .venv/.ops .venv/.release .venv/.site: .venv/.%: .venv/.run
+$(GROUPS:%=.venv/.%): .venv/.%: .venv/.run .venv/.group-%
+	@touch $@
+
+$(GROUPS:%=.venv/.group-%): .venv/.group-%: .venv/.dependencies
 	@echo "venv: what $* needs"
 	@$(BIN)/python -m pip install -qq --group $*
 	@touch $@

@@ -8,13 +8,17 @@ import shutil
 import tempfile
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
+from typing import Final
 
 import pytest
 import uvloop
 
+from tests import rota
+
 from .cluster import Cluster
 from .figures import Figures
 
+_HERE: Final = Path(__file__).parent
 _FIGURES = pytest.StashKey[Figures]()
 
 
@@ -30,12 +34,36 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Leave out the variant with workers of a test's long form: it is slow twice over."""
-    items[:] = [item for item in items if not (_uses_workers(item) and len(list(item.iter_markers("slow"))) > 1)]
+    """Run every other file with a worker and the rest without. The halves swap when the rota advances.
+
+    The variant whose turn it is not gets the marks `slow` and `other_half`. A long form runs only without workers.
+    """
+    left_out = set()
+    files = sorted({item.path for item in items if item.path.parent == _HERE})
+    number = rota.read().current
+    turns = {path: workers_in_turn(path, number) for path in files}
+    for item in items:
+        if item.path not in turns or (count := _workers_by_fixture(item)) is None:
+            continue
+        if item.get_closest_marker("slow"):
+            if count:
+                left_out.add(item)
+        elif count != turns[item.path]:
+            item.add_marker(pytest.mark.slow)
+            item.add_marker(pytest.mark.other_half)
+    items[:] = [item for item in items if item not in left_out]
 
 
-def _uses_workers(item: pytest.Item) -> bool:
-    return any("workers" in mark.args for mark in item.iter_markers("usefixtures"))
+def workers_in_turn(path: Path, number: int) -> int:
+    """Return how many workers a node has in this file's tests while `number` is the rota's number."""
+    return (sorted(_HERE.glob("test_*.py")).index(path) + number) % 2
+
+
+def _workers_by_fixture(item: pytest.Item) -> int | None:
+    """Return the value of the fixture `workers`; None if the test does not use it, or lists the values itself."""
+    if any("workers" in mark.args[0] for mark in item.iter_markers("parametrize")):
+        return None
+    return item.callspec.params.get("workers") if hasattr(item, "callspec") else None
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
@@ -53,9 +81,9 @@ def figures(pytestconfig: pytest.Config) -> Figures:
     return pytestconfig.stash.setdefault(_FIGURES, Figures())
 
 
-@pytest.fixture(params=[0, pytest.param(1, marks=pytest.mark.slow)], ids="workers={}".format)
+@pytest.fixture(params=[0, 1], ids="workers={}".format)
 def workers(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> int:
-    """Run the test without `smtp.workers`, and among the slow tests also with one worker a node. Return the count."""
+    """Run the test without `smtp.workers` or with one worker a node, whichever is its file's turn. Return the count."""
     monkeypatch.setattr(Cluster, "common_settings", {"SMTP__WORKERS": str(request.param)})
     return int(request.param)
 

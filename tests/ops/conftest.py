@@ -6,7 +6,6 @@ import os
 import re
 import subprocess
 import sys
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Final
 
@@ -15,15 +14,6 @@ import pytest
 from .programs import fetching, needed
 
 ROOT: Final = Path(__file__).parents[2]
-
-BROWSERS: Final = re.compile(r"^from (\.browser|websockets)\b.* import ", re.MULTILINE)
-
-collect_ignore = [
-    path.name
-    for path in Path(__file__).parent.glob("test_*.py")
-    if not find_spec("websockets") and BROWSERS.search(path.read_text())
-]
-"""Whatever speaks to a browser, or to a socket like one."""
 
 
 @pytest.fixture(scope="session")

@@ -1,0 +1,86 @@
+"""The checks that take turns in CI, as `.ci/rota.toml` lists them.
+
+python -m tests.rota [NAME]      runs the slice whose turn it is, or the named one: `make rota [SLICE=NAME]`
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import re
+import subprocess
+import sys
+import tomllib
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+ROOT: Final = Path(__file__).parents[1]
+FILE: Final = ROOT / ".ci" / "rota.toml"
+
+
+class Slice(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """One turn: targets of `make`, then the tests that match a pattern and are not in the fixed part."""
+
+    name: str
+    make: tuple[str, ...] = ()
+    tests: tuple[str, ...] = ()
+    environment: dict[str, str] = {}
+
+    def has(self, test_id: str) -> bool:
+        """True if one of the slice's patterns matches the test."""
+        return any(matches(pattern, test_id) for pattern in self.tests)
+
+
+class Rota(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The whole file."""
+
+    current: int
+    slices: tuple[Slice, ...]
+    before_release: dict[str, str]
+    """The pattern of each long form, and that of its short form."""
+
+    def slice(self, name: str | None = None) -> Slice:
+        """Return the named slice; without a name, the one whose turn it is."""
+        if name is None:
+            return self.slices[self.current % len(self.slices)]
+        return {each.name: each for each in self.slices}[name]
+
+
+def read() -> Rota:
+    """Return the rota of this tree."""
+    return msgspec.convert(tomllib.loads(FILE.read_text("utf-8")), Rota)
+
+
+def matches(pattern: str, test_id: str) -> bool:
+    """True if the id starts with `pattern`, in which `*` stands for anything."""
+    return re.match(".*".join(map(re.escape, pattern.split("*"))), test_id) is not None
+
+
+def commands(chosen: Slice) -> list[list[str]]:
+    """Return the commands that run a slice."""
+    found = [["make", "--no-print-directory", target] for target in chosen.make]
+    if chosen.tests:
+        found.append([sys.executable, "-m", "pytest", "-m", "", "--slice", chosen.name, "--durations=5"])
+    return found
+
+
+def main() -> int:
+    """Run a slice. Return the status of its first command that fails, or 0."""
+    rota = read()
+    parser = argparse.ArgumentParser(prog="make rota", usage="make rota [SLICE=NAME]")
+    parser.add_argument("name", metavar="SLICE", nargs="?", choices=[each.name for each in rota.slices])
+    chosen = rota.slice(parser.parse_args().name)
+    print(f"rota: {chosen.name}", flush=True)
+    environ = os.environ | {"PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"}
+    if os.geteuid() == 0:
+        environ["SMTPRAFT_REQUIRE_PROGRAMS"] = "1"  # the slice installs them: a test that lacks one fails
+    for command in commands(chosen):
+        if status := subprocess.run(command, cwd=ROOT, env=environ | chosen.environment, check=False).returncode:
+            return status
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
