@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from benches.system import budget, debian, document, exim, peers, tls
+from benches.system import budget, connections, debian, document, exim, peers, tls
 from benches.system.realmail import suite as realmail
 from benches.system.realmail import tables
 from benches.system.realmail.rounds import ROWS
@@ -25,6 +25,7 @@ ALL: Final = {
     "peers": peers.mail_beside_peers,
     "tls": tls.relay_inside_tls,
     "clients": tls.clients_inside_tls,
+    "connections": connections.measure,
     "logpeers": peers.log_beside_peers,
     "budget": budget.measure,
     **SUITES,

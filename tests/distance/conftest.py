@@ -1,4 +1,4 @@
-"""A network of each test's own, and the two builds that are measured in it, one after the other."""
+"""A network of each test's own, and the builds that run in it, one after the other."""
 
 from __future__ import annotations
 
@@ -15,8 +15,10 @@ from .sites import ADDRESSES
 
 
 @pytest.fixture(scope="session")
-def builds(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
-    """`before` is the last release, or the built tree that SMTPRAFT_BEFORE names."""
+def builds(tmp_path_factory: pytest.TempPathFactory, is_benchmark: bool) -> dict[str, Path]:
+    """Only a benchmark has `before`: the first release, or the built tree that SMTPRAFT_BEFORE names."""
+    if not is_benchmark:
+        return {"now": ROOT}
     before = os.environ.get("SMTPRAFT_BEFORE") or build_previous(tmp_path_factory.mktemp("before"))
     return {"before": Path(before), "now": ROOT}
 

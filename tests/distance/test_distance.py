@@ -1,9 +1,13 @@
-"""The figures of docs/distance.md: `make test-distance`. Times count in round trips, or beside the last release."""
+"""Nodes at distant sites: `make test-distance`. SMTPRAFT_SCALE=0.1 is the short form.
+
+`make bench-distance` gives the figures of docs/distance.md, and judges times: in round trips, or beside an old release.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import itertools
+import os
 import re
 import time
 from statistics import median
@@ -22,6 +26,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.distance, pytest.mark.timeout(1200)]
 
 SMALL = b"Subject: small\r\n\r\n" + (b"x" * 78 + b"\r\n") * 50
 LARGE = b"Subject: large\r\n\r\n" + (b"x" * 78 + b"\r\n") * 62_500
+SCALE = float(os.environ.get("SMTPRAFT_SCALE", "1"))
 SESSIONS = (1, 10, 100)
 
 
@@ -57,7 +62,7 @@ async def probe_s(stage, nodes, fault):
 
 @pytest.mark.parametrize("loss", [0, 0.01])
 @pytest.mark.parametrize("round_trip_ms", [2, 20, 80])
-async def test_a_follower_answers_in_one_round_trip(builds, round_trip_ms, loss):
+async def test_a_follower_answers_in_one_round_trip(builds, round_trip_ms, loss, is_benchmark):
     for name, package in builds.items():
         async with running(package, round_trip_ms, DELIVERY__ROUTES="*=discard:") as sites:
             await asyncio.sleep(1.5)  # the cluster's first entries, and the log's spare segments
@@ -72,18 +77,18 @@ async def test_a_follower_answers_in_one_round_trip(builds, round_trip_ms, loss)
                 print(f"{round_trip_ms} ms, {loss:.0%}, {name}, {place}: {waits} ms, {loads[-1].rate:.0f} messages/s")
             elections = await sites.term() - term
     assert elections == 0
-    if round_trip_ms >= 20:  # 2 ms measure the machine
+    if is_benchmark and round_trip_ms >= 20:  # 2 ms measure the machine
         assert loads[0].p50_ms <= 1.2 * round_trip_ms
 
 
 @pytest.mark.parametrize(("round_trip_ms", "kills"), [(2, 50), (20, 10), (80, 50)])
-async def test_a_killed_leader_is_not_waited_for(builds, round_trip_ms, kills):
+async def test_a_killed_leader_is_not_waited_for(builds, round_trip_ms, kills, is_benchmark):
     medians_ms = {}
     for name, package in builds.items():
         async with running(package, round_trip_ms) as sites:
             stage, pauses_ms, term = sites.stage, [], await sites.term()
             async with steady(stage) as load:
-                for _ in range(kills if name == "now" else 10):
+                for _ in range(max(2, round(SCALE * (kills if name == "now" else 10)))):
                     await next_250_s(stage, time.monotonic() + 1, stage.cluster.nodes)
                     leader = await stage.cluster.leader()
                     outage = stage.journal.outage(leader.id, Fault.ENDS)
@@ -104,8 +109,9 @@ async def test_a_killed_leader_is_not_waited_for(builds, round_trip_ms, kills):
             )
     stage.journal.check_repeats()
     stage.journal.check_sessions()
-    assert medians_ms["now"] < 0.6 * medians_ms["before"]
-    if round_trip_ms == 80:
+    if is_benchmark:
+        assert medians_ms["now"] < 0.6 * medians_ms["before"]
+    if is_benchmark and round_trip_ms == 80:
         assert medians_ms["now"] <= 10 * round_trip_ms
 
 
@@ -150,11 +156,11 @@ async def test_an_idle_cluster_on_a_lossy_line_keeps_its_leader(builds):
     async with running(builds["now"], 80) as sites:
         sites.lines(80, loss=0.01)
         term = await sites.term()
-        await asyncio.sleep(180)
+        await asyncio.sleep(180 * SCALE)
         assert await sites.term() == term
 
 
-async def test_small_mail_passes_a_large_message_on_a_thin_line(builds):
+async def test_small_mail_passes_a_large_message_on_a_thin_line(builds, is_benchmark):
     longest_s = {}
     for name, package in builds.items():
         async with running(package, 20) as sites:
@@ -169,11 +175,12 @@ async def test_small_mail_passes_a_large_message_on_a_thin_line(builds):
             longest_s[name] = max(a.at - a.sent_at for a in stage.journal.answers if a.attempt != talk.attempt)
             print(f"10 Mbit/s, {name}: {reply[:3]} to 5 MB after {took_s:.1f} s; small mail {longest_s[name]:.2f} s")
     assert reply.startswith("250 ")
-    assert longest_s["now"] < took_s / 8
+    if is_benchmark:
+        assert longest_s["now"] < took_s / 8
 
 
 @pytest.mark.parametrize("buffers", ["default", "16 MiB"])
-async def test_a_snapshot_fills_the_line(builds, buffers):
+async def test_a_snapshot_fills_the_line(builds, buffers, is_benchmark):
     if buffers != "default":
         enlarge_buffers()
     rates = {}
@@ -195,4 +202,5 @@ async def test_a_snapshot_fills_the_line(builds, buffers):
             size, seconds = re.search(r"snapshot sent .* bytes=(\d+) seconds=(\S+)", log_of(leader)).groups()
             rates[name] = int(size) / float(seconds) / 1e6
             print(f"{buffers} buffers, {name}: {int(size) / 1e6:.0f} MB in {seconds} s, {rates[name]:.0f} MB/s")
-    assert rates["now"] > 1.25 * rates["before"]
+    if is_benchmark:
+        assert rates["now"] > 1.25 * rates["before"]

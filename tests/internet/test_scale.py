@@ -1,7 +1,7 @@
 """Thousands of domains, half of them dead in all ways that servers and names die: a part of `make test-scale`.
 
 The three nodes need two cores of their own: an election is a failure here. SMTPRAFT_SCALE=0.1 makes all numbers
-smaller.
+smaller. Only `make bench-scale` judges times.
 """
 
 from __future__ import annotations
@@ -65,11 +65,16 @@ def many_domains(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
 
 
 async def test_the_living_do_not_wait_for_the_dead(
-    many_domains: None, tmp_path_factory: pytest.TempPathFactory
+    many_domains: None, tmp_path_factory: pytest.TempPathFactory, is_benchmark: bool
 ) -> None:
-    """Their mail takes at most half as long again with as much mail for dead domains before it in the queue."""
-    alone_s, alone_cpu_s = await live_mail(tmp_path_factory.mktemp("alone"), behind_dead=False)
+    """Their mail arrives once, without an election, with as much mail for dead domains before it in the queue.
+
+    The benchmark's target: it takes at most half as long again as alone.
+    """
     beside_s, beside_cpu_s = await live_mail(tmp_path_factory.mktemp("beside"), behind_dead=True)
+    if not is_benchmark:
+        return
+    alone_s, alone_cpu_s = await live_mail(tmp_path_factory.mktemp("alone"), behind_dead=False)
     print(f"{DOMAINS // 2 * MESSAGES_EACH} mails, alone and behind as many for the dead:")
     print(f"{alone_s:.1f} and {beside_s:.1f} s; CPU of the nodes {alone_cpu_s:.1f} and {beside_cpu_s:.1f} s")
     assert beside_s < 1.5 * alone_s

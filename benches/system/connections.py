@@ -1,0 +1,41 @@
+"""Measures the CPU time of an outgoing connection, which mail for thousands of destinations pays for each message.
+
+Two clusters relay the same mail in turn: one keeps its connections, the other opens one for each message.
+"""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from typing import Final
+
+from benches.system.peers import relayed
+from benches.system.tlsload import certificate
+from smtpraft.bench.cluster import RELAY_DOMAIN, BenchCluster, NodesTarget
+from smtpraft.bench.sink import sink
+from smtpraft.bench.suite import BenchPlan
+from smtpraft.runtime.ports import free_ports
+
+KINDS: Final = {"kept": {}, "anew": {"SMTPRAFT_DELIVERY__MESSAGES_PER_CONNECTION": "1"}}
+
+
+def measure(plan: BenchPlan) -> None:
+    """Record `smtpraft.connection-clear.cpu_us` and `smtpraft.connection-tls.cpu_us`: the difference per message."""
+    for security in ("clear", "tls"):
+        name = f"smtpraft.connection-{security}"
+        (port,) = free_ports(1)
+        with ExitStack() as stack:
+            place = stack.enter_context(plan.temp_dir(f"connection-{security}"))
+            stack.enter_context(sink(port, certificate(place) if security == "tls" else None))
+            targets = {}
+            for kind, environ in KINDS.items():
+                cluster = BenchCluster(place / kind, port, environ=environ)
+                stack.callback(cluster.kill)
+                cluster.begin()
+                targets[f"{name}.{kind}"] = NodesTarget(cluster, "all nodes", RELAY_DOMAIN)
+            for number in range(plan.rounds + 1):
+                for key, target in targets.items():
+                    relayed(plan, key, target, record=number > 0)
+                if number:
+                    kept_us, anew_us = (plan.figures.values[f"{key}.cpu_us"][-1] for key in targets)
+                    plan.figures.add(f"{name}.cpu_us", anew_us - kept_us)
+                    plan.progress(f"{name:28} {anew_us - kept_us:7.0f} µs of CPU for a connection")
