@@ -8,13 +8,16 @@ from __future__ import annotations
 from contextlib import ExitStack
 from typing import Final
 
-from benches.system.peers import relayed
 from benches.system.tlsload import certificate
 from smtpraft.bench.cluster import RELAY_DOMAIN, BenchCluster, NodesTarget
+from smtpraft.bench.load import send_mail
 from smtpraft.bench.sink import sink
 from smtpraft.bench.suite import BenchPlan
 from smtpraft.runtime.ports import free_ports
 
+MESSAGES: Final = 4000
+SESSIONS: Final = 20
+SIZE_BYTES: Final = 4096
 KINDS: Final = {"kept": {}, "anew": {"SMTPRAFT_DELIVERY__MESSAGES_PER_CONNECTION": "1"}}
 
 
@@ -31,11 +34,17 @@ def measure(plan: BenchPlan) -> None:
                 cluster = BenchCluster(place / kind, port, environ=environ)
                 stack.callback(cluster.kill)
                 cluster.begin()
-                targets[f"{name}.{kind}"] = NodesTarget(cluster, "all nodes", RELAY_DOMAIN)
+                targets[kind] = NodesTarget(cluster, "all nodes", RELAY_DOMAIN)
             for number in range(plan.rounds + 1):
-                for key, target in targets.items():
-                    relayed(plan, key, target, record=number > 0)
-                if number:
-                    kept_us, anew_us = (plan.figures.values[f"{key}.cpu_us"][-1] for key in targets)
+                kept_us, anew_us = (_cpu_us(targets[kind], plan.count(MESSAGES, 100)) for kind in KINDS)
+                if number:  # the first round warms up
                     plan.figures.add(f"{name}.cpu_us", anew_us - kept_us)
                     plan.progress(f"{name:28} {anew_us - kept_us:7.0f} µs of CPU for a connection")
+
+
+def _cpu_us(target: NodesTarget, count: int) -> float:
+    """Return the CPU time of all nodes for one message, from its submission until the queue is empty."""
+    before_s = sum(target.cpu_s().values())
+    sent = send_mail(target.ports(), target.recipient, SESSIONS, SIZE_BYTES, messages=count)
+    target.wait_delivered()
+    return (sum(target.cpu_s().values()) - before_s) / sent.count * 1e6
