@@ -1,0 +1,25 @@
+"""Domains, and what a mailbox does by the first word of its name.
+
+box     takes mail                                  gone   is refused at RCPT
+later   defers each message once, after its text    full   refuses each message after its text (at the store only)
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+HOME: Final = "home.test"
+FAR: Final = "far.test"
+FAR_HOSTS: Final = tuple(f"d{number}" for number in range(100))
+"""Subdomains of `FAR`. They are many, so that the nodes have questions while the name server is away."""
+PASSWORD: Final = "correct horse battery"
+ALIASES: Final = {
+    f"team@{HOME}": (f"box-team-1@{HOME}", f"later-team-2@{HOME}"),
+    f"forward@{HOME}": (f"box-forward@{FAR}",),
+    f"moved@{HOME}": (f"gone-moved@{FAR}",),
+}
+
+
+def kind_of(address: str) -> str:
+    return re.split("[-@]", address, maxsplit=1)[0]

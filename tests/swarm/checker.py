@@ -1,0 +1,244 @@
+"""The rules that a ledger must obey. Promises are numbered as in the README."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from typing import Final
+
+from .ledger import Copy, Ledger, Outage, Sent
+
+UNREPORTED_S: Final = 10.0
+"""A copy counts as unreported for this long. A node reports within milliseconds, or after an election."""
+RECOVERY_S: Final = 10.0
+"""After an outage a node may defer mail for this long, while it connects and catches up."""
+MEMORY_BYTES_MAX: Final = 512 << 20  # of one process: the log's cache and the messages in flight fit in half of it
+DESCRIPTORS_MAX: Final = 600  # of one node
+PROCESSES_MAX: Final = 24  # of one node: two workers, filter processes during a reload, and sandboxes
+GROWTH_BYTES_MAX: Final = (1 << 20) / 10_000  # of one process for each message, in the second half of a soak
+
+_LOSES_REPORTS: Final = ("killed", "frozen", "minority", "link")
+
+
+def violations(ledger: Ledger) -> list[str]:
+    """Return one line for each violation, which begins with the rule's name."""
+    return [f"{rule.__name__}: {text}" for rule in RULES for text in rule(ledger)]
+
+
+def lost(ledger: Ledger) -> Iterator[str]:
+    """Promise 1. A message without a reply is delivered to all its recipients or to none."""
+    copies = _copies(ledger)
+    for sent in _committed(ledger):
+        for mailbox in sent.to_deliver:
+            if (sent.message_id, mailbox) not in copies:
+                yield f"{sent.message_id} did not reach {mailbox}; {sent.node} said {sent.reply!r}"
+
+
+def damaged(ledger: Ledger) -> Iterator[str]:
+    for sent, copy in _pairs(ledger):
+        if copy.digest != sent.digest:
+            yield f"{sent.message_id} reached {copy.mailbox} with another body"
+
+
+def stray(ledger: Ledger) -> Iterator[str]:
+    """Nothing arrives that was not sent there."""
+    known = {sent.message_id: sent for sent in ledger.sent}
+    for copy in ledger.copies:
+        sent = known.get(copy.about or copy.message_id)
+        if sent is None or copy.mailbox not in ([sent.sender] if copy.about else sent.to_deliver):
+            yield f"{copy.message_id} was not meant for {copy.mailbox}"
+
+
+def failover_error(ledger: Ledger) -> Iterator[str]:
+    """Promise 2: the cluster's state is no reason for an undisturbed node with a majority to fail a session."""
+    for sent in ledger.sent:
+        if sent.is_cut or any(" 4.3.0 " in reply for reply in sent.objections):
+            disturbed = {each.node for each in _outages(ledger, sent.began_s - RECOVERY_S, sent.ended_s)}
+            if sent.node not in disturbed and 2 * len(disturbed) < len(ledger.nodes):
+                yield f"{sent.node} failed {sent.message_id}: {sent.objections or 'the connection ended'}"
+
+
+def minority_accepted(ledger: Ledger) -> Iterator[str]:
+    """Promise 3."""
+    for outage in ledger.outages:
+        if outage.kind == "minority":
+            began_s, ended_s = outage.certain_s
+            for sent in ledger.sent:
+                if sent.node == outage.node and sent.is_acknowledged and began_s < sent.data_s < sent.ended_s < ended_s:
+                    yield f"{sent.node} was cut off and acknowledged {sent.message_id}"
+
+
+def repeated(ledger: Ledger) -> Iterator[str]:
+    """Promise 4. Each copy but one needs a cause. A restart in good order is none."""
+    for (message_id, mailbox), copies in _copies(ledger).items():
+        if len(copies) > 1:
+            announced = _announcers(ledger, message_id)
+            unexplained = 0
+            for copy in copies:
+                if copy.node in announced:
+                    announced.remove(copy.node)
+                elif not _may_be_unreported(ledger, copy, copies[-1].at_s):
+                    unexplained += 1
+            if unexplained > 1:
+                arrivals = ", ".join(f"from {copy.node} at {copy.at_s:.2f}" for copy in copies)
+                yield f"{message_id} reached {mailbox} {arrivals}"
+
+
+def refused_but_delivered(ledger: Ledger) -> Iterator[str]:
+    """Promise 5."""
+    seen = _seen(ledger)
+    for sent in ledger.sent:
+        if sent.reply.startswith(("4", "5")) and sent.message_id in seen:
+            yield f"{sent.message_id} got {sent.reply!r}"
+
+
+def notifications(ledger: Ledger) -> Iterator[str]:
+    """One for each returned recipient, and none for any other. Copies of one notification are for `repeated`."""
+    found: defaultdict[tuple[str, str], set[str]] = defaultdict(set)
+    for copy in ledger.copies:
+        for mailbox in copy.returned:
+            found[copy.about, mailbox].add(copy.message_id)
+    due = {(sent.message_id, mailbox) for sent in _committed(ledger) for mailbox in sent.to_return}
+    for key in sorted(due | found.keys()):
+        if len(found[key]) != (key in due):
+            yield f"{len(found[key])} for {key[1]} of {key[0]}, in place of {int(key in due)}"
+
+
+def unfiltered(ledger: Ledger) -> Iterator[str]:
+    for sent, copy in _pairs(ledger):
+        if sorted(copy.filters) != sorted(ledger.filters):
+            yield f"{sent.message_id} reached {copy.mailbox} through {copy.filters}"
+
+
+def wrongly_signed(ledger: Ledger) -> Iterator[str]:
+    """Users' mail and notifications are signed. Strangers' mail is not, whatever its `From:` says."""
+    users = {sent.message_id for sent in ledger.sent if sent.is_user}
+    for copy in ledger.copies:
+        if copy.signature != ("valid" if copy.about or copy.message_id in users else "none"):
+            yield f"the signature of {copy.message_id} for {copy.mailbox} is {copy.signature}"
+
+
+def wrong_reply(ledger: Ledger) -> Iterator[str]:
+    """No 5yz for a valid user, recipient or message, and no 250 for an invalid recipient."""
+    for sent in ledger.sent:
+        yield from (f"{sent.node} said {x!r} to {sent.message_id}" for x in sent.objections if x.startswith("5"))
+        yield from (f"{sent.node} accepted {x} for {sent.message_id}" for x in sent.wrongly_accepted)
+
+
+def not_healed(ledger: Ledger) -> Iterator[str]:
+    yield from (f"{node} takes no mail" for node in ledger.nodes if node not in ledger.serving)
+    yield from (f"still in the queue: {each}" for each in ledger.left_in_queue)
+
+
+def fate_unknown(ledger: Ledger) -> Iterator[str]:
+    """The search gives each message's end, or says that its history has a gap."""
+    for sent in _committed(ledger):
+        if fate := ledger.fates.get(sent.message_id):
+            expected = "returned" if sent.to_return else "delivered"
+            if fate.state != expected and not (fate.admits_gap and fate.state in ("", "unknown")):
+                yield f"{sent.message_id} was {expected}, and the search says {fate.state or 'nothing'}"
+        elif not ledger.is_soak:  # which searches for a sample
+            yield f"no answer for {sent.message_id}"
+
+
+def failed(ledger: Ledger) -> Iterator[str]:
+    yield from ledger.tracebacks
+    yield from ledger.failures
+
+
+def unbounded(ledger: Ledger) -> Iterator[str]:
+    for node in ledger.nodes:
+        samples = [each for each in (*ledger.usage, *ledger.rest_after) if each.node == node]
+        for what, values, limit in (
+            ("bytes in one process", [x for each in samples for x in each.memory_bytes.values()], MEMORY_BYTES_MAX),
+            ("descriptors", [each.descriptors for each in samples], DESCRIPTORS_MAX),
+            ("processes", [len(each.memory_bytes) for each in samples], PROCESSES_MAX),
+        ):
+            if max(values, default=0) > limit:
+                yield f"{node} had {max(values)} {what}"
+
+
+def leaked(ledger: Ledger) -> Iterator[str]:
+    """In a soak, memory stops growing, and at rest descriptors and threads are as they were after the warm-up."""
+    if not ledger.is_soak:
+        return
+    for before, after in zip(ledger.rest_before, ledger.rest_after, strict=False):
+        if after.descriptors > before.descriptors:
+            yield f"{after.node} has {after.descriptors} descriptors at rest, and had {before.descriptors}"
+        if after.threads > before.threads:
+            yield f"{after.node} has {after.threads} threads at rest, and had {before.threads}"
+        count = after.message_count - before.message_count
+        for pid in before.memory_bytes.keys() & after.memory_bytes.keys():
+            if (gain := after.memory_bytes[pid] - before.memory_bytes[pid]) > GROWTH_BYTES_MAX * max(count, 10_000):
+                yield f"process {pid} of {after.node} gained {gain} bytes in {count} messages"
+
+
+def idle(ledger: Ledger) -> Iterator[str]:
+    """A run without mail proves nothing."""
+    if sum(sent.is_acknowledged for sent in ledger.sent) <= len(ledger.nodes):
+        yield "no mail was acknowledged before healing"
+
+
+RULES: Final[tuple[Callable[[Ledger], Iterator[str]], ...]] = (
+    failed,
+    not_healed,
+    idle,
+    lost,
+    damaged,
+    stray,
+    failover_error,
+    minority_accepted,
+    repeated,
+    refused_but_delivered,
+    notifications,
+    unfiltered,
+    wrongly_signed,
+    wrong_reply,
+    fate_unknown,
+    unbounded,
+    leaked,
+)
+
+
+def _announcers(ledger: Ledger, message_id: str) -> list[str]:
+    """Return the node of each log line that says that this message may arrive twice.
+
+    If the search gave no queue id, as for a notification, any line counts that is about no other known message.
+    """
+    if (fate := ledger.fates.get(message_id)) and fate.queue_id:
+        return [node for node, queue_id in ledger.announced_repeats if queue_id == fate.queue_id]
+    others = {each.queue_id for each in ledger.fates.values()}
+    return [node for node, queue_id in ledger.announced_repeats if queue_id not in others]
+
+
+def _may_be_unreported(ledger: Ledger, copy: Copy, last_s: float) -> bool:
+    """True if the copy's node was killed or cut off soon after it, and before the last copy arrived."""
+    outages = _outages(ledger, copy.at_s, min(copy.at_s + UNREPORTED_S, last_s))
+    return copy.at_s < last_s and any(each.node == copy.node and each.kind in _LOSES_REPORTS for each in outages)
+
+
+def _outages(ledger: Ledger, began_s: float, ended_s: float) -> list[Outage]:
+    return [each for each in ledger.outages if each.began_s <= ended_s and began_s <= each.ended_s]
+
+
+def _copies(ledger: Ledger) -> dict[tuple[str, str], list[Copy]]:
+    """Return the copies by Message-ID and mailbox, oldest first."""
+    found: dict[tuple[str, str], list[Copy]] = {}
+    for copy in sorted(ledger.copies, key=lambda each: each.at_s):
+        found.setdefault((copy.message_id, copy.mailbox), []).append(copy)
+    return found
+
+
+def _seen(ledger: Ledger) -> set[str]:
+    return {copy.about or copy.message_id for copy in ledger.copies}
+
+
+def _committed(ledger: Ledger) -> list[Sent]:
+    """Return the messages that were acknowledged, or got no reply and had an effect."""
+    seen = _seen(ledger)
+    return [sent for sent in ledger.sent if sent.is_acknowledged or (not sent.reply and sent.message_id in seen)]
+
+
+def _pairs(ledger: Ledger) -> list[tuple[Sent, Copy]]:
+    known = {sent.message_id: sent for sent in ledger.sent}
+    return [(known[copy.message_id], copy) for copy in ledger.copies if copy.message_id in known]

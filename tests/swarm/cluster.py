@@ -1,0 +1,184 @@
+"""The nodes that `smtpraft setup` wrote, as a service manager and an operator's shell see them."""
+
+from __future__ import annotations
+
+import contextlib
+import http.client
+import json
+import os
+import re
+import signal
+import subprocess
+import sys
+import time
+import urllib.request
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, Final
+
+from tests.integration.certificates import Shop
+from tests.manual import ROOT
+
+from . import network
+from .addresses import HOME
+from .far_side import LMTP_PORT, MILTER_PORT
+from .ledger import Ledger, Outage, Usage
+from .plan import Plan
+
+LIMIT_S: Final = 90.0  # only ends a run that would hang
+_PROGRAM: Final = str(Path(sys.executable).with_name("smtpraft"))
+_ENVIRONMENT: Final = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin"}
+
+
+class Node:
+    def __init__(self, machine: network.Machine, directory: Path, ledger: Ledger) -> None:
+        self.machine, self.name = machine, machine.name
+        self.endpoint = f"{machine.private}:8025"
+        self.config = directory / "setup" / self.name / f"{self.name}.toml"
+        self.token_file = self.config.with_name("admin-token")
+        self.data = directory / "data" / self.name
+        self.log = directory / f"{self.name}.log"
+        self._ledger = ledger
+        self._process: subprocess.Popen[bytes] | None = None
+        text = self.config.read_text().replace("/etc/smtpraft", str(self.config.parent))
+        self.config.write_text(text.replace("/var/lib/smtpraft", str(self.data.parent)))
+
+    def start(self) -> None:
+        command = [*self.machine.enter, _PROGRAM, "serve", "--config", str(self.config)]
+        with self.log.open("ab") as log:
+            self._process = subprocess.Popen(
+                command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=_ENVIRONMENT, start_new_session=True
+            )
+
+    def end(self, how: signal.Signals) -> None:
+        """Signal the main process alone, and wait for it. Its children have to end by themselves."""
+        process, self._process = self._process, None
+        assert process is not None
+        if process.poll() is not None:
+            self._ledger.failures.append(f"{self.name} ended by itself with status {process.returncode}")
+            return
+        process.send_signal(how)
+        status = process.wait(LIMIT_S)
+        if how == signal.SIGTERM and status != 0:
+            self._ledger.failures.append(f"{self.name} stopped with status {status}")
+
+    def processes(self) -> list[int]:
+        """Return all that run on the machine, orphans too."""
+        found = []
+        for pid in (int(each.name) for each in Path("/proc").iterdir() if each.name.isdigit()):
+            with contextlib.suppress(OSError):
+                if pid != self.machine.holder.pid and network.namespace_of(pid) == self.machine.namespace:
+                    found.append(pid)
+        return found
+
+    def children(self) -> dict[str, list[int]]:
+        """Return the node's other processes by their kind, which is the module that they run."""
+        found: dict[str, list[int]] = {}
+        for pid in self.processes():
+            with contextlib.suppress(OSError):
+                words = Path(f"/proc/{pid}/cmdline").read_text()
+                if "\0serve\0" not in words and (module := re.search(r"\bsmtpraft(\.\w+)+", words)):
+                    found.setdefault(module[0], []).append(pid)
+        return found
+
+    def usage(self) -> Usage:
+        memory, descriptors, threads = {}, 0, 0
+        for pid in self.processes():
+            with contextlib.suppress(OSError):
+                memory[pid] = int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGESIZE")
+                descriptors += len(list(Path(f"/proc/{pid}/fd").iterdir()))
+                threads += len(list(Path(f"/proc/{pid}/task").iterdir()))
+        return Usage(self.name, len(self._ledger.sent), memory, descriptors, threads)
+
+    def get(self, path: str, timeout_s: float = 10) -> Any:
+        """Return the API's answer, or None if there is no good one."""
+        headers = {"Authorization": f"Bearer {self.token_file.read_text().strip()}"}
+        request = urllib.request.Request(f"http://{self.endpoint}{path}", headers=headers)
+        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        with contextlib.suppress(OSError, http.client.HTTPException), opener.open(request, timeout=timeout_s) as answer:
+            text = answer.read().decode()
+            return json.loads(text) if text.startswith("{") else text
+        return None
+
+    def read_log(self) -> None:
+        """Enter tracebacks and announced repeats in the ledger."""
+        with self.log.open(errors="replace") as log:
+            for number, line in enumerate(log, 1):
+                if "Traceback (most recent call last)" in line:
+                    self._ledger.tracebacks.append(f"a traceback at {self.log}:{number}")
+                if found := re.search(r" id=(\w+): .*may arrive twice", line):
+                    self._ledger.announced_repeats.append((self.name, found[1]))
+
+    @contextlib.contextmanager
+    def outage(self, kind: str) -> Iterator[Outage]:
+        outage = Outage(kind, self.name, time.monotonic())
+        self._ledger.outages.append(outage)
+        try:
+            yield outage
+        finally:
+            outage.ended_s = time.monotonic()
+
+
+class Cluster:
+    def __init__(self, plan: Plan, directory: Path, ledger: Ledger) -> None:
+        self.directory = directory
+        self.authority = Shop(directory)
+        self._ledger = ledger
+        machines = network.machines(plan.node_count)
+        words = ["setup", str(directory / "setup"), f"--domain={HOME}"]
+        words += [f"--mailboxes=lmtp://{network.SERVICES}:{LMTP_PORT}"]
+        words += [f"--node={each.name}={each.public},{each.private}" for each in machines]
+        words += [f"--set={name}={value}" for name, value in self._settings(plan, machines).items()]
+        subprocess.run([_PROGRAM, *words], env=_ENVIRONMENT, stdout=subprocess.DEVNULL, check=True)
+        self.nodes = [Node(each, directory, ledger) for each in machines]
+
+    def command(self, *words: str, at: Node | None = None, stdin: str = "") -> subprocess.CompletedProcess[str]:
+        """Type `smtpraft WORDS`, with the environment of the runbooks."""
+        endpoints = ",".join(node.endpoint for node in ([at] if at else self.nodes))
+        own = {"SMTPRAFT_ENDPOINTS": endpoints, "SMTPRAFT_TOKEN_FILE": str(self.nodes[0].token_file)}
+        done = subprocess.run(
+            [_PROGRAM, *words],
+            env=_ENVIRONMENT | own,
+            input=stdin,
+            capture_output=True,
+            text=True,
+            timeout=LIMIT_S,
+            check=False,
+        )
+        if "Traceback (most recent call last)" in done.stderr:
+            self._ledger.tracebacks.append(f"smtpraft {' '.join(words)}: {done.stderr}")
+        return done
+
+    def leader(self) -> Node | None:
+        return next((x for x in self.nodes if (x.get("/v1/status", 1) or {}).get("role") == "leader"), None)
+
+    def signing_record(self) -> str:
+        """Return the DKIM record that `setup` asks to publish."""
+        record = (self.directory / "setup/dns.zone").read_text().partition("._domainkey")[2].partition(")")[0]
+        return "".join(re.findall(r'"([^"]*)"', record))
+
+    def _settings(self, plan: Plan, machines: list[network.Machine]) -> dict[str, object]:
+        certificate = self.authority.files(f"*.{HOME}", *(each.public for each in machines))
+        settings: dict[str, object] = {
+            "acme.enabled": "false",
+            "tls.cert_file": certificate.cert_file,
+            "tls.key_file": certificate.key_file,
+            "cluster.election_timeout_ms": 500,  # all machines share a few cores
+            "cluster.lease_ms": 3000,
+            "smtp.workers": plan.workers,
+            "smtp.greylist_s": plan.greylist_s,
+            "smtp.user_recipients_per_hour": 100_000_000,  # counted, and never reached
+            "smtp.max_connections": 1000,  # the operator edits this line
+            "delivery.nameservers": f'["{network.SERVICES}"]',
+            "delivery.private_destinations": "true",
+            "delivery.retry_s": "[1, 2, 4]",
+        }
+        if "milter" in plan.filters:
+            settings["smtp.milters"] = f'["{network.SERVICES}:{MILTER_PORT}"]'
+        if "handler" in plan.filters:
+            use = f"{ROOT}/docs/examples/filters/header.py:AddHeader"
+            settings["smtp.handlers"] = f'[{{ use = "{use}", args = ["X-Filtered: handler"] }}]'
+        if plan.log_entries:
+            settings["cluster.max_log_entries"] = settings["cluster.snapshot_threshold"] = plan.log_entries
+            settings["cluster.segment_bytes"] = 1 << 20
+        return settings

@@ -1,0 +1,38 @@
+"""Reads a message that has arrived, for the ledger."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from email.parser import BytesHeaderParser
+
+import dkim
+
+from .addresses import HOME
+from .ledger import Copy
+
+
+def digest_of(content: bytes) -> str:
+    return hashlib.sha256(content.partition(b"\r\n\r\n")[2]).hexdigest()
+
+
+def message_id_of(content: bytes) -> str:
+    """Return the first Message-ID in `content`."""
+    found = re.search(rb"(?im)^Message-ID:\s*(<[^>]*>)", content)
+    return found[1].decode() if found else ""
+
+
+def read(content: bytes, sender: str, node: str, at_s: float, signing_record: str) -> Copy:
+    """Return the copy, without its mailbox."""
+    head, _, body = content.partition(b"\r\n\r\n")
+    fields = BytesHeaderParser().parsebytes(head)
+    copy = Copy(message_id_of(head), "", node, at_s, sender, digest_of(content))
+    copy.filters = tuple(each.strip() for each in fields.get_all("X-Filtered", ()))
+    if signatures := fields.get_all("DKIM-Signature", ()):
+        is_ours = len(signatures) == 1 and f"d={HOME};" in signatures[0]
+        is_valid = is_ours and dkim.verify(content, dnsfunc=lambda name, timeout=0: signing_record.encode())
+        copy.signature = "valid" if is_valid else "invalid"
+    if fields.get_content_type() == "multipart/report":
+        copy.about = message_id_of(body)
+        copy.returned = tuple(each.decode() for each in re.findall(rb"(?m)^Final-Recipient: rfc822; ?(\S+)", body))
+    return copy

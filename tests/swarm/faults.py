@@ -1,0 +1,111 @@
+"""The faults. Each begins, lasts for its step's length, and is healed."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import os
+import signal
+import threading
+import time
+from collections.abc import Iterator, Sequence
+
+from tests.waiting import until_blocking
+
+from .cluster import LIMIT_S, Cluster, Node
+from .far_side import FarSide
+from .plan import Step
+
+
+class Faults:
+    def __init__(self, cluster: Cluster, far_side: FarSide) -> None:
+        self.processes = threading.Lock()
+        """Held by whoever ends or freezes a node."""
+        self.links = threading.Lock()
+        """Held by whoever cuts links, or needs all of them."""
+        self._cluster = cluster
+        self._far_side = far_side
+        self._child_turns = itertools.count()
+
+    def inflict(self, step: Step) -> str:
+        """Return what was hit, or "" if there was nothing to hit."""
+        match step.action.split():
+            case [service, "away"]:
+                with self._far_side.away(service):
+                    time.sleep(step.length_s)
+                return service
+            case [_, "child"]:
+                return self._hit_child(step)
+            case ["kill" | "freeze", *_]:
+                with self.processes:
+                    return self._hit_node(step)
+            case _:
+                with self.links:
+                    return self._partition(step)
+
+    def _ordered(self, step: Step) -> list[Node]:
+        """Return the nodes, the step's victim first."""
+        nodes = self._cluster.nodes
+        leader = self._cluster.leader() if step.action.endswith("leader") else None
+        first = nodes.index(leader) if leader else step.pick % len(nodes)
+        return nodes[first:] + nodes[:first]
+
+    def _hit_node(self, step: Step) -> str:
+        node = self._ordered(step)[0]
+        if step.action.startswith("freeze"):
+            with node.outage("frozen"), _frozen(node.processes()):
+                time.sleep(step.length_s)
+        else:
+            with node.outage("killed"):
+                node.end(signal.SIGKILL)
+                time.sleep(step.length_s)
+                node.start()
+                until_blocking(lambda: node.get("/livez"), f"{node.name} starts after a kill", LIMIT_S)
+        return node.name
+
+    def _hit_child(self, step: Step) -> str:
+        node = self._ordered(step)[0]
+        if not (children := node.children()):
+            return ""
+        kind = sorted(children)[next(self._child_turns) % len(children)]
+        pid = children[kind][step.pick // 16 % len(children[kind])]
+        with node.outage("child"):
+            if step.action.startswith("freeze"):
+                with _frozen([pid]):
+                    time.sleep(step.length_s)
+            else:
+                _signal([pid], signal.SIGKILL)
+        return f"{kind} of {node.name}"
+
+    def _partition(self, step: Step) -> str:
+        nodes = self._ordered(step)
+        count = len(nodes) // 2 if step.action == "split" else 1
+        is_one_link = step.action.startswith("cut")
+        these, those = nodes[:count], nodes[1:2] if is_one_link else nodes[count:]
+        with contextlib.ExitStack() as stack:
+            kind, disturbed = ("link", these + those) if is_one_link else ("minority", these)
+            outages = [stack.enter_context(node.outage(kind)) for node in disturbed]
+            for senders, receivers in [(these, those), (those, these)][: 1 if step.action == "cut one way" else 2]:
+                for node in senders:
+                    stack.callback(node.machine.restore)
+                    node.machine.cut(each.machine for each in receivers)
+            began_s = time.monotonic()
+            time.sleep(step.length_s)
+            for outage in outages:
+                outage.certain_s = (began_s, time.monotonic())
+        return " | ".join(" ".join(node.name for node in side) for side in (these, those))
+
+
+@contextlib.contextmanager
+def _frozen(pids: Sequence[int]) -> Iterator[None]:
+    _signal(pids, signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        _signal(pids, signal.SIGCONT)
+
+
+def _signal(pids: Sequence[int], how: signal.Signals) -> None:
+    for pid in pids:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, how)

@@ -1,0 +1,47 @@
+"""Starts a run in network, process and mount namespaces of its own. The kernel ends all that it leaves behind."""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+from typing import Final
+
+from tests.manual import ROOT
+
+from .plan import Plan
+
+_UNSHARE: Final = ("unshare", "--net", "--pid", "--fork", "--kill-child", "--mount-proc")
+_INIT: Final = ("sh", "-c", '"$@"; exit $?', "init")  # as process 1, a shell collects the orphans of killed nodes
+_ENVIRONMENT: Final = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin"}
+
+
+def obstacle() -> str:
+    """Return why the swarm cannot run on this machine, or ""."""
+    if os.geteuid() != 0:
+        return "the swarm's namespaces need root"
+    for program, package in (("ip", "iproute2"), ("unshare", "util-linux"), ("nsenter", "util-linux")):
+        if not shutil.which(program, path=_ENVIRONMENT["PATH"]):
+            return f"the swarm needs {program}: apt-get install {package}"
+    tried = subprocess.run([*_UNSHARE, "true"], env=_ENVIRONMENT, capture_output=True, text=True, check=False)
+    return f"this machine allows no namespaces: {tried.stderr.strip()}" if tried.returncode else ""
+
+
+def launch(plan: Plan, directory: Path) -> list[str]:
+    """Run the plan in an empty directory, with progress on stdout, and return the violations."""
+    (directory / "plan.json").write_text(json.dumps(dataclasses.asdict(plan)))
+    command = ["setpriv", "--pdeathsig", "KILL", *_UNSHARE, *_INIT, sys.executable, "-m", "tests.swarm.run"]
+    status = subprocess.run([*command, str(directory)], cwd=ROOT, env=_ENVIRONMENT, check=False).returncode
+    if status != 0:
+        return [f"the run itself ended with status {status}"]
+    found: list[str] = json.loads((directory / "violations.json").read_text())
+    return found
+
+
+def replay_hint(plan: Plan) -> str:
+    length = f"--soak {plan.soak_count}" if plan.soak_count else f"--seconds {plan.seconds:g}"
+    return f"python -m tests.swarm --seed {plan.seed} {length}"

@@ -1,0 +1,120 @@
+"""What was seen from outside during a run. The checker reads nothing else.
+
+Times are seconds of the monotonic clock. Several threads append to the lists, and none removes anything.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, field
+
+
+@dataclass(slots=True)
+class Sent:
+    """One SMTP transaction. A client that tries again gives its message a new Message-ID."""
+
+    message_id: str
+    node: str
+    sender: str
+    is_user: bool
+    digest: str
+    """Of the body."""
+    began_s: float
+    data_s: float = math.inf
+    """Before the client sent DATA."""
+    ended_s: float = math.inf
+    reply: str = ""
+    """To the message. Empty if the client did not get that far, or the connection ended."""
+    is_cut: bool = False
+    """The connection failed or ended early."""
+    to_deliver: list[str] = field(default_factory=list)
+    """The mailboxes behind the accepted recipients that take mail."""
+    to_return: list[str] = field(default_factory=list)
+    """Those that refuse it."""
+    objections: list[str] = field(default_factory=list)
+    """Every 4yz and 5yz, except for recipients that do not exist."""
+    wrongly_accepted: list[str] = field(default_factory=list)
+    """Recipients that do not exist, or to which this client may not send, and that got 250."""
+
+    @property
+    def is_acknowledged(self) -> bool:
+        return self.reply.startswith("250")
+
+
+@dataclass(slots=True)
+class Copy:
+    """A message or a notification that the far side accepted for one mailbox."""
+
+    message_id: str
+    mailbox: str
+    node: str
+    at_s: float
+    sender: str
+    digest: str
+    filters: tuple[str, ...] = ()
+    """Those that left their mark, as often as they did."""
+    signature: str = "none"
+    """Of the cluster's domain: none, valid or invalid."""
+    about: str = ""
+    """In a notification, the Message-ID of the returned message."""
+    returned: tuple[str, ...] = ()
+
+
+@dataclass(slots=True)
+class Outage:
+    """A time in which a node was disturbed."""
+
+    kind: str
+    """killed, frozen, minority (cut off from a majority), link (a link is cut), child, or stopped (in good order)."""
+    node: str
+    began_s: float
+    ended_s: float = math.inf
+    certain_s: tuple[float, float] = (math.inf, math.inf)
+    """Of a partition: after the last link was cut, and before the first was restored."""
+
+
+@dataclass(frozen=True, slots=True)
+class Fate:
+    """What the search says about a Message-ID in the end."""
+
+    state: str
+    """Empty if it finds nothing."""
+    queue_id: str = ""
+    admits_gap: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Usage:
+    """What the processes of one node use at one moment."""
+
+    node: str
+    message_count: int
+    """Transactions so far, in the whole cluster."""
+    memory_bytes: dict[int, int]
+    """Resident, by process id."""
+    descriptors: int
+    threads: int
+
+
+@dataclass(slots=True)
+class Ledger:
+    nodes: list[str]
+    filters: tuple[str, ...]
+    is_soak: bool = False
+    sent: list[Sent] = field(default_factory=list)
+    copies: list[Copy] = field(default_factory=list)
+    outages: list[Outage] = field(default_factory=list)
+    actions: list[str] = field(default_factory=list)
+    """The faults and the operator's procedures that were completed."""
+    fates: dict[str, Fate] = field(default_factory=dict)
+    usage: list[Usage] = field(default_factory=list)
+    rest_before: list[Usage] = field(default_factory=list)
+    rest_after: list[Usage] = field(default_factory=list)
+    announced_repeats: list[tuple[str, str]] = field(default_factory=list)
+    """Node and queue id of each log line that says that a message may arrive twice."""
+    tracebacks: list[str] = field(default_factory=list)
+    failures: list[str] = field(default_factory=list)
+    """Nodes that ended by themselves, and procedures that did not come to their end."""
+    serving: list[str] = field(default_factory=list)
+    """The nodes that were ready and took mail after healing."""
+    left_in_queue: list[str] = field(default_factory=list)

@@ -1,0 +1,81 @@
+"""What a seed chooses: the cluster's settings, the faults, and what the operator does.
+
+A seed repeats the plan and each client's mail. It cannot repeat how real processes interleave.
+"""
+
+from __future__ import annotations
+
+import itertools
+import random
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+LANES: Final = {
+    "nodes": ("kill", "freeze", "kill leader", "freeze leader"),
+    "children": ("kill child", "freeze child"),
+    "network": ("isolate", "isolate leader", "split", "cut one link", "cut one way"),
+    "services": ("store away", "dns away", "milter away", "exchanger away"),
+    "operator": ("accounts", "reload", "queue", "search", "backup", "hand over"),
+    "maintenance": ("replace", "rolling restart"),
+}
+"""The lanes run side by side. Each takes its actions in turn, so that a short run has as many kinds as possible."""
+
+_PAUSES_S: Final = {"nodes": (4, 12), "network": (5, 14), "operator": (0.5, 3), "maintenance": (10, 25)}
+_PAUSE_S: Final = (2, 8)
+_LENGTH_S: Final = (0.5, 6)  # on both sides of the election timeout and of the lease
+
+
+@dataclass(frozen=True, slots=True)
+class Step:
+    action: str
+    pause_s: float
+    """Before the action."""
+    length_s: float
+    """Of a fault."""
+    pick: int
+    """Chooses the node, the child or the link."""
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    seed: int
+    seconds: float
+    node_count: int
+    workers: int
+    filters: tuple[str, ...]
+    greylist_s: int
+    log_entries: int
+    """The log is compacted after so many entries. 0: the default thresholds."""
+    soak_count: int = 0
+    """If not 0, the run has no faults and no operator, and ends after so many messages of 4 KB."""
+
+    def steps(self, lane: str) -> Iterator[Step]:
+        """Return a lane's steps, without end."""
+        chance = random.Random(f"{self.seed} {lane}")
+        actions = [each for each in LANES[lane] if each != "milter away" or "milter" in self.filters]
+        for action in _shuffled_rounds(actions, chance):
+            pause_s = chance.uniform(*_PAUSES_S.get(lane, _PAUSE_S))
+            yield Step(action, pause_s, chance.uniform(*_LENGTH_S), chance.randrange(1 << 30))
+
+
+def choose(seed: int, seconds: float) -> Plan:
+    chance = random.Random(seed)
+    return Plan(
+        seed,
+        seconds,
+        node_count=chance.choice((3, 3, 3, 5)),
+        workers=chance.choice((0, 1, 2)),
+        filters=chance.choice(((), ("handler",), ("milter",), ("milter", "handler"), ("milter", "handler"))),
+        greylist_s=chance.choice((0, 1)),
+        log_entries=chance.choice((0, 10, 10, 100)),
+    )
+
+
+def soak(seed: int, count: int) -> Plan:
+    """Return the plan with everything on."""
+    return Plan(seed, 0, 3, workers=2, filters=("milter", "handler"), greylist_s=1, log_entries=0, soak_count=count)
+
+
+def _shuffled_rounds(actions: Sequence[str], chance: random.Random) -> Iterator[str]:
+    return itertools.chain.from_iterable(chance.sample(actions, len(actions)) for _ in itertools.count())

@@ -1,0 +1,209 @@
+"""One run, inside the namespaces that `launch.py` made: start, mail under faults, healing, verdict.
+
+`python -m tests.swarm.run DIRECTORY` reads `plan.json` there. It writes `ledger.json`, `violations.json` and the
+nodes' logs.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import json
+import logging
+import random
+import signal
+import sys
+import threading
+import time
+import urllib.parse
+from collections import Counter
+from collections.abc import Callable, Iterator
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from tests.integration.certificates import context
+from tests.waiting import until_blocking
+
+from .addresses import FAR
+from .checker import violations
+from .cluster import LIMIT_S, Cluster, Node
+from .far_side import FarSide
+from .faults import Faults
+from .ledger import Fate, Ledger, Usage
+from .mail import Mail
+from .operations import Operator
+from .plan import LANES, Plan, Step
+
+_CLIENT_COUNT: Final = 12  # enough that some go on while others wait for a node that is cut off
+_PROGRESS_S: Final = 10
+_SOAK_SEARCHES: Final = 500
+_REST_S: Final = 15  # idle connections to the far side are closed after 5 s
+
+
+class Run:
+    def __init__(self, plan: Plan, directory: Path) -> None:
+        self._plan = plan
+        self._began_s = time.monotonic()
+        names = [f"mx{number}" for number in range(1, plan.node_count + 1)]
+        self.ledger = Ledger(names, tuple(plan.filters), is_soak=bool(plan.soak_count))
+        self._cluster = cluster = Cluster(plan, directory, self.ledger)
+        self._far_side = FarSide(self.ledger, context(cluster.authority.issue(f"mx.{FAR}")), cluster.signing_record())
+        self._mail = Mail(self.ledger, [node.machine for node in cluster.nodes], cluster.authority.client())
+        self._faults = Faults(cluster, self._far_side)
+        self._operator = Operator(cluster, self._mail, self._faults)
+        self._over = threading.Event()
+
+    def run(self) -> None:
+        nodes = self._cluster.nodes
+        for node in nodes:
+            node.start()
+        with self._noting("the run"):
+            for node in nodes:
+                self._wait_ready(node)
+            self._operator.prepare()
+            self._say("the cluster is ready")
+            if self._plan.soak_count:
+                self._soak()
+            else:
+                self._swarm()
+            self._say("healed")
+            for node in nodes:
+                with self._noting(node.name):
+                    self._wait_ready(node)
+                    until_blocking(partial(self._probe, node), "a ready node takes mail")
+                    self.ledger.serving.append(node.name)
+            self._drain()
+            self.ledger.rest_after = self._at_rest()
+            self._search()
+        for node in nodes:
+            with self._noting(f"stopping {node.name}"):
+                node.end(signal.SIGTERM)
+                until_blocking(lambda node=node: not node.processes(), "its children end")
+            node.read_log()
+        self._far_side.wait_recorded()
+        self._say(self._progress())
+        self._say(", ".join(f"{count} x {action}" for action, count in sorted(Counter(self.ledger.actions).items())))
+
+    def _swarm(self) -> None:
+        end_s = time.monotonic() + self._plan.seconds
+        lanes = {lane: partial(self._follow, lane) for lane in LANES}
+        self._load("mail", lambda: time.monotonic() > end_s, lanes)
+
+    def _soak(self) -> None:
+        """The first half is the warm-up, in which caches and pools fill."""
+        count = self._plan.soak_count
+        self._load("first half", lambda: len(self.ledger.sent) >= count // 2, {})
+        self._drain()
+        self.ledger.rest_before = self._at_rest()
+        self._load("second half", lambda: len(self.ledger.sent) >= count, {})
+
+    def _load(self, name: str, is_enough: Callable[[], bool], lanes: dict[str, Callable[[], None]]) -> None:
+        """Run the clients and `lanes` until `is_enough`, and until each has finished what it began."""
+        self._over.clear()
+        jobs = dict(lanes)
+        for client in (f"{name} client {number}" for number in range(_CLIENT_COUNT)):
+            jobs[client] = partial(
+                self._mail.run_client, random.Random(f"{self._plan.seed} {client}"), self._over.is_set
+            )
+        threads = [threading.Thread(target=self._noting(x)(job), name=x, daemon=True) for x, job in jobs.items()]
+        for thread in threads:
+            thread.start()
+        seconds = 0
+        while not is_enough() and not self.ledger.failures:
+            time.sleep(1)
+            seconds += 1
+            if not self.ledger.is_soak or seconds % _PROGRESS_S == 0:
+                self.ledger.usage += [node.usage() for node in self._cluster.nodes]
+            if seconds % _PROGRESS_S == 0:
+                self._say(self._progress())
+        self._over.set()
+        for thread in threads:
+            thread.join()
+
+    def _follow(self, lane: str) -> None:
+        act: Callable[[Step], str] = self._operator.perform
+        if lane not in ("operator", "maintenance"):
+            act = self._faults.inflict
+        for step in self._plan.steps(lane):
+            if self._over.wait(step.pause_s):
+                return
+            began_s = time.monotonic()
+            if target := act(step):
+                self.ledger.actions.append(step.action)
+                self._say(f"{step.action}: {target} (since {began_s - self._began_s:.1f})")
+
+    def _wait_ready(self, node: Node) -> None:
+        until_blocking(lambda: node.get("/readyz") or time.sleep(0.2), f"{node.name} is ready", LIMIT_S)
+
+    def _probe(self, node: Node) -> bool:
+        return self._mail.probe(node.machine) or bool(time.sleep(1))
+
+    def _drain(self) -> None:
+        """Wait until the queue is empty, or has not changed for a long time."""
+        left, changed_s = ["no node lists the queue"], time.monotonic()
+        while left and time.monotonic() - changed_s < LIMIT_S:
+            if (page := self._cluster.nodes[0].get("/v1/queue?limit=100")) is not None:
+                messages = page["messages"]
+                if (ids := [each["id"] for each in messages]) != [each.partition(" ")[0] for each in left]:
+                    changed_s = time.monotonic()
+                left = [f"{id_} {json.dumps(each)[:600]}" for id_, each in zip(ids, messages, strict=True)]
+            time.sleep(0.5)
+        self.ledger.left_in_queue += left
+        self._far_side.wait_recorded()
+
+    def _at_rest(self) -> list[Usage]:
+        if self.ledger.is_soak:
+            time.sleep(_REST_S)
+        return [node.usage() for node in self._cluster.nodes]
+
+    def _search(self) -> None:
+        """Ask the nodes in turn about each message and notification; in a soak, about a sample."""
+        ids = [sent.message_id for sent in self.ledger.sent if sent.to_deliver or sent.to_return]
+        ids += sorted({copy.message_id for copy in self.ledger.copies if copy.about})
+        if self.ledger.is_soak:
+            ids = ids[:: 1 + len(ids) // _SOAK_SEARCHES]
+        for number, message_id in enumerate(ids):
+            node = self._cluster.nodes[number % len(self._cluster.nodes)]
+            until_blocking(partial(self._ask_fate, node, message_id), f"all nodes answer a search at {node.name}")
+
+    def _ask_fate(self, node: Node, message_id: str) -> bool:
+        answer = node.get(f"/v1/search?message_id={urllib.parse.quote(message_id)}")
+        if answer is None or answer["unanswered"]:
+            return False
+        found = answer["results"][0] if answer["results"] else {}
+        self.ledger.fates[message_id] = Fate(found.get("state", ""), found.get("id") or "", bool(answer["gaps"]))
+        return True
+
+    @contextlib.contextmanager
+    def _noting(self, what: str) -> Iterator[None]:
+        """Enter a failure in the ledger, so that the run still comes to its verdict."""
+        try:
+            yield
+        except Exception as error:
+            self.ledger.failures.append(f"{what}: {error!r}")
+            if not isinstance(error, AssertionError):
+                logging.getLogger(__name__).exception("%s failed", what)
+
+    def _progress(self) -> str:
+        sent, copies = list(self.ledger.sent), list(self.ledger.copies)
+        repeats = len(copies) - len({(copy.message_id, copy.mailbox) for copy in copies})
+        notifications = sum(bool(copy.about) for copy in copies)
+        acknowledged = sum(each.is_acknowledged for each in sent)
+        return f"{len(sent)} tried, {acknowledged} acknowledged, {len(copies)} copies, {notifications=}, {repeats=}"
+
+    def _say(self, text: str) -> None:
+        sys.stdout.write(f"seed {self._plan.seed} {time.monotonic() - self._began_s:6.1f} s  {text}\n")
+        sys.stdout.flush()
+
+
+def main(directory: Path) -> None:
+    logging.getLogger("mail.log").setLevel(logging.CRITICAL)  # aiosmtpd reports each connection that a fault ends
+    run = Run(Plan(**json.loads((directory / "plan.json").read_text())), directory)
+    run.run()
+    (directory / "ledger.json").write_text(json.dumps(dataclasses.asdict(run.ledger), indent=1))
+    (directory / "violations.json").write_text(json.dumps(violations(run.ledger), indent=1))
+
+
+if __name__ == "__main__":
+    main(Path(sys.argv[1]))

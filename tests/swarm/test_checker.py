@@ -1,0 +1,168 @@
+"""The swarm's checker passes a sound ledger, and notices each doctored one by the right rule."""
+
+from __future__ import annotations
+
+import dataclasses
+import itertools
+from collections.abc import Callable
+from typing import Any, Final
+
+import pytest
+
+from .checker import RULES, violations
+from .ledger import Copy, Fate, Ledger, Outage, Sent, Usage
+from .plan import LANES, choose
+
+Change = Callable[[Ledger], object]
+
+NODES: Final = ["mx1", "mx2", "mx3"]
+USERS, STRANGERS, NOTIFICATION = 0, 1, 4
+"""Places in `copies`; the first two also in `sent`."""
+
+
+def sound() -> Ledger:
+    """Four messages that mx1 took at 100 s and delivered at 102 s. The last was also returned for one recipient."""
+    ledger = Ledger(NODES, ("milter",), serving=list(NODES))
+    for number in range(4):
+        name, is_user = f"<{number}>", number != STRANGERS
+        returned = ["gone@far"] if number == 3 else []
+        sent = Sent(name, "mx1", "ann@home", is_user, "body", 100, 100.5, 101, "250 Ok", False, ["bob@far"], returned)
+        ledger.sent.append(sent)
+        signature = "valid" if is_user else "none"
+        ledger.copies.append(Copy(name, "bob@far", "mx1", 102, "ann@home", "body", ("milter",), signature))
+        ledger.fates[name] = Fate("returned" if returned else "delivered", f"Q{number}")
+    ledger.copies.append(Copy("<n>", "ann@home", "mx1", 103, "<>", "", (), "valid", "<3>", ("gone@far",)))
+    ledger.rest_before.append(Usage("mx1", 10_000, {7: 80 << 20}, 50, 9))
+    ledger.rest_after.append(Usage("mx1", 20_000, {7: 81 << 20}, 50, 9))
+    return ledger
+
+
+def edit(name: str, place: int, **changes: Any) -> Change:
+    def change(ledger: Ledger) -> None:
+        entries = getattr(ledger, name)
+        entries[place] = dataclasses.replace(entries[place], **changes)
+
+    return change
+
+
+def again(place: int, **changes: Any) -> Change:
+    return lambda ledger: ledger.copies.append(dataclasses.replace(ledger.copies[place], **{"at_s": 130, **changes}))
+
+
+def add(name: str, entry: object) -> Change:
+    return lambda ledger: getattr(ledger, name).append(entry)
+
+
+def outage(kind: str, node: str, began_s: float, ended_s: float) -> Change:
+    return add("outages", Outage(kind, node, began_s, ended_s, (began_s, ended_s)))
+
+
+def drop(place: int) -> Change:
+    return lambda ledger: ledger.copies.pop(place)
+
+
+def fate(found: Fate) -> Change:
+    return lambda ledger: ledger.fates.update({"<0>": found})
+
+
+def soak(ledger: Ledger) -> None:
+    ledger.is_soak = True
+
+
+def one_more(ledger: Ledger) -> None:
+    ledger.sent.append(Sent("<4>", "mx2", "ann@home", True, "body", 50, 50, 51, "250 Ok"))
+    ledger.fates["<4>"] = Fate("delivered", "Q4")
+
+
+CASES: Final[dict[str, list[list[Change]]]] = {
+    "": [
+        [],
+        [soak],
+        [again(USERS), outage("killed", "mx1", 103, 110)],
+        [again(USERS), outage("minority", "mx1", 101.5, 110)],
+        [again(USERS), add("announced_repeats", ("mx1", "Q0"))],
+        [edit("sent", USERS, reply="", is_cut=True), outage("killed", "mx1", 100.7, 110), one_more],
+        [edit("sent", USERS, is_cut=True), outage("killed", "mx2", 99, 110), outage("frozen", "mx3", 99, 110)],
+        [outage("minority", "mx1", 100.7, 110)],
+        [fate(Fate("unknown", admits_gap=True))],
+        [again(NOTIFICATION), add("announced_repeats", ("mx1", "Q9"))],
+    ],
+    "failed": [[add("tracebacks", "mx1.log:7")], [add("failures", "mx1 ended by itself")]],
+    "not_healed": [[lambda ledger: ledger.serving.pop()], [add("left_in_queue", "Q9")]],
+    "idle": [[edit("sent", USERS, reply=""), drop(USERS)]],
+    "lost": [[drop(USERS)], [edit("sent", USERS, to_deliver=["bob@far", "eve@far"])]],
+    "damaged": [[edit("copies", USERS, digest="other")]],
+    "stray": [[again(USERS, mailbox="eve@far")], [edit("copies", NOTIFICATION, mailbox="eve@far")]],
+    "failover_error": [
+        [edit("sent", USERS, is_cut=True)],
+        [edit("sent", USERS, objections=["451 4.3.0 No leader"]), outage("killed", "mx2", 99, 110)],
+    ],
+    "minority_accepted": [[outage("minority", "mx1", 99, 110)]],
+    "repeated": [
+        [again(USERS)],
+        [again(NOTIFICATION)],
+        [again(NOTIFICATION), add("announced_repeats", ("mx1", "Q3"))],
+        [again(USERS), outage("stopped", "mx1", 103, 110)],
+        [again(USERS), outage("child", "mx1", 103, 110)],
+        [again(USERS), outage("killed", "mx2", 103, 110)],
+        [again(USERS), outage("killed", "mx1", 90, 99)],
+        [again(USERS), outage("killed", "mx1", 120, 125)],
+        [again(USERS), again(USERS, at_s=140), outage("killed", "mx1", 103, 110)],
+        [again(USERS), add("announced_repeats", ("mx1", "Q1"))],
+        [again(USERS), again(USERS, at_s=140), add("announced_repeats", ("mx1", "Q0"))],
+    ],
+    "refused_but_delivered": [[add("sent", dataclasses.replace(sound().sent[USERS], reply="451 4.7.1 Later"))]],
+    "notifications": [
+        [drop(NOTIFICATION)],
+        [again(NOTIFICATION, message_id="<m>")],
+        [edit("copies", NOTIFICATION, returned=("gone@far", "bob@far"))],
+    ],
+    "unfiltered": [[edit("copies", USERS, filters=())], [edit("copies", USERS, filters=("milter", "milter"))]],
+    "wrongly_signed": [
+        [edit("copies", USERS, signature="none")],
+        [edit("copies", USERS, signature="invalid")],
+        [edit("copies", STRANGERS, signature="valid")],
+        [edit("copies", NOTIFICATION, signature="none")],
+    ],
+    "wrong_reply": [
+        [edit("sent", USERS, objections=["535 5.7.8 Wrong password"])],
+        [edit("sent", STRANGERS, wrongly_accepted=["eve@far"])],
+    ],
+    "fate_unknown": [
+        [fate(Fate(""))],
+        [fate(Fate("unknown"))],
+        [fate(Fate("returned", admits_gap=True))],
+        [lambda ledger: ledger.fates.clear()],
+    ],
+    "unbounded": [
+        [add("usage", Usage("mx2", 1, {7: 1 << 30}, 50, 9))],
+        [add("usage", Usage("mx2", 1, {7: 1}, 5000, 9))],
+        [add("usage", Usage("mx2", 1, dict.fromkeys(range(100), 1), 50, 9))],
+    ],
+    "leaked": [
+        [soak, edit("rest_after", 0, memory_bytes={7: 82 << 20})],
+        [soak, edit("rest_after", 0, descriptors=51)],
+        [soak, edit("rest_after", 0, threads=10)],
+    ],
+}
+"""For each rule, changes that it alone must notice. Under "": changes that the promises allow."""
+
+
+@pytest.mark.parametrize("rule", ["", *(each.__name__ for each in RULES)])
+def test_a_doctored_ledger_is_noticed_by_its_rule_alone(rule: str) -> None:
+    for number, changes in enumerate(CASES[rule]):
+        ledger = sound()
+        for change in changes:
+            change(ledger)
+        assert {line.partition(":")[0] for line in violations(ledger)} == {rule} - {""}, f"case {number}"
+
+
+def test_no_rule_with_cases_has_left_the_checker() -> None:
+    assert CASES.keys() - {""} == {each.__name__ for each in RULES}
+
+
+def test_a_seed_gives_the_same_steps_again_and_each_action_in_the_first_round() -> None:
+    for lane, actions in LANES.items():
+        first, second = (list(itertools.islice(choose(8, 60).steps(lane), len(actions))) for _ in range(2))
+        assert first == second
+        assert {step.action for step in first} == set(actions)
