@@ -57,7 +57,6 @@ class CertificateReport(Struct):
 
 
 CERTIFICATES: Final = Query("certificates", NoArguments, CertificateReport, timeout_s=ASK_S)
-OPERATION: Final = CERTIFICATES
 
 
 class MemberCertificatesView(CertificateReport, kw_only=True):
@@ -96,9 +95,9 @@ class NodeCertificates(Handlers):
         self._renew = renew
         self._node = node
         self._own = own
+        node.serve(CERTIFICATES, self._report)
 
-    async def own(self, _: NoArguments) -> CertificateReport:
-        """Answer `CERTIFICATES`."""
+    async def _report(self, _: NoArguments) -> CertificateReport:
         return msgspec.convert(self._own(), CertificateReport)
 
     @get("/v1/certificates", AccessRole.READ)
@@ -122,7 +121,7 @@ class NodeCertificates(Handlers):
             result = "failed" if problem else "issued"
         except TimeoutError:
             problem, result = None, "ordering"
-        own = await self.own(NO_ARGUMENTS)
+        own = await self._report(NO_ARGUMENTS)
         if own.acme is None:
             raise ApiError(409, "this node has no [acme]; replace the files of [tls], and run `smtpraft reload`")
         return RenewalView(result, problem or own.acme.problem, own.certificates[0])

@@ -48,7 +48,6 @@ class IdentityReport(Struct, omit_defaults=True):
 
 
 IDENTITY: Final = Query("identity", IdentityRequest, IdentityReport, timeout_s=2.0)
-OPERATION: Final = IDENTITY
 
 
 class SourceView(Struct):
@@ -103,13 +102,13 @@ class Identities(Handlers):
         self._hostname = hostname
         self._keys = keys
         self._names: dict[NodeId, str] = {}
+        node.serve(IDENTITY, self._report)
 
     def names(self) -> Iterable[str]:
         """Return this node's hostname and the known hostnames of the members."""
         return [self._hostname(), *self._names.values()]
 
-    async def own(self, request: IdentityRequest) -> IdentityReport:
-        """Answer `IDENTITY`."""
+    async def _report(self, request: IdentityRequest) -> IdentityReport:
         keys = fingerprints(await asyncio.to_thread(self._keys)) if request.keys else {}
         return IdentityReport(self._hostname(), **keys, sources=list(self._sources()) if request.sources else None)
 

@@ -1,4 +1,4 @@
-"""Builds the parts of a node, starts them in order, reconfigures them at a reload, and drains them at the end.
+"""Builds the parts of a node (those for mail in `mail.py`), starts them, reloads them, and drains them at the end.
 
     start   Raft node (replays its log)  →  delivery  →  SMTP listens  →  admin listens  →  READY to the service manager
     reload  the files are read and checked  →  the other members are told  →  the reloadable settings take effect
@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import errno
 import logging
 import os
@@ -22,37 +23,30 @@ import time
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from prometheus_client import Metric
 
-from smtpraft.admin.certificates import OPERATION as CERTIFICATES
 from smtpraft.admin.certificates import NodeCertificates
-from smtpraft.admin.identities import OPERATION as IDENTITY
 from smtpraft.admin.identities import Identities
 from smtpraft.admin.loglevel import LogLevel
 from smtpraft.admin.metrics import build_info, history_metrics, queue_metrics, raft_metrics, readiness_metrics
 from smtpraft.admin.server import Admin
 from smtpraft.admin.settings import ReloadView, SettingsHandlers
-from smtpraft.admin.troubles.readiness import Readiness
 from smtpraft.admin.views import QUEUE_STATES
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.cluster import NodeStatus
 from smtpraft.cluster.node import Node
 from smtpraft.cluster.operations.discovery import CannotJoin
-from smtpraft.cluster.replication.driver import JUDGE_S
 from smtpraft.config import Config, ConfigError, configured_filters
 from smtpraft.delivery.delivery import Delivery
-from smtpraft.delivery.routes import MemberRoutes
 from smtpraft.delivery.smtp.source import internet_sources
 from smtpraft.dkim.keys import DkimKey
 from smtpraft.errors import Fatal, NewerFormat, Removed, SmtpRaftError, Stopped
 from smtpraft.history.node import NodeHistory
-from smtpraft.limits.node import NodeLimits
 from smtpraft.node import compiled_parts, garbage, logs, preflight, worker
-from smtpraft.node.accounts import Accounts
 from smtpraft.node.certificates import ServerCertificates
-from smtpraft.node.cluster_view import ClusterView
+from smtpraft.node.mail import MailService, Surroundings
 from smtpraft.node.metrics import (
     certificate_metrics,
     delivery_metrics,
@@ -63,10 +57,7 @@ from smtpraft.node.metrics import (
     worker_metrics,
 )
 from smtpraft.node.monitoring.monitoring import Monitoring
-from smtpraft.node.notices import NoticeRecipients
 from smtpraft.node.own_addresses import OwnAddresses
-from smtpraft.node.settings.comparison.comparison import Comparison
-from smtpraft.node.settings.comparison.profile import profile_of
 from smtpraft.node.settings.loading import node_options
 from smtpraft.node.settings.reload import Prepared, Reloads, prepare
 from smtpraft.node.shutdown import Shutdown
@@ -81,12 +72,9 @@ from smtpraft.node.workers.pool import NodeParts, SmtpWorkers, WorkersFailed
 from smtpraft.runtime.sandbox import ForkServer, ProcessSandbox
 from smtpraft.runtime.tasks import Tasks, supervise
 from smtpraft.smtp import Services, SmtpServer
-from smtpraft.smtp.policy import MemberDomains
 from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.keyclient import KeyValues
 from smtpraft.spool.machine import SpoolMachine
-from smtpraft.spool.quarantine import expire_quarantine
-from smtpraft.spool.recordclient import Records
 from smtpraft.storage.errors import DirectoryInUse, IdentityMismatch
 from smtpraft.tls.certificates import Certificates
 from smtpraft.types import NodeId
@@ -96,26 +84,11 @@ log = logging.getLogger("smtpraft.cli.daemon")
 DRAIN_S: Final = 6.0
 LINGER_S: Final = 1.0  # if all nodes stop at once, the others need this one for a majority while they drain
 NODE_STOP_S: Final = 5.0
-ROUTING_SETTINGS: Final = frozenset({"delivery.routes", "delivery.limits", "smtp.local_domains", "smtp.hostname"})
 BIND_HINTS: Final = {
     errno.EADDRINUSE: "another process has it open: stop that process, or choose another address",
     errno.EADDRNOTAVAIL: "no network interface of this machine has that address",
     errno.EACCES: "ports below 1024 need CAP_NET_BIND_SERVICE or a systemd socket; do not run as root",
 }
-
-
-class _LeaseHolder:
-    """The part of `Node` that delivery uses: the node's id and its lease."""
-
-    def __init__(self, node: Node) -> None:
-        self.node_id = node.id
-        self.lease_valid = node.lease_valid
-        self.in_contact: Callable[[], bool] = lambda: False
-        self._node = node
-
-    def allow_attempts(self) -> None:
-        """Let delivery begin. Until the node knows the other members' routes, it might send their mail elsewhere."""
-        self.in_contact = self._node.in_contact
 
 
 class Daemon:
@@ -143,9 +116,6 @@ class Daemon:
         self._sandbox = ProcessSandbox(forks or ForkServer())
         self._reread = reread
         self._reloads: Reloads[ReloadView | Exception] = Reloads()
-        self._member_domains = MemberDomains()
-        self._member_routes = MemberRoutes()
-        self._knows_members = False
         self._secret = secret
         self._token = token
         self._shutdown = Shutdown(lambda: self.config.smtp.drain_delay_s)
@@ -153,7 +123,6 @@ class Daemon:
         self._network: WorkerNetwork | None = None
         self._starting: asyncio.Task[None] | None = None
         self._supervisor = NodeSupervisor()
-        self._tasks = Tasks(log, vital=True, on_failure=self._supervisor.stop)
 
     async def run(self) -> int:
         """Run until SIGTERM or SIGINT; return the exit status.
@@ -189,7 +158,7 @@ class Daemon:
 
     async def _start_in_time(self, parts: contextlib.AsyncExitStack) -> None:
         """Start all parts, extending the service manager's start timeout meanwhile: replaying the log can be slow."""
-        extending = self._tasks.start(self._manager.extend_start_timeout(), "start-timeout")
+        extending = Tasks(log, vital=False).start(self._manager.extend_start_timeout(), "start-timeout")
         self._starting = asyncio.create_task(self._start(parts), name="start")
         try:
             await self._starting
@@ -206,7 +175,7 @@ class Daemon:
             watchers = [
                 tasks.create_task(self._watch_node(), name="node-watch"),
                 tasks.create_task(self._scrub_queue(), name="queue-scrub"),
-                tasks.create_task(self._expire_quarantine(), name="quarantine"),
+                tasks.create_task(self.mail.expire_quarantine(), name="quarantine"),
                 tasks.create_task(self._supervisor.watch(), name="parts-watch"),
                 tasks.create_task(self.identities.keep(), name="identities"),
                 tasks.create_task(self._certificates.watch(self._configure_smtp), name="certificates"),
@@ -243,80 +212,45 @@ class Daemon:
             self._options = node_options(config, self._secret)
             self.node = Node(self._options, self.machine)
             self._certificates.prepare_acme(config, self.node)
-            self._view = view = ClusterView(self.node)
             self.machine.read_entry = self.node.read_entry_blocking
             self.machine.on_damage = self.node.damaged
-            self.client = SpoolClient(self.node, self.machine, level=view.level)
+            self.client = SpoolClient(self.node, self.machine, level=lambda: self.node.level)
             self.history = NodeHistory(config, self._data_dir, self.node, self.machine, self.client)
             self.keys = KeyValues(self.node, self.machine)
-            self.records = Records(self.node, self.machine, self.client, level=view.level)
-            self.limits = NodeLimits(self.node, self.client.now_ms, partial(self._supervisor.stop, "limits"))
-            self.accounts = Accounts(
-                config,
-                self.records,
-                self.client,
-                self.limits,
-                members=self.node,
-                client_facing_name=self._certificates.client_facing_name,
-                is_known_elsewhere=lambda address: self.delivery.routes.is_known_elsewhere(address),
-            )
-            self.comparison = Comparison(self.node, self._data_dir, self._follow_members)
-            self.smtp: SmtpServer | SmtpWorkers = self._build_smtp()
-            self.readiness = Readiness(
-                node=self.node,
-                has_majority=view.is_ready_for_balancer,
-                clock=time.monotonic,
-                is_draining=lambda: self.admin.draining,
-                knows_settings=lambda: self._knows_members,
-                is_listening=lambda: self.smtp.is_listening,
-                filters_work=self._filters_work,
-            )
             self.identities = Identities(
                 self.node,
                 hostname=lambda: self.config.smtp.hostname,
                 keys=lambda: public_records(self._keys),
                 sources=lambda: internet_sources(self.config.delivery),
             )
-            self.node.member_facts.answer(IDENTITY, self.identities.own)
             certificates = NodeCertificates(self.node, self._certificates.facts, self._certificates.renew)
-            self.node.member_facts.answer(CERTIFICATES, certificates.own)
             self._signer = DeliverySigner(self._keys, self._sandbox, hostname=config.smtp.hostname)
-            recipients = self.accounts.people.recipients
-            assert recipients is not None
-            notified = NoticeRecipients(recipients, self.accounts.book, level=view.level)
-            self._lease = _LeaseHolder(self.node)
-            self.delivery = Delivery(
-                config.delivery,
-                client=self.client,
-                node=self._lease,
-                hostname=config.smtp.hostname,
-                data_dir=str(self._data_dir),
-                rng=random.Random(secrets.randbits(64)),
-                local_domains=[*config.smtp.local_domains, config.smtp.hostname],
-                records=self.records,
-                nodes=lambda: view.nodes_up,
-                is_us=OwnAddresses(config.smtp, names=self.identities.names, addresses=view.member_hosts),
-                level=view.level,
+            around = Surroundings(
+                data_dir=self._data_dir,
+                random=random.Random(secrets.randbits(64)),
+                clock=time.monotonic,
                 sandbox=self._sandbox,
-                find_recipients=notified.find,
-                signer=self._signer,
-                on_store_refusal=self.accounts.book.recheck,
-                network=self._network,
-                flush=self.client.flush,
+                smtp=self._build_smtp,
+                delivery=self._build_delivery,
+                on_failure=partial(self._supervisor.stop, "limits"),
+                client_facing_name=self._certificates.client_facing_name,
+                is_draining=lambda: self.admin.draining,
+                on_status=self._on_status,
             )
-            self._own_routes = self.delivery.routes
+            self.mail = MailService(config, self.node, self.machine, self.client, around)
             self.monitoring = Monitoring(
                 self.node,
                 self.client,
-                self.smtp,
-                self.delivery,
+                self.mail.smtp,
+                self.mail.delivery,
                 str(self._data_dir),
                 config=lambda: self.config,
-                differences=lambda: self.comparison.differences,
+                differences=lambda: self.mail.comparison.differences,
                 history=self.history,
-                mailboxes=self.accounts.mailboxes,
+                mailboxes=self.mail.accounts.mailboxes,
                 identities=self.identities,
-                not_ready=self.readiness.failed,
+                failed_tasks=self._supervisor.failed_tasks,
+                not_ready=self.mail.readiness.failed,
                 admin_address=lambda: self.admin.address if self._serving else ("", 0),
             )
             self.admin = Admin(
@@ -324,10 +258,10 @@ class Daemon:
                 self.node,
                 self.client,
                 self.keys,
-                readiness=self.readiness.checks,
+                readiness=self.mail.readiness.checks,
                 digest=self.machine.digest_now,
-                workers=self.smtp.view if isinstance(self.smtp, SmtpWorkers) else list,
-                lane=lambda: lane_view(self.smtp.statistics),
+                workers=self.mail.smtp.view if isinstance(self.mail.smtp, SmtpWorkers) else list,
+                lane=lambda: lane_view(self.mail.smtp.statistics),
                 compiled=compiled_parts.complete(compiled_parts.parts()),
                 compiled_parts=compiled_parts.parts(),
                 metrics=[self._metrics],
@@ -335,33 +269,29 @@ class Daemon:
                     *self.monitoring.routes,
                     *self.identities.routes(),
                     *certificates.routes(),
-                    *self.accounts.routes(),
-                    *SettingsHandlers(self._wait_reloaded, self.comparison.view).routes(),
+                    *self.mail.accounts.routes(),
+                    *SettingsHandlers(self._wait_reloaded, self.mail.comparison.view).routes(),
                 ],
                 search=self.history.search,
-                serves=self.accounts.book.serves,
+                serves=self.mail.accounts.book.serves,
                 token=self._token,
                 data_dir=str(self._data_dir),
                 log_level=LogLevel(logs.level_now, logs.set_level),
-                differences=lambda: self.comparison.differences,
+                differences=lambda: self.mail.comparison.differences,
             )
         except ConfigError as error:
             raise CommandError(Exit.CONFIG, *error.problems) from None
 
-    def _build_smtp(self) -> SmtpServer | SmtpWorkers:
-        """Return the SMTP server: in this process, or a pool of worker processes if `smtp.workers` is set."""
-        settings, view = self.config.smtp, self._view
-        services = Services(
-            submit=self.client.submit,
-            record_refusal=self.history.keeper.add_refusal,
-            ready=view.is_ready,
-            full=view.is_disk_full,
-            ready_cache_s=JUDGE_S,
-            level=view.level,
-            nameservers=tuple(self.config.delivery.nameservers),
-            people=self.accounts.people,
-            signer_of=signer_of,
+    def _build_delivery(self, *arguments: Any, **options: Any) -> Delivery:
+        is_us = OwnAddresses(
+            self.config.smtp, names=self.identities.names, addresses=lambda: self.mail.view.member_hosts()
         )
+        return Delivery(*arguments, **options, is_us=is_us, signer=self._signer, network=self._network)
+
+    def _build_smtp(self, services: Services) -> SmtpServer | SmtpWorkers:
+        """Return the SMTP server: in this process, or a pool of worker processes if `smtp.workers` is set."""
+        settings = self.config.smtp
+        services = dataclasses.replace(services, record_refusal=self.history.keeper.add_refusal, signer_of=signer_of)
         certificates = self._certificates.current
         if not settings.workers:
             return SmtpServer(settings, services, keys=self._keys, certificates=certificates, sockets=self._sockets)
@@ -410,42 +340,20 @@ class Daemon:
     async def _start(self, parts: contextlib.AsyncExitStack) -> None:
         config = self.config
         await self._run_preflight_checks()
-        own = await asyncio.to_thread(profile_of, config, self._own_routes, self._keys)
-        self._profile = own.profile
-        await self.comparison.exchange.load(own)
-        self.client.attach(asyncio.get_running_loop())
+        await self.mail.load(self._keys)
         parts.push_async_callback(self.history.close)
         parts.push_async_callback(self._stop_node)
         async with _start_errors("cluster.listen", config.cluster.listen):
             await self.node.start()
         self.history.keeper.start()
-        if isinstance(self.smtp, SmtpServer):
-            self.smtp.use_lane(self.node.lane, self.client)
-        logs.configure(logs.level_now(), config.log.format, self._view.get_log_prefix)
-        parts.push_async_callback(self.client.close)
-        self.records.start()
-        parts.callback(self.records.close)
-        self.accounts.start()
-        parts.push_async_callback(self.accounts.close)
-        self.limits.configure(config.smtp)
-        parts.push_async_callback(self.limits.close)
+        logs.configure(logs.level_now(), config.log.format, self.mail.view.get_log_prefix)
         parts.callback(self._sandbox.close)
-        parts.push_async_callback(self.delivery.close)
-        await self.delivery.start()
-        parts.push_async_callback(self.comparison.exchange.close)
-        self.comparison.exchange.start()
-        parts.push_async_callback(self._tasks.close)
-        # Sessions rely on these from the first worker's start to the end of the drain.
-        self._tasks.start(self._view.watch_quorum(), "quorum-watch")
-        self._tasks.start(self._view.watch_status(self._on_status), "status")
-        self._tasks.start(self.comparison.exchange.watch(), "settings-watch")
-        parts.push_async_callback(self.smtp.close)
+        await self.mail.start(parts)
         if self._network is not None:
             self.node.on_early_expiry(self._network.publish_deadlines)
             parts.push_async_callback(self._network.close)  # before `_stop_node` gives this node's messages away
-        self._view.begin_grace_period()
         async with _start_errors("smtp.listen", ", ".join(config.smtp.listen)):
-            await self.smtp.start()
+            await self.mail.listen()
         self.monitoring.start()
         parts.push_async_callback(self.admin.stop)
         parts.push_async_callback(self.monitoring.close)
@@ -456,11 +364,11 @@ class Daemon:
             "serving node=%s data_dir=%s smtp=%s admin=%s:%d",
             config.node.id,
             self._data_dir,
-            ",".join(f"{host}:{port}" for host, port in self.smtp.addresses),
+            ",".join(f"{host}:{port}" for host, port in self.mail.smtp.addresses),
             *self.admin.address,
         )
         self._serving = True
-        self._follow_members()
+        self.mail.allow_delivery()
 
     # ---- run ----
 
@@ -473,36 +381,20 @@ class Daemon:
 
     def _state_for_workers(self) -> NodeState:
         return NodeState(
-            self._view.is_ready(),
-            self._view.is_disk_full(),
-            self._view.log_prefix.term,
+            self.mail.view.is_ready(),
+            self.mail.view.is_disk_full(),
+            self.mail.view.log_prefix.term,
             logs.level_now(),
             self.config.log.format,
             self.node.level,
-            *self.accounts.for_workers(),
+            *self.mail.accounts.for_workers(),
         )
-
-    def _filters_work(self) -> bool:
-        if all(entry.is_optional for _, entry in configured_filters(self.config.smtp)):
-            return True
-        statistics = self.smtp.statistics
-        return statistics.filters_tried > 0 and not statistics.broken_filters
 
     async def _scrub_queue(self) -> None:
         if rate := self.config.cluster.scrub_bytes_per_s:
             await self.client.scrub(rate)
 
-    async def _expire_quarantine(self) -> None:
-        def expire_s() -> float:
-            """Return 0, for never, unless the members agree: a slip in one file must not delete mail."""
-            differs = any(each.setting == "delivery.quarantine_expire_s" for each in self.comparison.differences)
-            return self.config.delivery.quarantine_expire_s if self._knows_members and not differs else 0
-
-        await expire_quarantine(self.client, expire_s)
-
     def _on_status(self, status: NodeStatus) -> None:
-        self.comparison.exchange.observe(status)
-        self.readiness.observe()
         leader = "leads" if status.leader_id == status.node_id else f"follows {status.leader_id or 'nobody yet'}"
         queued = self.client.counts()["messages"]
         self._manager.status(f"{leader}, term {status.term}, {queued} messages queued")
@@ -510,16 +402,16 @@ class Daemon:
     def _metrics(self) -> Iterable[Metric]:
         yield build_info(compiled_parts.complete(compiled_parts.parts()), self.config.node.loop)
         yield from raft_metrics(self.node.status())
-        yield from readiness_metrics(self.readiness.failed())
+        yield from readiness_metrics(self.mail.readiness.failed())
         yield from node_metrics(self.node)
         yield from queue_metrics(self.client.counts(), QUEUE_STATES)
-        yield from smtp_metrics(self.smtp.statistics)
-        yield from limit_metrics(self.limits.deferred)
+        yield from smtp_metrics(self.mail.smtp.statistics)
+        yield from limit_metrics(self.mail.limits.deferred)
         yield from certificate_metrics(self._certificates.current, self._certificates.problem, time.time())
         yield from self._certificates.acme_metrics()
-        yield from worker_metrics(self.smtp.view() if isinstance(self.smtp, SmtpWorkers) else [])
-        yield from delivery_metrics(self.delivery.metrics, self.delivery.destinations)
-        yield from self.comparison.metrics()
+        yield from worker_metrics(self.mail.smtp.view() if isinstance(self.mail.smtp, SmtpWorkers) else [])
+        yield from delivery_metrics(self.mail.delivery.metrics, self.mail.delivery.destinations)
+        yield from self.mail.comparison.metrics()
         yield from history_metrics(self.history.keeper)
         yield from self.monitoring.metrics()
 
@@ -551,7 +443,7 @@ class Daemon:
             shown = self._certificates.current
             prepared = await self._prepare_reload()
             # First, so that no member refuses a new domain once this node accepts it.
-            await self.comparison.exchange.publish(prepared.profile)
+            await self.mail.comparison.exchange.publish(prepared.profile)
             result = self._apply_reload(prepared, has_new_certificates=shown != self._certificates.current)
         except ConfigError as error:
             for problem in error.problems:
@@ -580,14 +472,14 @@ class Daemon:
         assert self._reread is not None
         wanted = await asyncio.to_thread(self._reread)
         prepared = await asyncio.to_thread(
-            prepare, self.config, wanted, keys=self._keys, routes=self._own_routes, data_dir=self._data_dir
+            prepare, self.config, wanted, keys=self._keys, routes=self.mail.own_routes, data_dir=self._data_dir
         )
         config = prepared.change.merged
         if configured_filters(config.smtp):
             from smtpraft.smtp.external.process import try_filters
 
             prepared.warnings.extend(await try_filters(config.smtp, config.delivery.nameservers))
-        self.delivery.prepare(prepared.routes)
+        self.mail.delivery.prepare(prepared.routes)
         await self._certificates.reread(config)  # last, because it installs them
         return prepared
 
@@ -602,34 +494,10 @@ class Daemon:
         if is_changed or configured_filters(config.smtp):  # a handler's code may have changed
             self._configure_smtp()
         self._signer.use_hostname(config.smtp.hostname)
-        self.delivery.use_hostname(config.smtp.hostname)
-        self._profile = prepared.profile.profile
-        if not ROUTING_SETTINGS.isdisjoint(changed):
-            self._own_routes = prepared.routes
-            self._member_routes = self.comparison.member_routes(self._profile)
-            self._configure_delivery()
-        self.accounts.reload(config, self._own_routes, prepared.moved_domains)
-        self.limits.configure(config.smtp)
-        logs.configure(config.log.level, config.log.format, self._view.get_log_prefix)
+        self.mail.reload(prepared)
+        logs.configure(config.log.level, config.log.format, self.mail.view.get_log_prefix)
         self.admin.set_token(prepared.token)
         return ReloadView(changed, list(prepared.change.waiting), prepared.warnings)
-
-    def _follow_members(self) -> None:
-        """Apply what the other members have reported of their domains and routes."""
-        domains = self.comparison.member_domains()
-        if domains != self._member_domains:
-            self._member_domains = domains
-            self.smtp.use_member_domains(domains)
-        routes = self.comparison.member_routes(self._profile)
-        if routes != self._member_routes:
-            self._member_routes = routes
-            self._configure_delivery()
-        self._knows_members |= domains.is_complete
-        if self._knows_members and self._serving:  # a start that fails would not wait for deliveries
-            self._lease.allow_attempts()
-
-    def _configure_delivery(self) -> None:
-        self.delivery.configure(self.config.delivery, self._own_routes.with_members(self._member_routes))
 
     def _reloaded(self) -> None:
         # `systemctl reload` waits for the last reload.
@@ -637,7 +505,7 @@ class Daemon:
             self._manager.ready()
 
     def _configure_smtp(self) -> None:
-        self.smtp.configure(self.config.smtp, self._keys, self._certificates.current)
+        self.mail.smtp.configure(self.config.smtp, self._keys, self._certificates.current)
 
     # ---- stop ----
 
@@ -662,12 +530,12 @@ class Daemon:
             await self._hand_over()  # first, so that messages in progress commit without waiting for an election
         # Load balancers poll /readyz. Keep serving new clients until they have seen the 503.
         await asyncio.sleep(self.config.smtp.drain_delay_s)
-        await asyncio.gather(self._drain_delivery(), self.smtp.drain(DRAIN_S))
+        await asyncio.gather(self._drain_delivery(), self.mail.smtp.drain(DRAIN_S))
         if self.node.has_others and self.node.id in self.node.status().voters:
             await asyncio.sleep(LINGER_S)
 
     async def _drain_delivery(self) -> None:
-        await self.delivery.drain(DRAIN_S)
+        await self.mail.delivery.drain(DRAIN_S)
         if self._network is not None:
             await self._network.close()  # the workers wait for this before they exit
 

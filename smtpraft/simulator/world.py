@@ -178,6 +178,8 @@ class World(Cluster):
             return False
         state = self.members()
         members = {*state.voters, *state.learners, *state.voters_outgoing}
+        if not members:
+            return False  # no node has applied the entry that founds the cluster
         last = -1
         for host in core:
             if host.id not in members or host.has_new_directory:

@@ -108,8 +108,8 @@ async def test_a_node_answers_every_operation_as_it_is_described(tmp_path: Path)
             return info is not None and info.recipients[0].attempts > 0
 
         await until(tried)
-        node.accounts.logins.bans.begin("192.0.2.1", 10)
-        await until(node.accounts.logins.bans.list)
+        node.mail.accounts.logins.bans.begin("192.0.2.1", 10)
+        await until(node.mail.accounts.logins.bans.list)
         reads = [path for method, path in OPERATIONS if method == "get"]
         for changes in (MAKING, UNMAKING):
             for path, body, status in changes:

@@ -111,7 +111,7 @@ async def test_only_operators_see_people_and_nobody_sees_a_secret(
             "is_disabled",
         }
         assert [app.keys() for app in user["app_passwords"]] == [{"label", "created"}]
-        assert node.accounts.logins.users.list()[0].name == ANN
+        assert node.mail.accounts.logins.users.list()[0].name == ANN
 
 
 async def test_an_older_release_in_the_cluster_is_named_before_anything_is_written(
@@ -119,7 +119,7 @@ async def test_an_older_release_in_the_cluster_is_named_before_anything_is_writt
 ) -> None:
     monkeypatch.setattr(recordclient, "RISE_S", 0.1)
     async with daemon(tmp_path) as (node, session):
-        monkeypatch.setattr(node.records, "_level", lambda: 1)
+        monkeypatch.setattr(node.mail.records, "_level", lambda: 1)
         status, facts = await ask(session, "/v1/users/add", {"name": ANN, "password": PASSWORD})
         assert (status, facts["code"]) == (503, "older-release")
         address = f"127.0.0.1:{node.admin.address[1]}"
@@ -157,7 +157,7 @@ async def test_lists_come_in_pages_and_find_a_text(tmp_path: Path) -> None:
     async with daemon(tmp_path) as (node, session):
         names = [f"{name}@{domain}" for domain in ("a.example", "example.org") for name in ("info", "sales", "web")]
         for name in reversed(names):
-            await node.accounts.book.aliases.put(name, [f"ann@{name.partition('@')[2]}"])
+            await node.mail.accounts.book.aliases.put(name, [f"ann@{name.partition('@')[2]}"])
         found, after = [], ""
         while True:
             _, page = await ask(session, f"/v1/aliases?limit=4&after={after}")
@@ -195,7 +195,7 @@ async def test_aliases_of_another_server_are_taken_over_and_the_rest_is_named(
         assert output == "1 alias written, on all nodes\n"
         assert "1: nobody@example.org: /dev/null is a file" in errors
         assert "elsewhere.example" in errors
-        (alias,) = node.accounts.book.aliases.list()
+        (alias,) = node.mail.accounts.book.aliases.list()
         assert (alias.name, alias.targets) == ("root@example.org", [ANN, "shop@example.com"])
 
 
@@ -206,7 +206,7 @@ async def test_a_dry_run_of_alias_import_agrees_with_the_import(
     lines = ["one two", "two one", "back old", "far@example.com ann", "@example.org @example.com", "*@example.org ann"]
     path.write_text("\n".join([*lines, "crew ann bert@example.com"]))
     async with daemon(tmp_path / "data") as (node, _):
-        aliases = node.accounts.book.aliases
+        aliases = node.mail.accounts.book.aliases
         await aliases.put("old@example.org", ["back@example.org"])
         words = ("alias", "import", str(path), "--domain", "example.org", "-w", "json")
         words += ("--endpoints", f"127.0.0.1:{node.admin.address[1]}")
@@ -234,7 +234,7 @@ async def test_a_passwd_file_is_imported_and_the_rest_is_named(
         assert (await typed(capsys, *words))[0] == Exit.USAGE, "ann has no domain"
         words += ("--domain", "example.org")
         status, output, _ = tried = await typed(capsys, *words, "--dry-run")
-        assert node.accounts.logins.users.list() == []
+        assert node.mail.accounts.logins.users.list() == []
         assert await typed(capsys, *words) == tried
         result = json.loads(output)
         assert (status, result["users"]) == (Exit.DATA, [ANN, "bert@example.org"])

@@ -158,7 +158,7 @@ async def test_a_message_is_traced_by_the_id_of_its_received_line(
     async with daemon(tmp_path) as (node, _):
         at = ("--endpoints", endpoint(node))
         for size in (100, 2_500_000, 100):
-            await asyncio.to_thread(send, node.smtp.addresses[0][1], size)
+            await asyncio.to_thread(send, node.mail.smtp.addresses[0][1], size)
         ids = [json.loads(text)["id"] for text in (await node.client.listing(limit=10)).messages]
         assert len(ids) == 3
         received = {}
@@ -191,7 +191,7 @@ async def test_status_says_how_much_of_the_mail_took_the_lane(
         at = ("--endpoints", endpoint(node))
         assert "LANE" not in (await typed(capsys, "status", *at, "-w", "table"))[1], "there was no mail yet"
         await until(node.node.lease_valid, "the node has a session, without which the lane declines")
-        await asyncio.to_thread(send, node.smtp.addresses[0][1])
+        await asyncio.to_thread(send, node.mail.smtp.addresses[0][1])
         status, output, errors = await typed(capsys, "status", *at, "-w", "json")
         assert status == 0, errors
         assert json.loads(output)[0]["status"]["lane"] == {"received": 4, "in_lane": 3 if lane.COMPILED else 0}

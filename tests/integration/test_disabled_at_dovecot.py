@@ -22,7 +22,7 @@ async def test_a_user_of_dovecot_is_disabled_by_the_name_that_dovecot_reports(tm
     with dovecot.new_judge(Path("/")) as judge:
         judge.start()
         async with daemon(tmp_path, users=f"dovecot:{judge.socket}") as (node, session):
-            logins = node.accounts.logins.logins
+            logins = node.mail.accounts.logins.logins
             await until(lambda: "SCRAM-SHA-256" in logins.mechanisms)
             before = await plain(logins, "bert", "battery staple")
             assert is_valid(logins, before)

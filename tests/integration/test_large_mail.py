@@ -121,7 +121,7 @@ async def test_small_messages_finish_while_large_ones_wait_for_memory(
     """The large ones hold all that they may have, and their final dots are held back until the small ones are done."""
     monkeypatch.setattr(memory, "IDLE_S_MIN", 3600.0)  # none gives way
     async with daemon(tmp_path, max_inflight_bytes=8 * MIB, max_message_bytes=4 * MIB) as (node, _):
-        port, budget, may_end = node.smtp.addresses[0][1], node.smtp.host.memory, asyncio.Event()
+        port, budget, may_end = node.mail.smtp.addresses[0][1], node.mail.smtp.host.memory, asyncio.Event()
         senders = [asyncio.create_task(large(port, QUICK.large_bytes, may_end)) for _ in range(QUICK.large)]
         await until(lambda: budget.is_short, "a large message waits for memory")
         async with asyncio.timeout(LIMIT_S):

@@ -37,9 +37,9 @@ async def test_a_node_serves_during_a_reload_and_outlives_one_that_fails(tmp_pat
         assert len(names) == 2, "the second reload waits for the first"
         may_return.set()
         await until(lambda: len(names) == 1)
-        assert node.smtp.settings.hostname == "first.example"
+        assert node.mail.smtp.settings.hostname == "first.example"
         node._request_reload()
-        await until(lambda: node.smtp.settings.hostname == "last.example")
+        await until(lambda: node.mail.smtp.settings.hostname == "last.example")
         serving.cancel()
 
 
@@ -57,7 +57,7 @@ async def test_a_handler_that_does_not_load_refuses_the_reload_and_a_missing_mil
             async with session.post("/v1/reload", json={}) as answer:
                 assert answer.status == 409
                 assert reason in (await answer.json())["error"]
-            assert (node.config, node.smtp.settings) == (before, before.smtp)
+            assert (node.config, node.mail.smtp.settings) == (before, before.smtp)
 
         file.write_text("class Checks:\n    async def handle_DATA(self, *_): return '250 Ok'")
         async with session.post("/v1/reload", json={}) as answer:

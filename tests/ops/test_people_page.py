@@ -22,21 +22,21 @@ EVIL: Final = "<img src=x onerror=window.hacked=1>"
 
 async def test_an_operator_adds_people_and_aliases_and_lifts_bans(tmp_path: Path) -> None:
     async with daemon(tmp_path / "node") as (node, _):
-        await node.accounts.logins.users.add("bert@example.org", "")
-        await node.accounts.logins.users.add_app_password("bert@example.org", EVIL)
-        await node.accounts.book.aliases.put("sales@example.org", ["bert@example.org", "shop@example.com"])
-        node.accounts.logins.bans.begin("192.0.2.1", 10)
-        node.accounts.logins.bans.begin("2001:db8::1", 50)
+        await node.mail.accounts.logins.users.add("bert@example.org", "")
+        await node.mail.accounts.logins.users.add_app_password("bert@example.org", EVIL)
+        await node.mail.accounts.book.aliases.put("sales@example.org", ["bert@example.org", "shop@example.com"])
+        node.mail.accounts.logins.bans.begin("192.0.2.1", 10)
+        node.mail.accounts.logins.bans.begin("2001:db8::1", 50)
         host, port = node.admin.address
         await asyncio.to_thread(_operate, tmp_path, f"http://{host}:{port}/")
-        people = {person.name: person for person in node.accounts.logins.users.list()}
+        people = {person.name: person for person in node.mail.accounts.logins.users.list()}
         assert set(people) == {"ann@example.org"}
         assert people["ann@example.org"].has_password
         assert [app.label for app in people["ann@example.org"].app_passwords] == ["phone"]
-        assert node.accounts.book.grants.of("ann@example.org") == ["support@example.org"]
-        (alias,) = node.accounts.book.aliases.list()
+        assert node.mail.accounts.book.grants.of("ann@example.org") == ["support@example.org"]
+        (alias,) = node.mail.accounts.book.aliases.list()
         assert alias.targets == ["bert@example.org", "ann@example.org"]
-        assert [ban.network for ban in node.accounts.logins.bans.list()] == ["2001:db8::/64"]
+        assert [ban.network for ban in node.mail.accounts.logins.bans.list()] == ["2001:db8::/64"]
 
 
 def _operate(tmp_path: Path, address: str) -> None:
@@ -113,7 +113,7 @@ def _operate(tmp_path: Path, address: str) -> None:
 
 async def test_an_operator_finds_a_user_and_changes_passwords_and_aliases(tmp_path: Path) -> None:
     async with daemon(tmp_path / "node") as (node, _):
-        users, aliases = node.accounts.logins.users, node.accounts.book.aliases
+        users, aliases = node.mail.accounts.logins.users, node.mail.accounts.book.aliases
         for name in ("ann@example.org", "bert@example.org"):
             await users.add(name, "")
         for label in ("phone", "laptop"):
@@ -152,7 +152,7 @@ def _find_and_change(tmp_path: Path, address: str) -> None:
 async def test_a_reader_sees_no_users_until_an_operator_logs_in(tmp_path: Path) -> None:
     (tmp_path / "read").write_text("read-token-of-this-test")
     async with daemon(tmp_path / "node", b"operator-token-of-this-test", str(tmp_path / "read")) as (node, _):
-        await node.accounts.logins.users.add("ann@example.org", "")
+        await node.mail.accounts.logins.users.add("ann@example.org", "")
         host, port = node.admin.address
         await asyncio.to_thread(_look, tmp_path, f"http://{host}:{port}/")
 

@@ -40,8 +40,6 @@ class MemberFacts:
         assert query.name not in self._served, query.name
         self._served[query.name] = query, handler
 
-    answer = serve
-
     def knows(self, name: str) -> bool:
         """True if this node answers the query `name`."""
         return name in self._served

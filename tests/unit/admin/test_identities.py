@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from smtpraft.admin.identities import IDENTITY, KEYS_BYTES_MAX, Identities, IdentityRequest, fingerprints
+from smtpraft.admin.identities import KEYS_BYTES_MAX, Identities, IdentityRequest, fingerprints
 from smtpraft.cluster.network.rpc import ANSWER_BYTES_MAX
 from smtpraft.types import NodeId
 from tests.members import QueryMember, QueryNetwork
@@ -11,8 +11,7 @@ from tests.members import QueryMember, QueryNetwork
 async def test_a_name_is_known_until_its_node_leaves_the_cluster() -> None:
     network = QueryNetwork()
     identities = Identities(QueryMember(network, "a"), hostname=lambda: "a.example", keys=dict)
-    other = QueryMember(network, "b")
-    other.serve(IDENTITY, Identities(other, hostname=lambda: "b.example", keys=dict).own)
+    Identities(QueryMember(network, "b"), hostname=lambda: "b.example", keys=dict)
     QueryMember(network, "old")
     await identities._ask(IdentityRequest())
     assert set(identities.names()) == {"a.example", "b.example"}

@@ -1,0 +1,250 @@
+"""Assembles the mail service of one node: accounts, limits, the comparison of settings, SMTP, readiness and delivery.
+
+The daemon adds signals, systemd, certificates, workers, the history and the admin port.
+
+    load  →  the Raft node starts  →  start  →  listen  →  allow_delivery
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from random import Random
+from typing import Final, Generic, TypeVar
+
+from smtpraft.admin.troubles.readiness import Readiness
+from smtpraft.cluster import NodeStatus
+from smtpraft.cluster.node import Node
+from smtpraft.cluster.replication.driver import JUDGE_S
+from smtpraft.config import Config, configured_filters
+from smtpraft.delivery.delivery import Delivery
+from smtpraft.delivery.routes import MemberRoutes
+from smtpraft.dkim.keys import DkimKey
+from smtpraft.limits.node import NodeLimits
+from smtpraft.node.accounts import Accounts
+from smtpraft.node.cluster_view import ClusterView
+from smtpraft.node.notices import NoticeRecipients
+from smtpraft.node.settings.comparison.comparison import Comparison
+from smtpraft.node.settings.comparison.profile import Profile, profile_of
+from smtpraft.node.settings.reload import Prepared
+from smtpraft.node.workers.pool import SmtpWorkers
+from smtpraft.runtime.sandbox import Sandbox
+from smtpraft.runtime.tasks import Tasks
+from smtpraft.smtp import Services, SmtpServer
+from smtpraft.smtp.policy import MemberDomains
+from smtpraft.spool.client import SpoolClient
+from smtpraft.spool.machine import SpoolMachine
+from smtpraft.spool.quarantine import expire_quarantine
+from smtpraft.spool.recordclient import Records
+
+log = logging.getLogger(__name__)
+
+ROUTING_SETTINGS: Final = frozenset({"delivery.routes", "delivery.limits", "smtp.local_domains", "smtp.hostname"})
+
+_Server = TypeVar("_Server", bound=SmtpServer | SmtpWorkers)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Surroundings(Generic[_Server]):
+    """What the mail service needs from the process that runs it."""
+
+    data_dir: Path
+    random: Random
+    clock: Callable[[], float]
+    """Monotonic time, in seconds."""
+    sandbox: Sandbox
+    smtp: Callable[[Services], _Server]
+    """Builds the SMTP server. It may add to the services."""
+    delivery: Callable[..., Delivery]
+    """Builds delivery from the arguments of `Delivery`, to which it may add. Called after `smtp`."""
+    on_failure: Callable[[BaseException], None]
+    """Stops the node."""
+    client_facing_name: Callable[[str], str] = lambda hostname: hostname
+    is_draining: Callable[[], bool] = lambda: False
+    on_status: Callable[[NodeStatus], None] = lambda status: None
+    """Called about once a second."""
+
+
+class _LeaseHolder:
+    """The part of `Node` that delivery uses: the node's id and its lease."""
+
+    def __init__(self, node: Node) -> None:
+        self.node_id = node.id
+        self.lease_valid = node.lease_valid
+        self.in_contact: Callable[[], bool] = lambda: False
+        self._node = node
+
+    def allow_attempts(self) -> None:
+        """Let delivery begin. Until the node knows the other members' routes, it might send their mail elsewhere."""
+        self.in_contact = self._node.in_contact
+
+
+class MailService(Generic[_Server]):
+    """The parts of one node that receive and deliver mail. Create it before the node starts."""
+
+    def __init__(
+        self, config: Config, node: Node, machine: SpoolMachine, client: SpoolClient, around: Surroundings[_Server]
+    ) -> None:
+        """Raises ConfigError if the users or a route are invalid."""
+        self._config = config
+        self._node = node
+        self._client = client
+        self._around = around
+        self._tasks = Tasks(log, vital=True)
+        self._profile: Profile
+        self._member_domains = MemberDomains()
+        self._member_routes = MemberRoutes()
+        self._knows_members = False
+        self._may_deliver = False
+        self._lease = _LeaseHolder(node)
+        self.view = view = ClusterView(node)
+        self.records = Records(node, machine, client, level=view.level)
+        self.limits = NodeLimits(node, client.now_ms, around.on_failure)
+        self.accounts = Accounts(
+            config,
+            self.records,
+            client,
+            self.limits,
+            members=node,
+            client_facing_name=around.client_facing_name,
+            is_known_elsewhere=lambda address: self.delivery.routes.is_known_elsewhere(address),
+        )
+        self.comparison = Comparison(node, around.data_dir, self._follow_members)
+        self.smtp = around.smtp(
+            Services(
+                submit=client.submit,
+                ready=view.is_ready,
+                full=view.is_disk_full,
+                ready_cache_s=JUDGE_S,
+                level=view.level,
+                nameservers=tuple(config.delivery.nameservers),
+                people=self.accounts.people,
+            )
+        )
+        self.readiness = Readiness(
+            node=node,
+            has_majority=view.is_ready_for_balancer,
+            clock=around.clock,
+            is_draining=around.is_draining,
+            knows_settings=lambda: self._knows_members,
+            is_listening=lambda: self.smtp.is_listening,
+            filters_work=self._filters_work,
+        )
+        recipients = self.accounts.people.recipients
+        assert recipients is not None
+        self.delivery: Delivery = around.delivery(
+            config.delivery,
+            client=client,
+            node=self._lease,
+            hostname=config.smtp.hostname,
+            data_dir=str(around.data_dir),
+            rng=around.random,
+            local_domains=[*config.smtp.local_domains, config.smtp.hostname],
+            records=self.records,
+            nodes=lambda: view.nodes_up,
+            level=view.level,
+            sandbox=around.sandbox,
+            find_recipients=NoticeRecipients(recipients, self.accounts.book, level=view.level).find,
+            on_store_refusal=self.accounts.book.recheck,
+            flush=client.flush,
+        )
+        self.own_routes = self.delivery.routes
+        """The routes of this node's settings, without those that it has learnt from other members."""
+
+    async def load(self, keys: Sequence[DkimKey] = ()) -> None:
+        """Do what must come before the node's start. `keys` are compared with those of the other members."""
+        own = await asyncio.to_thread(profile_of, self._config, self.own_routes, keys)
+        self._profile = own.profile
+        await self.comparison.exchange.load(own)
+        self._client.attach(asyncio.get_running_loop())
+
+    async def start(self, parts: contextlib.AsyncExitStack) -> None:
+        """Start all parts but the SMTP listeners. Leaving `parts` closes them all, in the reverse order."""
+        if isinstance(self.smtp, SmtpServer):
+            self.smtp.use_lane(self._node.lane, self._client)
+        parts.push_async_callback(self._client.close)
+        self.records.start()
+        parts.callback(self.records.close)
+        self.accounts.start()
+        parts.push_async_callback(self.accounts.close)
+        self.limits.configure(self._config.smtp)
+        parts.push_async_callback(self.limits.close)
+        parts.push_async_callback(self.delivery.close)
+        await self.delivery.start()
+        parts.push_async_callback(self.comparison.exchange.close)
+        self.comparison.exchange.start()
+        # Sessions rely on these from the first worker's start to the end of the drain.
+        parts.push_async_callback(self._tasks.close)
+        self._tasks.start(self.view.watch_quorum(), "quorum-watch")
+        self._tasks.start(self.view.watch_status(self._on_status), "status")
+        self._tasks.start(self.comparison.exchange.watch(), "settings-watch")
+        parts.push_async_callback(self.smtp.close)
+
+    async def listen(self) -> None:
+        """Accept SMTP clients.
+
+        Raises:
+            OSError: an address cannot be used.
+            WorkersFailed: a worker did not start.
+        """
+        self.view.begin_grace_period()
+        await self.smtp.start()
+
+    def allow_delivery(self) -> None:
+        """Let delivery begin once the members' routes are known. Call it last: a failed start awaits no delivery."""
+        self._may_deliver = True
+        self._follow_members()
+
+    async def expire_quarantine(self) -> None:
+        """Delete the quarantined messages that have expired, until cancelled."""
+
+        def expire_s() -> float:
+            """Return 0, for never, unless the members agree: a slip in one file must not delete mail."""
+            differs = any(each.setting == "delivery.quarantine_expire_s" for each in self.comparison.differences)
+            return self._config.delivery.quarantine_expire_s if self._knows_members and not differs else 0
+
+        await expire_quarantine(self._client, expire_s)
+
+    def reload(self, prepared: Prepared) -> None:
+        """Apply new settings to all parts but the SMTP server, which also needs keys and certificates."""
+        self._config = config = prepared.change.merged
+        self.delivery.use_hostname(config.smtp.hostname)
+        self._profile = prepared.profile.profile
+        if not ROUTING_SETTINGS.isdisjoint(prepared.change.live):
+            self.own_routes = prepared.routes
+            self._member_routes = self.comparison.member_routes(self._profile)
+            self._configure_delivery()
+        self.accounts.reload(config, self.own_routes, prepared.moved_domains)
+        self.limits.configure(config.smtp)
+
+    def _on_status(self, status: NodeStatus) -> None:
+        self.comparison.exchange.observe(status)
+        self.readiness.observe()
+        self._around.on_status(status)
+
+    def _filters_work(self) -> bool:
+        if all(entry.is_optional for _, entry in configured_filters(self._config.smtp)):
+            return True
+        statistics = self.smtp.statistics
+        return statistics.filters_tried > 0 and not statistics.broken_filters
+
+    def _follow_members(self) -> None:
+        """Apply what the other members have reported of their domains and routes."""
+        domains = self.comparison.member_domains()
+        if domains != self._member_domains:
+            self._member_domains = domains
+            self.smtp.use_member_domains(domains)
+        routes = self.comparison.member_routes(self._profile)
+        if routes != self._member_routes:
+            self._member_routes = routes
+            self._configure_delivery()
+        self._knows_members |= domains.is_complete
+        if self._knows_members and self._may_deliver:
+            self._lease.allow_attempts()
+
+    def _configure_delivery(self) -> None:
+        self.delivery.configure(self._config.delivery, self.own_routes.with_members(self._member_routes))

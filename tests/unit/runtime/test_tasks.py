@@ -1,0 +1,65 @@
+"""No background task ends unnoticed."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+
+import pytest
+
+from smtpraft.node.supervisor import KINDS_MAX, NodeSupervisor, PartDied
+from smtpraft.runtime.tasks import Tasks, supervise
+
+log = logging.getLogger(__name__)
+
+
+async def fail():
+    raise ValueError("planted")
+
+
+async def test_a_vital_task_that_fails_is_logged_and_stops_the_node(caplog):
+    with supervise(supervisor := NodeSupervisor()):
+        tasks = Tasks(log, vital=True)
+    tasks.start(fail(), "sweep")
+    with pytest.raises(PartDied, match="sweep") as raised:
+        await supervisor.watch()
+    assert str(raised.value.__cause__) == "planted"
+    assert "task failed task='sweep'" in caplog.text
+    assert "ValueError: planted" in caplog.text
+
+
+async def test_other_tasks_that_fail_are_listed_by_kind_up_to_a_limit():
+    with supervise(supervisor := NodeSupervisor()):
+        tasks = Tasks(log, vital=False)
+    await asyncio.wait([tasks.start(fail(), f"mta-sts {domain}") for domain in ("a.example", "b.example")])
+    assert supervisor.failed_tasks() == ["mta-sts"]
+    await asyncio.wait([tasks.start(fail(), f"kind-{number}") for number in range(2 * KINDS_MAX)])
+    assert len(supervisor.failed_tasks()) == KINDS_MAX
+    assert not tasks.running
+
+
+async def test_a_part_that_a_task_creates_later_has_the_same_supervisor():
+    async def create_part():
+        await asyncio.wait([Tasks(log, vital=False).start(fail(), "late")])
+
+    with supervise(supervisor := NodeSupervisor()):
+        creating = asyncio.create_task(create_part())
+    await creating
+    assert supervisor.failed_tasks() == ["late"]
+
+
+async def test_closing_waits_for_the_tasks_and_reports_no_cancellation(caplog):
+    failures, cleaned = [], []
+
+    async def work():
+        try:
+            await asyncio.Event().wait()
+        finally:
+            await asyncio.sleep(0)
+            cleaned.append(True)
+
+    tasks = Tasks(log, vital=True, on_failure=lambda *failure: failures.append(failure))
+    tasks.start(work(), "work")
+    await asyncio.sleep(0)
+    await tasks.close()
+    assert (cleaned, failures, caplog.records) == ([True], [], [])
