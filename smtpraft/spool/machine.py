@@ -317,7 +317,7 @@ class SpoolMachine:
             self._copied = True
         except apsw.FullError as error:
             self._copied = False
-            log.warning("bodies not copied: no room path=%s error=%s", self._path, error)
+            log.warning("cannot copy message bodies before compaction: disk full path=%s error=%s", self._path, error)
 
     def _copy_up_to(self, to_index: int) -> None:
         parts = self._store.parts_between(self._queue.copied_index, to_index)

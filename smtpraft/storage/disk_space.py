@@ -66,7 +66,7 @@ class Ballast:
             with suppress(OSError):
                 os.unlink(self._path)
                 self._there = False
-                log.warning("threw off the ballast path=%s bytes=%d", self._path, BALLAST_BYTES)
+                log.warning("disk full: deleted the ballast file path=%s bytes=%d", self._path, BALLAST_BYTES)
         elif not self._there and room.free_bytes > 2 * reserve_bytes + BALLAST_BYTES and not room.read_only:
             try:
                 fd = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)

@@ -468,7 +468,7 @@ class Transport(Switchboard):
             assert older.who is not None
             if older.who.incarnation != who.incarnation and self._quiet.may_log((who.peer, "twice"), self._loop.time()):
                 log.warning(
-                    "peer restarted unheard, or two processes have its id peer=%s addresses=%s,%s incarnations=%d,%d",
+                    "peer restarted, or two processes use its id peer=%s addresses=%s,%s incarnations=%d,%d",
                     who.peer,
                     older.address,
                     connection.address,

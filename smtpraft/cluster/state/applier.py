@@ -385,7 +385,7 @@ class Applier:
             else:
                 self.waiting_for_room = False
                 if waiting:
-                    log.info("applying goes on index=%d", items[0].index)
+                    log.info("applying resumed index=%d", items[0].index)
                 return answers
 
     def _admit(self, span: Span, items: list[Item | Run], own: list[tuple[int, int, int]], result: ApplyResult) -> int:

@@ -169,7 +169,7 @@ cdef class ProposedMessage(LaneProposal):
             if self._session._front._log_event is not None:
                 self._log_reception(message, waited_s)
         except Exception:
-            log.exception("not all was told of a committed message id=%s", message)
+            log.exception("error after the commit of a message id=%s", message)
         self._session = None
         return message
 
