@@ -62,7 +62,9 @@ def commands(chosen: Slice) -> list[list[str]]:
     """Return the commands that run a slice."""
     found = [["make", "--no-print-directory", target] for target in chosen.make]
     if chosen.tests:
-        found.append([sys.executable, "-m", "pytest", "-m", "", "--slice", chosen.name, "--durations=5"])
+        files = dict.fromkeys(pattern.partition("::")[0] for pattern in chosen.tests)
+        paths = [os.path.dirname(file) if "*" in file else file for file in files]
+        found.append([sys.executable, "-m", "pytest", "-m", "", "--slice", chosen.name, "--durations=5", *paths])
     return found
 
 
