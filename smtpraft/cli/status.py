@@ -5,9 +5,11 @@ from __future__ import annotations
 import sys
 import time
 from argparse import Namespace
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final
 
+from smtpraft.cli import older_nodes
 from smtpraft.client.api import ApiClient, EndpointError, Json
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.output import print_json, print_rows, printable
@@ -15,8 +17,6 @@ from smtpraft.client.output import print_json, print_rows, printable
 _HEADERS: Final = (
     "ENDPOINT", "NODE", "VERSION", "ROLE", "LEADER", "TERM", "LAST", "COMMIT", "APPLIED", "LEASE", "QUEUE", "COMPILED",
 )  # fmt: skip
-# The table and the other notices show the remaining kinds.
-_MAIL_TROUBLES: Final = ("store", "relay", "filter", "ready", "clock", "ageing", "certificate", "suspended", "history")
 
 
 def status(client: ApiClient, arguments: Namespace) -> int:
@@ -47,46 +47,12 @@ def status(client: ApiClient, arguments: Namespace) -> int:
             else:
                 rows = [row[:place] + row[place:][1:] for row in rows]
         print_rows(headers, rows, arguments.write_out)
-        for _, facts in found:
-            if notice := _membership_notice(facts):
-                print(f"smtpraft: {printable(notice)}", file=sys.stderr)
         _print_level_notice([facts for _, facts in found])
-        _print_poison_notice([facts for _, facts in found])
-        _print_differences([facts for _, facts in found])
-        _print_troubles(client, found[0][0])
+        for line in _trouble_lines(client, found):
+            print(printable(line), file=sys.stderr)
     for failure in failures:
         print(f"smtpraft: {printable(str(failure))}", file=sys.stderr)
     return max((failure.status for failure in failures), default=Exit.OK)
-
-
-def _membership_notice(facts: Json) -> str:
-    """Return why a node has no leader or no majority, or "" if it has both."""
-    node, voters, peers = facts.get("node_id"), facts.get("voters"), facts.get("peers")
-    if facts.get("has_quorum") or not isinstance(voters, list) or not isinstance(peers, dict):
-        return ""
-    if _is_joining(facts):
-        if peers:
-            return (
-                f"{node} has a new data directory, and waits until {', '.join(peers)} start a cluster with it; if the "
-                f"cluster exists, run `smtpraft member replace {node}` on a member"
-            )
-        return (
-            f"{node} waits to join; on a member, run `smtpraft member add {node}=HOST:PORT`, or "
-            f"`smtpraft member replace {node}` if it has lost its disk"
-        )
-    reached = {node, *(peer for peer, known in peers.items() if isinstance(known, dict) and known.get("reachable"))}
-    missing = [str(voter) for voter in voters if voter not in reached]
-    if voters and 2 * len(missing) >= len(voters):
-        return (
-            f"{node} has no majority, and accepts no mail: it needs {len(voters) // 2 + 1} of {len(voters)} voters, "
-            f"and cannot reach {', '.join(missing)}"
-        )
-    return "" if facts.get("leader_id") else f"{node} reaches a majority, but knows no leader yet"
-
-
-def _is_joining(facts: Json) -> bool:
-    """True if the node has not founded or joined a cluster yet."""
-    return facts.get("voters") == [] and not facts.get("leader_id")
 
 
 def _print_level_notice(found: list[Json]) -> None:
@@ -101,42 +67,32 @@ def _print_level_notice(found: list[Json]) -> None:
             return
 
 
-def _print_poison_notice(found: list[Json]) -> None:
-    """Print the number of messages that are held as poison, if there are any."""
-    for facts in found:
-        totals = facts.get("totals")
-        if isinstance(totals, dict) and isinstance(count := totals.get("poison"), int) and count:
-            advice = "`smtpraft queue list` shows why, `smtpraft queue release ID` tries again"
-            print(f"smtpraft: messages held as poison: {count}; {advice}", file=sys.stderr)
-            return
+def _trouble_lines(client: ApiClient, found: list[tuple[str, Json]]) -> Iterator[str]:
+    """Yield the troubles of the cluster as one node judges them, and why any other node has no majority."""
+    first = next((pair for pair in found if pair[1].get("has_quorum")), found[0])
+    asked = [first, *(pair for pair in found if pair is not first and not pair[1].get("has_quorum"))]
+    with ThreadPoolExecutor(max_workers=8) as pool:
+        views = list(pool.map(lambda pair: _troubles_of(client, pair[0]), asked))
+    for pair, view in zip(asked, views, strict=True):
+        kinds: Sequence[str] | None = None if pair is first else ("majority",)
+        if older_nodes.is_older(view):
+            notices = [older_nodes.membership_notice(pair[1])]
+            notices += older_nodes.cluster_notices([facts for _, facts in found]) if pair is first else []
+            yield from (f"smtpraft: {notice}" for notice in notices if notice)
+            kinds = older_nodes.MAIL_TROUBLES if pair is first else ()
+        for trouble in view.get("troubles", ()):
+            if kinds is None or trouble["kind"] in kinds:
+                yield f"smtpraft: {trouble['title']}"
+                yield from (f"  {line}" for line in (*trouble["details"], trouble["remedy"]))
 
 
-def _print_differences(found: list[Json]) -> None:
-    """Print each setting in which the members differ, as the first node that reports it describes it."""
-    texts: dict[object, object] = {}
-    for facts in found:
-        differences = facts.get("settings_differences")
-        for difference in differences if isinstance(differences, list) else ():
-            if isinstance(difference, dict):
-                texts.setdefault(difference.get("setting"), difference.get("text"))
-    for text in texts.values():
-        print(f"smtpraft: {printable(str(text))}", file=sys.stderr)
-    if texts:
-        print("smtpraft: make these settings equal on all nodes, then run `smtpraft reload` there", file=sys.stderr)
-
-
-def _print_troubles(client: ApiClient, endpoint: str) -> None:
-    """Print the troubles of the cluster's mail, as the status page shows them. Older releases report none."""
+def _troubles_of(client: ApiClient, endpoint: str) -> dict[str, Any]:
+    """Return the answer of `/v1/troubles`, or {}."""
     try:
         answer = client.ask(endpoint, "GET", "/v1/troubles")
-        view: dict[str, Any] = dict(answer.json()) if answer.status == 200 else {}
+        return dict(answer.json()) if answer.status == 200 else {}
     except (EndpointError, CommandError):
-        return
-    for trouble in view.get("troubles", ()):
-        if trouble["kind"] in _MAIL_TROUBLES:
-            print(f"smtpraft: {printable(trouble['title'])}", file=sys.stderr)
-            for line in (*trouble["details"], trouble["remedy"]):
-                print(f"  {printable(line)}", file=sys.stderr)
+        return {}
 
 
 def _status_of(client: ApiClient, endpoint: str) -> Json | CommandError:
@@ -174,7 +130,7 @@ def _row(endpoint: str, facts: Json) -> list[object]:
     values = [facts.get(key) for key in ("node_id", "version", "role", "leader_id", "term")]
     values += [facts.get(key) for key in ("last_index", "commit_index", "applied_index")]
     shown: list[object] = ["-" if value is None else value for value in values]
-    if _is_joining(facts):
+    if facts.get("voters") == [] and not facts.get("leader_id"):
         shown[2] = "joining"
     if facts.get("abstains"):
         shown[2] = f"{shown[2]} (abstains)"

@@ -97,7 +97,7 @@ async def test_poison_is_held_and_a_majority_takes_mail_throughout(
         [held] = [message for message in await cluster.queue(survivor) if message["state"] == "held"]
         assert held["is_poison"]
         assert held["last_reply"].endswith("with status 99" if effect == "exits" else "exceeded its time limit")
-        assert "messages held as poison: 1" in (await command(survivor, "status")).stderr
+        assert "1 message is held as poison" in (await command(survivor, "status")).stderr
         assert "1 held as poison" in (await command(survivor, "check", "queue")).stdout
 
         switch.unlink()

@@ -265,12 +265,12 @@ async def faults_of_nodes(site: Site) -> None:
         await site.expect(1, ("WARNING ports port 465 of mx2.example.test", "no authority that this machine trusts"))
     open_relay = (site.directory / "mx3.toml").read_bytes().replace(b"[tls]", b'relay_networks = "10.0.0.0/8"\n[tls]')
     async with site.reloaded_with(3, "mx3.toml", open_relay):
-        await site.expect(2, ("CRITICAL settings smtp.relay_networks", "mx3", "`smtpraft reload`"))
+        await site.expect(1, ("WARNING settings", "smtp.relay_networks", "mx3", "`smtpraft reload`"))
     await site.expect(0)
     site.processes[3].kill()
     await site.expect(
         1,
-        ("WARNING cluster mx3 does not answer", "start it"),
+        ("WARNING cluster", "mx3 does not answer at 127.0.0.1:5003", "`systemctl start smtpraft@mx3`"),
         *((f"UNKNOWN {topic}", "mx3") for topic in ("clocks", "certificate", "dns", "ports")),
     )
 

@@ -151,12 +151,12 @@ FAULTS: Final = {
     ),
     "one node has another domain": Fault(
         _edited("mx3", r's/^local_domains = \[/&"example.com", /', reloads=True),
-        "CRITICAL settings smtp.local_domains differs: mx3",
-        "make the setting equal",
+        "WARNING settings The nodes have different settings. smtp.local_domains differs: mx3",
+        "Make these settings equal",
     ),
     "another node is stopped": Fault(
         _by_command("mx3", "systemctl stop smtpraft@mx3", "systemctl start smtpraft@mx3"),
-        "WARNING cluster mx3 does not answer",
+        "WARNING cluster Mail is accepted, but mx3 is missing. mx3 does not answer at",
         "`systemctl start smtpraft@mx3`",
     ),
     "this node is stopped": Fault(
@@ -168,6 +168,6 @@ FAULTS: Final = {
         _edited("mx2", r's/^names = \[/&"typo.example.org", /', reloads=True),
         "WARNING certificate mx2 cannot renew its certificate",
         "each address of the name in DNS must lead to a running node",
-        also=("CRITICAL settings acme.names differs: mx2",),
+        also=("WARNING settings The nodes have different settings. acme.names differs: mx2",),
     ),
 }

@@ -1,8 +1,12 @@
-"""Turns the state of all members into troubles, each with its remedy, and into one headline. No I/O."""
+"""Turns the state of all members into troubles, each with its remedy, and into one headline. No I/O.
+
+This is the only judge of the cluster: the status page, `smtpraft status` and `smtpraft check setup` show what it finds.
+A new trouble is one function in `RULES`, with its kind in `KINDS`, and a row in docs/page.md.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Annotated, Any, Final
 
@@ -23,6 +27,7 @@ KINDS: Final = (
 FILTER_WINDOW_S: Final = 300
 SUSPENSIONS_MAX: Final = 5
 CLOCK_S: Final = 300
+CLOCKS_APART_S: Final = 5.0  # well above the second that collecting the answers may take
 
 _WARNING: Final = "warning"
 _CRITICAL: Final = "critical"
@@ -54,6 +59,7 @@ class TroublesView(Struct):
     level: Annotated[str, choices("ok", _WARNING, _CRITICAL)]
     headline: Annotated[str, doc("The title of the first trouble, or a line that says that there is none.")]
     troubles: list[TroubleView]
+    node_id: Annotated[str, doc("The node that judged them.")]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -86,36 +92,40 @@ class ClusterFacts:
 
 def judge(facts: ClusterFacts) -> TroublesView:
     """Return the troubles: the critical ones first, and within a level those of mail before those of nodes."""
-    rules = (_majority, _outages, _filters, _readiness, _queue, _certificates, _settings, _disks, _nodes, _clocks)
-    troubles = [trouble for rule in (*rules, _tasks) for trouble in rule(facts)]
+    troubles = [trouble for rule in RULES for trouble in rule(facts)]
     troubles.sort(key=lambda trouble: (trouble.level != _CRITICAL, KINDS.index(trouble.kind)))
     if not troubles:
-        return TroublesView("ok", "Healthy: mail is accepted and delivered", [])
-    return TroublesView(troubles[0].level, troubles[0].title, troubles)
+        return TroublesView("ok", "Healthy: mail is accepted and delivered", [], facts.node_id)
+    return TroublesView(troubles[0].level, troubles[0].title, troubles, facts.node_id)
 
 
 def _majority(facts: ClusterFacts) -> Iterator[TroubleView]:
     if facts.has_quorum:
         return
-    voters = len(facts.voters)
-    up = len(set(facts.voters).difference(facts.missing))
+    node, voters = facts.node_id, len(facts.voters)
+    missing = [voter for voter in facts.voters if voter in facts.missing]
+    up = voters - len(missing)
     if not voters:
+        replace = f"`smtpraft member replace {node}`"
         remedy = (
-            "Start the other founding nodes. If the cluster runs, type `smtpraft member add` on one of its members, or "
-            "`smtpraft member replace` if this node has lost its disk."
+            f"{node} has a new data directory, and waits until {', '.join(facts.addresses)} start a cluster with it; "
+            f"if the cluster exists, run {replace} on a member."
+            if facts.addresses
+            else f"{node} waits to join; on a member, run `smtpraft member add {node}=HOST:PORT`, or {replace} if it "
+            "has lost its disk."
         )
         yield TroubleView("majority", _CRITICAL, "This node waits for its cluster: no mail is accepted", [], remedy)
     elif up > voters // 2:
+        details = [f"{node} reaches a majority, but knows no leader yet."]
         remedy = "An election normally takes less than a second. If this stays, see `smtpraft events`."
-        yield TroubleView("majority", _WARNING, "No leader: new mail waits for an election", [], remedy)
+        yield TroubleView("majority", _WARNING, "No leader: new mail waits for an election", details, remedy)
     else:
-        yield TroubleView(
-            "majority",
-            _CRITICAL,
-            f"No majority: {up} of {voters} nodes answer, no mail is accepted",
-            [f"No answer from {', '.join(facts.missing)}. Senders keep their mail and try again."],
-            "Start the missing nodes, or repair the network between the nodes.",
+        title = f"No majority: {up} of {voters} nodes answer, no mail is accepted"
+        reason = (
+            f"{node} has no majority, and accepts no mail: it needs {voters // 2 + 1} of {voters} voters, and "
+            f"cannot reach {', '.join(missing)}. Senders keep their mail and try again."
         )
+        yield TroubleView("majority", _CRITICAL, title, [reason, *_unanswered(facts)], _how_to_reach(facts.missing))
 
 
 def _outages(facts: ClusterFacts) -> Iterator[TroubleView]:
@@ -173,12 +183,14 @@ def _readiness(facts: ClusterFacts) -> Iterator[TroubleView]:
 
 def _clocks(facts: ClusterFacts) -> Iterator[TroubleView]:
     apart = {node: each.wall_ahead_s for node, each in facts.conditions.items() if abs(each.wall_ahead_s) >= CLOCK_S}
-    if len(apart) < len(facts.conditions) or len({ahead_s > 0 for ahead_s in apart.values()}) > 1:
+    if apart and (len(apart) < len(facts.conditions) or len({ahead_s > 0 for ahead_s in apart.values()}) > 1):
         for node, ahead_s in apart.items():
             title = f"The clock of {node} is {_distance(ahead_s)} the cluster's time"
             details = ["If its clock is wrong, so are the times that it shows, takes and writes into mail."]
             yield TroubleView("clock", _WARNING, title, details, "Check its clock, and turn on time synchronisation.")
-    elif apart:
+        return
+    yield from _clocks_apart(facts)
+    if apart:
         ahead_s = min(apart.values(), key=abs)
         otherwise = (
             "Otherwise the cluster catches up by 86 s a day; at once if you stop all nodes, delete `clock.json` in "
@@ -193,6 +205,16 @@ def _clocks(facts: ClusterFacts) -> Iterator[TroubleView]:
             ["A clock was wrong at the first start, or the clocks are wrong now. Mail is not affected."],
             f"If the clocks are wrong, set them. {otherwise}",
         )
+
+
+def _clocks_apart(facts: ClusterFacts) -> Iterator[TroubleView]:
+    """Compare the members' clocks with their median. With an even number of them, the judge's clock decides."""
+    ordered = sorted([*facts.clocks.values(), *([] if len(facts.clocks) % 2 else [facts.now])])
+    for node, clock in facts.clocks.items():
+        if abs(ahead_s := clock - ordered[len(ordered) // 2]) > CLOCKS_APART_S:
+            title = f"The clock of {node} is {_distance(round(ahead_s))} the others"
+            details = ["It dates mail and signatures wrongly."]
+            yield TroubleView("clock", _WARNING, title, details, "Run `timedatectl set-ntp true` there.")
 
 
 def _queue(facts: ClusterFacts) -> Iterator[TroubleView]:
@@ -278,8 +300,8 @@ def _disks(facts: ClusterFacts) -> Iterator[TroubleView]:
 def _nodes(facts: ClusterFacts) -> Iterator[TroubleView]:
     if facts.missing and facts.has_quorum:
         title = f"Mail is accepted, but {', '.join(facts.missing)} {'is' if len(facts.missing) == 1 else 'are'} missing"
-        remedy = f"Start {', '.join(facts.missing)}, or repair the network. Meanwhile the other nodes deliver all mail."
-        yield TroubleView("node", _WARNING, title, [], remedy)
+        remedy = f"{_how_to_reach(facts.missing)} Meanwhile the other nodes deliver all mail."
+        yield TroubleView("node", _WARNING, title, _unanswered(facts), remedy)
     for node in facts.abstaining:
         remedy = "Keep the other nodes running until it has copied the missing part from them, and check its disk."
         yield TroubleView("node", _WARNING, f"{node} does not vote: its log is damaged", [], remedy)
@@ -304,6 +326,24 @@ def _tasks(facts: ClusterFacts) -> Iterator[TroubleView]:
             )
 
 
+RULES: Final[list[Callable[[ClusterFacts], Iterator[TroubleView]]]] = [
+    *(_majority, _outages, _filters, _readiness, _queue, _certificates),
+    *(_settings, _disks, _nodes, _clocks, _tasks),
+]
+
+
+def _unanswered(facts: ClusterFacts) -> list[str]:
+    return [f"{node} does not answer at {facts.addresses[node]}." for node in facts.missing if node in facts.addresses]
+
+
+def _how_to_reach(missing: Sequence[str]) -> str:
+    commands = ", ".join(f"`systemctl start smtpraft@{node}`" for node in missing)
+    return (
+        f"Start {'it' if len(missing) == 1 else 'them'} ({commands}). If a node runs, open its port to the other "
+        "nodes and give it the same secret: its log says which."
+    )
+
+
 def _reasons(name: str, by_node: Mapping[str, str]) -> list[str]:
     """Return one line for each different reason that the nodes give."""
     nodes_by_reason: dict[str, list[str]] = {}
@@ -316,6 +356,8 @@ def _distance(ahead_s: int) -> str:
     """Return words such as "2 hours behind"."""
     minutes = round(abs(ahead_s) / 60)
     span = f"{minutes} minutes" if minutes < 100 else f"{round(minutes / 60)} hours"
+    if abs(ahead_s) < 120:
+        span = f"{abs(ahead_s)} s"
     return f"{span} {'ahead of' if ahead_s > 0 else 'behind'}"
 
 

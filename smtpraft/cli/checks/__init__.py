@@ -10,9 +10,9 @@ servers       the servers that a node sends to: mail stores, relays, other domai
 envelopes     the senders and recipients that these are tried with, and what their replies mean
 logins        Dovecot's authentication servers
 filters       milters, handlers and block lists
-members       quorum, clocks, disks, and settings that differ between the nodes
+members       the troubles of the cluster, as findings
 
-Findings, and the rules for certificates, are in `admin/troubles`: the status page uses them too.
+The cluster is judged in `admin/troubles`, for the status page and `smtpraft status` as well.
 Only `plugins` and `setup` print. `plugins` loads the standard library alone, so that it starts fast.
 """
 

@@ -1,5 +1,6 @@
 """`smtpraft check setup`: says what keeps mail from flowing, one line for each finding, with the remedy.
 
+It shows the troubles of the cluster, and adds what must be tried from outside: files, DNS, ports and other servers.
 The node need not run. The checks run side by side, each within `LIMIT_S`. What cannot be checked is UNKNOWN, and what
 does not apply to the configuration has no line.
 """
@@ -114,6 +115,8 @@ class _Checkup:
         self._api = _LocalApi(Namespace(**vars(arguments) | {"config": files[0] if files else None}))
         self._answers: dict[str, asyncio.Task[dict[str, Any]]] = {}
         self._survey: asyncio.Task[DnsSurvey] | None = None
+        self._troubles: dict[str, Findings] = {}
+        """By topic."""
 
     async def run(self) -> dict[str, Findings]:
         """Return the findings by topic."""
@@ -129,7 +132,7 @@ class _Checkup:
             "ports": self._ports,
             "delivery": self._delivery,
             "logins": lambda: login_findings(config),
-            "filters": self._filters,
+            "filters": lambda: asyncio.to_thread(filter_findings, config),
         }
         if to := self._to:
             of_config["outbound"] = lambda: servers.outbound_findings(config, to)
@@ -138,7 +141,12 @@ class _Checkup:
             found["config"].append(unknown(f"not checked without a valid configuration: {', '.join(of_config)}"))
             of_config = {}
         checks = of_cluster | of_config
-        return found | dict(zip(checks, await asyncio.gather(*map(_limited, checks.values())), strict=True))
+        found |= dict(zip(checks, await asyncio.gather(*map(_limited, checks.values())), strict=True))
+        for topic, troubles in self._troubles.items():
+            # What was tried from here has worked, whatever the nodes report. Any other OK only denies a trouble.
+            kept = [each for each in found.get(topic, ()) if each.level or topic not in of_cluster]
+            found[topic] = [*kept, *troubles] if topic in of_config else [*troubles, *kept]
+        return found
 
     def _configuration(self) -> Findings:
         if not self._is_configured:
@@ -170,7 +178,10 @@ class _Checkup:
 
     async def _cluster(self) -> Findings:
         if view := await self._ask("/v1/overview"):
-            return members.member_findings(view)
+            self._troubles = members.trouble_findings(view)
+            if any((await self._certificate_faults()).values()):
+                self._troubles.pop("certificate", None)  # the same rules give each fault a line, with its own level
+            return members.answering_members(view)
         if not self._api.is_down:
             return [unknown(f"not checked: {self._api.failure}; run this check as root, or with --token-file")]
         path = self._review.loaded.path
@@ -181,12 +192,12 @@ class _Checkup:
         return [critical(f"the node does not run ({self._api.failure}); start it with {start}")]
 
     async def _differences(self) -> Findings:
-        return members.difference_findings(await self._needed("/v1/settings/comparison"))
+        return members.compared_settings(await self._needed("/v1/settings/comparison"))
 
     async def _clocks(self) -> Findings:
         if problem := clock_problem(time.time()):
             return [critical(problem)]
-        return members.clock_findings(await self._needed("/v1/overview"), time.time())
+        return members.compared_clocks(await self._needed("/v1/overview"))
 
     async def _certificate_faults(self) -> dict[str, Findings]:
         view, identities = await asyncio.gather(self._ask("/v1/certificates"), self._ask("/v1/identities"))
@@ -237,20 +248,11 @@ class _Checkup:
 
     async def _delivery(self) -> Findings:
         unit = ServiceUnit.running(self._review.loaded.path)
-        found, view, no_trust = await asyncio.gather(
+        found, no_trust = await asyncio.gather(
             servers.route_findings(self._config, await self._people(), self._to or "", unit),
-            self._ask("/v1/overview"),
             asyncio.to_thread(trust_warning, self._config.delivery),
         )
-        found += [warning(no_trust)] if no_trust else []
-        return [*found, *(members.destination_findings(view) if view else ())]
-
-    async def _filters(self) -> Findings:
-        found = await asyncio.to_thread(filter_findings, self._config)
-        if worst_level(found) is CheckLevel.CRITICAL:
-            return found
-        # A filter that works for this command may fail for the node's own user, or on another machine.
-        return members.trouble_findings(await self._ask("/v1/overview"), "filter") or found
+        return [*found, warning(no_trust)] if no_trust else found
 
     async def _people(self) -> KnownAddresses:
         """Return the first users and aliases. A token that may not read them does not spoil the other checks."""

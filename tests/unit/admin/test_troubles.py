@@ -54,6 +54,13 @@ def certificates(days_left: float, **acme: Any) -> list[dict[str, Any]]:
         ({"conditions": clocks(0, -600)}, "warning", "The clock of b is 10 minutes behind the cluster's time"),
         ({"conditions": clocks(7200, 7201)}, "warning", "The cluster's time is 2 hours behind the nodes' clocks"),
         ({"conditions": {"b": NodeCondition(failed_tasks=["x"])}}, "warning", "A background task of b has failed: x"),
+        ({"now": 100, "clocks": {"a": 100, "b": 104, "c": 96}}, "ok", "Healthy"),
+        (
+            {"now": 400, "clocks": {"a": 400, "b": 100, "c": 100}},
+            "warning",
+            "The clock of a is 5 minutes ahead of the o",
+        ),
+        ({"now": 100, "clocks": {"a": 100, "b": 40}}, "warning", "The clock of b is 60 s behind the others"),
         ({"abstaining": ["b"]}, "warning", "b does not vote"),
     ],
 )
@@ -62,6 +69,11 @@ def test_the_most_serious_trouble_is_the_headline(facts: dict[str, Any], level: 
     assert view.level == level
     assert view.headline.startswith(headline)
     assert all(trouble.remedy for trouble in view.troubles)
+
+
+def test_a_clock_that_is_far_off_is_one_trouble() -> None:
+    (trouble,) = judged(conditions=clocks(0, -600), clocks={"a": 0, "b": -600}).troubles
+    assert trouble.title.endswith("behind the cluster's time")
 
 
 def test_a_store_that_several_nodes_cannot_reach_is_one_trouble() -> None:

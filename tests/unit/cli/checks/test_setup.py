@@ -13,7 +13,7 @@ from smtpraft.admin.troubles.findings import CheckLevel, critical, ok, unknown, 
 from smtpraft.cli import main
 from smtpraft.cli.checks import setup
 from smtpraft.cli.checks.logins import login_findings
-from smtpraft.cli.checks.members import clock_findings, destination_findings, difference_findings, member_findings
+from smtpraft.cli.checks.members import compared_clocks, compared_settings, trouble_findings
 from smtpraft.cli.checks.servers import route_findings
 from smtpraft.client import local_node
 from smtpraft.config import AuthSettings, Config, DeliverySettings, RouteSettings
@@ -99,41 +99,42 @@ async def test_a_dovecot_that_does_not_answer_is_critical(nobody: str) -> None:
     assert (level, "Connection refused; start it" in text) == (CheckLevel.CRITICAL, True)
 
 
-@pytest.mark.parametrize(
-    ("clocks", "level", "said"),
-    [
-        ((100, 101, 99), CheckLevel.OK, "the clocks of 3 nodes agree"),
-        ((400, 100, 100), CheckLevel.WARNING, "the clock of a is 300 s ahead of the others"),
-        ((100, 40), CheckLevel.WARNING, "the clock of b is 60 s behind the others"),
-        ((100, 100, None), CheckLevel.UNKNOWN, "the clock of c was not checked"),
-    ],
-)
-def test_the_clock_that_is_off_is_named(clocks: tuple[int | None, ...], level: CheckLevel, said: str) -> None:
-    nodes = [{"id": id} | ({"clock": clock} if clock else {}) for id, clock in zip("abc", clocks, strict=False)]
-    (finding,) = clock_findings({"nodes": nodes}, 100)
-    assert (finding.level, finding.text[: len(said)]) == (level, said)
-
-
-def test_a_member_that_answers_but_would_refuse_mail_is_critical() -> None:
-    trouble = {"kind": "ready", "level": "critical", "title": "b is not ready", "details": [], "remedy": "Restart it."}
-    view = {
-        "cluster": {"has_quorum": True, "leader_id": "a"},
-        "nodes": [{"id": id, "state": "up", "disk": "ok"} for id in "ab"],
-        "health": {"troubles": [trouble | {"kind": "ageing"}, trouble]},
-    }
-    assert member_findings(view) == [critical("b is not ready. Restart it.")]
+def test_a_clock_that_is_not_known_is_not_called_right() -> None:
+    nodes: list[dict[str, Any]] = [{"id": "a", "clock": 100}, {"id": "b", "clock": 100}]
+    assert compared_clocks({"nodes": nodes}) == [ok("the clocks of 2 nodes agree")]
+    (finding,) = compared_clocks({"nodes": [*nodes, {"id": "c"}]})
+    assert (finding.level, "the clock of c was not checked" in finding.text) == (CheckLevel.UNKNOWN, True)
 
 
 def test_a_node_whose_settings_are_not_known_is_not_called_equal() -> None:
     nodes = [{"id": "a", "state": "current"}, {"id": "b", "state": "unknown"}]
-    assert worst_level(difference_findings({"nodes": nodes, "differences": []})) is CheckLevel.UNKNOWN
+    assert worst_level(compared_settings({"nodes": nodes, "differences": []})) is CheckLevel.UNKNOWN
 
 
-def test_other_peoples_servers_are_reported_only_if_suspended() -> None:
-    def destination(name: str, down: str | None = None, suspended: str | None = None) -> dict[str, Any]:
-        return {"name": name, "down": down, "suspended": suspended, "waiting": 1}
+def test_each_trouble_is_a_finding_with_its_level_also_of_a_kind_that_a_newer_node_has() -> None:
+    ready = {"kind": "ready", "level": "critical", "title": "b is not ready", "details": [], "remedy": "Restart it."}
+    others = [ready | {"kind": kind, "level": "warning", "details": ["Why"]} for kind in ("ageing", "newer")]
+    explained = warning("b is not ready. Why. Restart it.")
+    assert trouble_findings({"health": {"node_id": "a", "troubles": [ready, *others]}}) == {
+        "cluster": [critical("b is not ready. Restart it."), explained],
+        "delivery": [explained],
+    }
 
-    rows = [destination("mx:a.example", "refused"), destination("mx:b.example", suspended=""), destination("lmtp://c")]
-    first, second = destination_findings({"destinations": [*rows, destination("lmtp://d", "refused")]})
-    assert first.text.endswith("`smtpraft queue resume mx:b.example`")
-    assert second.text.startswith("mail for lmtp://d waits")
+
+def test_the_overview_of_a_node_without_troubles_of_its_own_is_judged_by_the_same_rules() -> None:
+    view = {
+        "time": 100,
+        "node_id": "a",
+        "cluster": {"voters": ["a", "b", "c"], "has_quorum": True},
+        "nodes": [
+            {"id": "a", "state": "up", "address": None, "disk": "ok"},
+            {"id": "b", "state": "up", "address": "b:5000", "disk": "full"},
+            {"id": "c", "state": "unreachable", "address": "c:5000"},
+        ],
+        "queue": {},
+        "destinations": [{"name": "mx:a.example", "down": "refused"}],
+    }
+    ((topic, (disk, missing)),) = trouble_findings(view).items()
+    assert (topic, disk.level, missing.level) == ("cluster", CheckLevel.CRITICAL, CheckLevel.WARNING)
+    assert disk.text.startswith("The disk of b is full")
+    assert "c does not answer at c:5000" in missing.text
