@@ -157,8 +157,11 @@ bench: .venv/.bench
 	@$(BIN)/python -m benches.ratios
 
 # The runs of test-scale and test-distance as measurements: their times are compared with other runs, and with targets.
-bench-scale bench-distance: bench-%:
-	@$(MAKE) --no-print-directory test-$* ARGS="--measure -s $(ARGS)"
+bench-scale:
+	@$(MAKE) --no-print-directory test-scale ARGS="--measure -s $(ARGS)"
+
+bench-distance:
+	@$(MAKE) --no-print-directory test-distance ARGS="--measure $(ARGS)"
 
 # Everything with peers beside it, as root on Debian: half an hour. ARGS=--quick, '--only real.mx,peers', '--write docs/performance.md'
 bench-peers: .venv/.peers
