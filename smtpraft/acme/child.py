@@ -1,4 +1,4 @@
-"""The child process that talks to the authority: `python -m smtpraft.acme.child DESCRIPTOR`.
+"""The child process that talks to the authority.
 
 It carries out one request of the node, as `messages.py` describes. It reads and writes none of the node's files.
 """
@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import contextlib
 import resource
-import signal
 import socket
 import ssl
 import sys
@@ -19,7 +18,8 @@ import msgspec
 from smtpraft.acme.authority import Authority
 from smtpraft.acme.failures import failure_of
 from smtpraft.acme.messages import (
-    ORDER_S,
+    LINE_BYTES_MAX,
+    FailureKind,
     IssuedChain,
     OrderFailure,
     OrderProgress,
@@ -30,25 +30,33 @@ from smtpraft.acme.messages import (
 from smtpraft.acme.order import Order
 from smtpraft.acme.renewal_info import ask_window
 from smtpraft.keyfiles.pem import file_of
+from smtpraft.runtime.child import receive_request, run_as_child, send_reply
 
 MEMORY_BYTES_MAX: Final = 512 * 1024 * 1024  # the library reads a response of any size
 _FROM_NODE: Final = msgspec.json.Decoder(OrderRequest | WindowRequest)
 
 
-def main(descriptor: int) -> None:
-    """Carry out the request that the node sends over the socket `descriptor`."""
-    signal.alarm(int(2 * ORDER_S))  # the node kills this process sooner, unless the node has died
+def serve(line: socket.socket) -> None:
+    """Carry out the request that the node sends on `line`."""
     with contextlib.suppress(OSError, ValueError):
         resource.setrlimit(resource.RLIMIT_DATA, (MEMORY_BYTES_MAX, MEMORY_BYTES_MAX))
-    with socket.socket(fileno=descriptor) as link, link.makefile("rb") as lines, contextlib.suppress(ConnectionError):
+    request = _FROM_NODE.decode(receive_request(line))
 
-        def report(progress: OrderProgress) -> None:
-            link.sendall(msgspec.json.encode(progress) + b"\n")
-            if not lines.readline():
-                raise SystemExit  # the node has ended
+    def send(message: OrderProgress | IssuedChain | RenewalInfo | OrderFailure) -> None:
+        reply = msgspec.json.encode(message)
+        if len(reply) > LINE_BYTES_MAX:
+            problem = f"{request.directory} sent more than {LINE_BYTES_MAX} bytes; check acme.directory"
+            reply = msgspec.json.encode(OrderFailure(FailureKind.REFUSED, problem))
+        send_reply(line, reply)
 
-        if line := lines.readline():
-            link.sendall(msgspec.json.encode(carry_out(_FROM_NODE.decode(line), report)) + b"\n")
+    def report(progress: OrderProgress) -> None:
+        try:
+            send(progress)
+            receive_request(line)
+        except (EOFError, ConnectionError):
+            raise SystemExit from None  # the node has ended; `carry_out` would blame the authority
+
+    send(carry_out(request, report))
 
 
 def carry_out(
@@ -76,4 +84,4 @@ def _roots_path(authorities: str) -> Iterator[str]:
 
 
 if __name__ == "__main__":
-    main(int(sys.argv[1]))
+    sys.exit(run_as_child(serve, sys.argv[1:]))

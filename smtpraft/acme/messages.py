@@ -1,11 +1,11 @@
-"""What the node and its child process send each other: one JSON object per line, over a socket pair.
+"""What the node and its child process send each other: JSON objects, as the requests and replies of `Child.call`.
 
 node                     child
 OrderRequest      →
                   ←      OrderPlaced         unless it resumes an order
                   ←      PendingChallenges   unless the authority has validated all names before
                   ←      ChallengeProblem    whenever the reason changes
-an empty line     →                          after each of these three, once the node has acted on it
+an empty request  →                          after each of these three, once the node has acted on it
                   ←      IssuedChain or OrderFailure
 
 WindowRequest     →

@@ -1,30 +1,24 @@
-"""The filter process. Its parent passes it a Unix socket, and the name of an event loop.
+"""The filter process. Its arguments are the name of an event loop, and the descriptor of its line.
 
-It ends when the socket closes, and the kernel kills it when its parent dies. It ignores signals: a service manager
-sends them to the node too, and messages in progress still need their filters while the node drains.
+It ends when the line closes, or when one of its own tasks fails.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import faulthandler
 import importlib
 import logging
 import select
-import signal
 import socket
 import sys
 import threading
-from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
-from smtpraft._version import __version__
 from smtpraft.filters.catalog import ConfiguredFilter, catalog_of
 from smtpraft.filters.chain import SessionFilters
 from smtpraft.filters.frames import (
-    HEAD,
     PART,
     SESSION,
     AtWork,
@@ -44,13 +38,13 @@ from smtpraft.filters.frames import (
 )
 from smtpraft.filters.interface import FilterFailed
 from smtpraft.filters.probe import probe_for_reload, probe_required
-from smtpraft.runtime.sandbox.child import yield_to_node
+from smtpraft.runtime.child import run_as_child, supervised
+from smtpraft.runtime.frames import FrameReader
+from smtpraft.runtime.tasks import Tasks
 
 log = logging.getLogger("smtpraft.filters.child")
 
-READ_BYTES: Final = 256 * 1024
 LOG_CHARS_MAX: Final = 16 * 1024
-_PR_SET_PDEATHSIG: Final = 1
 
 
 class _Parent(logging.Handler):
@@ -102,7 +96,8 @@ class _Service:
     def __init__(self, link: socket.socket) -> None:
         self._link = link
         self._parent = _Parent(link)
-        self._received = bytearray()
+        self._reader = FrameReader()
+        self._tasks = Tasks(log, vital=True)
         self._catalog: list[ConfiguredFilter] = []
         self._sessions: dict[int, _Open] = {}
         self._ended = asyncio.Event()
@@ -112,38 +107,37 @@ class _Service:
         logging.getLogger().addHandler(self._parent)
         logging.captureWarnings(True)
         loop.add_reader(self._link, self._read)
-        await self._ended.wait()
-        loop.remove_reader(self._link)
-        for number in list(self._sessions):
-            self._end_session(number)
+        try:
+            await self._ended.wait()
+        finally:
+            loop.remove_reader(self._link)
+            for number in list(self._sessions):
+                self._end_session(number)
 
     def _read(self) -> None:
         try:
-            data = self._link.recv(READ_BYTES)
+            count = self._link.recv_into(self._reader.room())
         except BlockingIOError:
             return
         except ConnectionError:
-            data = b""
-        if not data:
+            count = 0
+        if not count:
             self._ended.set()
-        received = self._received
-        received += data
-        while len(received) >= HEAD.size:
-            length, kind = HEAD.unpack_from(received)
-            if len(received) < 4 + length:
-                return
-            body = bytes(received[HEAD.size : 4 + length])
-            del received[: 4 + length]
-            if kind != PART:
-                self._take(decode_from_parent(body))
-            elif session := self._sessions.get(SESSION.unpack_from(body)[0]):
-                session.parts.append(body[SESSION.size :])
+        try:
+            for kind, body in self._reader.frames(count):
+                if kind != PART:
+                    self._take(decode_from_parent(body))
+                elif session := self._sessions.get(SESSION.unpack_from(body)[0]):
+                    session.parts.append(bytes(body[SESSION.size :]))
+        except Exception:
+            log.exception("filter process ended by a bug; please report it")
+            self._ended.set()
 
     def _take(self, value: FilterSetup | FilterStep | ProbeStep | EndSession) -> None:
         if isinstance(value, FilterSetup):
             self._set_up(value)
         elif isinstance(value, ProbeStep):
-            self._probing = asyncio.create_task(self._probe(value.session), name="filter-probe")
+            self._tasks.start(self._probe(value.session), "filter-probe")
         elif isinstance(value, EndSession):
             self._end_session(value.session)
         else:
@@ -152,14 +146,14 @@ class _Service:
                 filters = SessionFilters(self._catalog, self._settings, value.client, running)
                 self._sessions[value.session] = _Open(filters)
             session = self._sessions[value.session]
-            session.task = asyncio.create_task(self._step(session, value), name="filter-step")
+            session.task = self._tasks.start(self._step(session, value), "filter-step")
 
     def _set_up(self, setup: FilterSetup) -> None:
         logging.getLogger().setLevel(setup.log_level)
         self._settings = setup.settings
         self._catalog = catalog_of(setup.settings, setup.nameservers)
         if setup.is_trial:
-            self._trial = asyncio.create_task(self._try_filters(), name="filter-trial")
+            self._tasks.start(self._try_filters(), "filter-trial")
             return
         for configured in self._catalog if setup.is_eager else ():
             try:
@@ -194,9 +188,6 @@ class _Service:
                     for frame in part_frames(step.session, [head]):
                         self._parent.send(frame)
             self._parent.send(value_frame(result))
-        except Exception:
-            log.exception("filter process ended by a bug; please report it")
-            self._ended.set()
         finally:
             session.task = None
 
@@ -211,26 +202,13 @@ class _Service:
             session.task.cancel()
 
 
-def main(arguments: Sequence[str]) -> None:
-    """Run the filter process. The arguments are the socket's descriptor, the loop's name and the parent's version."""
-    descriptor, loop_name, version = arguments
-    for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
-        signal.signal(number, lambda *_: None)  # unlike SIG_IGN, a handler's subprocesses do not inherit this
-    if version != __version__:
-        sys.exit(f"smtpraft: the package on the disk is {__version__}, the node runs {version}: restart the node")
-    faulthandler.enable()
-    with contextlib.suppress(AttributeError, ImportError, OSError):  # Linux only
-        import ctypes
-
-        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL))
-    yield_to_node()
-    link = socket.socket(fileno=int(descriptor))
-    link.set_inheritable(False)
-    link.setblocking(False)
+def serve(line: socket.socket, loop_name: str) -> None:
+    """Run the steps that the parent sends on `line`."""
+    line.setblocking(False)
     factory = importlib.import_module("uvloop").new_event_loop if loop_name == "uvloop" else None
     with asyncio.Runner(loop_factory=factory) as runner:
-        runner.run(_Service(link).run())
+        runner.run(supervised(lambda: _Service(line).run()))
 
 
 if __name__ == "__main__":
-    main(sys.argv[1:])
+    sys.exit(run_as_child(lambda line: serve(line, sys.argv[1]), sys.argv[1:]))

@@ -4,7 +4,7 @@ Frame, big endian: `length u32 | kind u8 | body`. The length counts kind and bod
 the structs below, in MessagePack. The body of a `PART` frame is `session u64 | content`.
 
     parent → filter process                     filter process → parent
-    FilterSetup     the first frame             Started         the filters are created
+    FilterSetup     after RELEASE               Started         the filters are created
     MailStep        ─┐                          AtWork          a filter begins a step, or makes progress
     RcptStep         ├─ one at a time           PART…           the new beginning of a changed message
     PART… DataStep  ─┘  for each session        StepResult      one for each step
@@ -22,8 +22,8 @@ import msgspec
 
 from smtpraft.config import SmtpSettings
 from smtpraft.filters.interface import ClientFacts
+from smtpraft.runtime.frames import HEAD, frame
 
-HEAD: Final = struct.Struct(">IB")
 SESSION: Final = struct.Struct(">Q")
 VALUE: Final = 1
 PART: Final = 2
@@ -151,8 +151,7 @@ decode_from_child: Final = msgspec.msgpack.Decoder(Started | AtWork | StepResult
 
 def value_frame(value: _Value) -> bytes:
     """Return the frame that carries one of the structs above."""
-    body = msgspec.msgpack.encode(value)
-    return HEAD.pack(1 + len(body), VALUE) + body
+    return frame(VALUE, msgspec.msgpack.encode(value))
 
 
 def part_frames(session: int, blocks: Iterable[bytes]) -> Iterator[bytes]:

@@ -12,7 +12,6 @@ import hashlib
 import logging
 import time
 from collections.abc import Callable, Iterator
-from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -20,7 +19,6 @@ from prometheus_client import Metric
 
 from smtpraft.admin.metrics import labelled
 from smtpraft.config import Config, ConfigError, TlsSettings
-from smtpraft.runtime.environment import child_environment
 from smtpraft.tls.certificate import NAMES_REPORTED_MAX, client_facing_name
 from smtpraft.tls.certificates import Certificates, doubts, read_certificates
 
@@ -58,8 +56,7 @@ class ServerCertificates:
             from smtpraft.acme.process import ask_window, run_order
             from smtpraft.acme.renewal import Renewal
 
-            environ = child_environment()
-            self._renewal = Renewal(config, node, partial(run_order, environ), partial(ask_window, environ))
+            self._renewal = Renewal(config, node, run_order, ask_window)
 
     @property
     def current(self) -> Certificates | None:

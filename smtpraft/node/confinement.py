@@ -14,7 +14,8 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from smtpraft.cluster.base.timekeeping import machine_start
-from smtpraft.runtime.sandbox.child import ADDRESS_SPACE, OOM_SCORE
+from smtpraft.runtime.child import OOM_SCORE
+from smtpraft.runtime.sandbox.child import ADDRESS_SPACE
 
 
 class _Need(NamedTuple):

@@ -1,14 +1,12 @@
 """The entry point of an SMTP worker process. Only a node with `smtp.workers` starts it.
 
 The worker is controlled through the Unix socket whose descriptor it is given, and exits when that socket closes. A
-thread watches the socket, so a killed node leaves no worker behind even if the worker's loop is stuck. The worker
-ignores signals: a service manager sends SIGTERM to the node too, and the node decides when to drain.
+thread watches the socket, so a killed node leaves no worker behind even if the worker's loop is stuck.
 """
 
 from __future__ import annotations
 
 import asyncio
-import faulthandler
 import gc
 import logging
 import os
@@ -19,27 +17,18 @@ import sys
 import threading
 import time
 from collections.abc import Sequence
-from pathlib import Path
 from typing import Final
 
-import smtpraft
 from smtpraft.client.exits import Exit
 from smtpraft.node import logs
 from smtpraft.node.loops import loop_factory
 from smtpraft.node.signing import DeliverySigner, signer_of
-from smtpraft.node.workers.frames import (
-    OTHER_RELEASE,
-    RELEASE,
-    Begin,
-    Configuration,
-    FrameKind,
-    NodeState,
-    decode_begin,
-)
+from smtpraft.node.workers.frames import RELEASE, Configuration, NodeState, decode_begin
 from smtpraft.node.workers.outgoing.service import OutgoingService
 from smtpraft.node.workers.worker import GOODBYE_S, Worker
+from smtpraft.runtime.child import TaskFailed, command_of, run_as_child, supervised
 from smtpraft.runtime.environment import child_environment
-from smtpraft.runtime.frames import HEAD, FrameError
+from smtpraft.runtime.frames import receive_frame
 from smtpraft.runtime.sandbox import ForkServer, ProcessSandbox
 
 log = logging.getLogger(__name__)
@@ -52,29 +41,23 @@ SPIN_S: Final = 40.0  # above `pool.SILENT_S`, after which a running node kills 
 
 def command() -> tuple[list[str], dict[str, str]]:
     """Return the command line (without the descriptor) and the environment that start a worker of this package."""
-    environ = child_environment()
-    root = str(Path(smtpraft.__file__).resolve().parents[1])
-    if sys.path and sys.path[0] and str(Path(sys.path[0]).resolve()) == root:  # `python -m smtpraft` beside the package
-        environ["PYTHONPATH"] = os.pathsep.join(filter(None, (root, environ.get("PYTHONPATH"))))
-    return [sys.executable, "-P", "-m", __name__], environ
+    return command_of(__name__), child_environment()
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Run a worker; return the exit status."""
-    for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
-        signal.signal(number, signal.SIG_IGN)
-    faulthandler.enable()
-    line = socket.socket(fileno=int(arguments[0]))
+    """Run a worker; return the exit status. It does the node's most urgent work, so it does not yield to the node."""
+    return run_as_child(_serve, arguments, release=RELEASE, yields=False, ends_itself=True)
+
+
+def _serve(line: socket.socket) -> int:
+    line.settimeout(BEGIN_S)
     try:
-        begin = receive_begin(line)
-    except OtherRelease as error:
-        print(f"smtpraft: {error}", file=sys.stderr)
-        return OTHER_RELEASE
-    except (OSError, FrameError):
-        return Exit.UNAVAILABLE  # the node exited before it sent the configuration
+        begin = decode_begin(receive_frame(line)[1])
+    except TimeoutError:
+        return Exit.UNAVAILABLE
     line.setblocking(False)
     shared = (begin.connection_counts, begin.generation, *(fd for _, fd in begin.listeners), *(begin.outgoing or ()))
-    for fd in (line.fileno(), *shared):
+    for fd in shared:
         os.set_inheritable(fd, False)  # the sandbox's processes must not keep a link open after this one has ended
     deliverer = None if begin.outgoing is None else _Deliverer(*begin.outgoing, begin.configuration)
     threading.Thread(target=_end_with_node, args=(line.fileno(),), name="node-watch", daemon=True).start()
@@ -84,10 +67,12 @@ def main(arguments: Sequence[str]) -> int:
     gc.freeze()
     try:
         with asyncio.Runner(loop_factory=loop_factory(begin.loop)) as runner:
-            runner.run(Worker(begin, line, log_context.take, signer_of, deliverer).run())
+            runner.run(supervised(Worker(begin, line, log_context.take, signer_of, deliverer).run))
     except OSError as error:
         log.error("worker=%d cannot listen: %s", begin.number, error.strerror or error)
         return Exit.UNAVAILABLE
+    except TaskFailed:
+        return Exit.SOFTWARE
     except Exception:
         log.exception("worker=%d ended by a bug; please report it", begin.number)
         return Exit.SOFTWARE
@@ -116,36 +101,6 @@ class _Deliverer:
     async def wait_ended(self) -> None:
         await self._service.wait_ended()
         self._sandbox.close()
-
-
-class OtherRelease(Exception):
-    """The node and this process run different releases."""
-
-
-def receive_begin(line: socket.socket) -> Begin:
-    """Receive the RELEASE and BEGIN frames, and return the latter.
-
-    Raises:
-        OtherRelease: the node runs a different release.
-        OSError, FrameError: the frames did not arrive in time, or are invalid.
-    """
-    line.settimeout(BEGIN_S)
-
-    def receive(count: int) -> bytes:
-        data = b""
-        while len(data) < count:
-            more = line.recv(count - len(data))
-            if not more:
-                raise FrameError("the link was closed")
-            data += more
-        return data
-
-    length, kind = HEAD.unpack(receive(HEAD.size))
-    release = receive(length - 1).decode(errors="replace") if kind == FrameKind.RELEASE else "0.1.0"
-    if release != RELEASE:
-        raise OtherRelease(f"the package on the disk is {RELEASE}, the node runs {release}: restart the node")
-    length, _ = HEAD.unpack(receive(HEAD.size))
-    return decode_begin(receive(length - 1))
 
 
 class _LogContext:

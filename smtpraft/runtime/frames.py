@@ -5,6 +5,7 @@ Frame, big endian: `length u32 | kind u8 | body`. The length counts kind and bod
 
 from __future__ import annotations
 
+import socket
 import struct
 from collections.abc import Iterator
 from typing import Final
@@ -21,6 +22,30 @@ class FrameError(ValueError):
 def frame(kind: int, body: bytes = b"") -> bytes:
     """Return an encoded frame. SUBMIT frames are sent in pieces instead, to avoid copying the message."""
     return HEAD.pack(1 + len(body), kind) + body
+
+
+def receive_frame(line: socket.socket) -> tuple[int, bytes]:
+    """Return the kind and body of the next frame on a blocking socket, and read nothing beyond it.
+
+    Raises:
+        EOFError: the other end has closed the socket.
+    """
+    length, kind = HEAD.unpack(receive_exactly(line, HEAD.size))
+    return kind, receive_exactly(line, length - 1)
+
+
+def receive_exactly(line: socket.socket, size_bytes: int) -> bytes:
+    """Return the next `size_bytes` of a blocking socket.
+
+    Raises:
+        EOFError: the other end has closed the socket.
+    """
+    data = bytearray()
+    while len(data) < size_bytes:
+        if not (more := line.recv(min(size_bytes - len(data), READ_BYTES))):
+            raise EOFError
+        data += more
+    return bytes(data)
 
 
 class FrameReader:

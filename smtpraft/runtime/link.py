@@ -1,10 +1,12 @@
-"""One end of the link between a node and an SMTP worker: reads frames, and writes them once per pass of the loop."""
+"""One end of the link between a node and a child process: reads frames, and writes them once per pass of the loop."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from typing import Final, cast
+from collections import deque
+from collections.abc import Callable, Iterator
+from typing import Any, Final, Generic, TypeVar, cast
 
 from smtpraft.runtime import sockets
 from smtpraft.runtime.frames import FrameReader
@@ -12,6 +14,57 @@ from smtpraft.runtime.frames import FrameReader
 log = logging.getLogger("smtpraft.smtp.worker_link")
 
 _JOIN_BYTES: Final = 64 * 1024  # below this size, joining the pieces is cheaper than a vectored write
+
+
+_Reply = TypeVar("_Reply")
+
+
+class OpenCalls(Generic[_Reply]):
+    """The calls over one link that wait for their replies, by number. If the link is lost, each gets None."""
+
+    def __init__(self) -> None:
+        self._waiting: dict[int, Callable[[_Reply | None], None]] = {}
+        self._last_number = 0
+        self._is_lost = False
+
+    def new_number(self) -> int:
+        """Return a number that no call has had."""
+        self._last_number += 1
+        return self._last_number
+
+    def expect(self, number: int, done: Callable[[_Reply | None], None]) -> None:
+        """Call `done` once, with the reply to the call `number`."""
+        if self._is_lost:
+            done(None)
+        else:
+            self._waiting[number] = done
+
+    async def wait(self, number: int) -> _Reply | None:
+        """Return the reply to the call `number`, which was sent in this pass of the loop.
+
+        The loss of the link is no exception: in the future, one would form a cycle that holds the caller's content.
+        """
+        future: asyncio.Future[_Reply | None] = asyncio.get_running_loop().create_future()
+        self.expect(number, lambda reply: None if future.done() else future.set_result(reply))
+        try:
+            return await future
+        finally:
+            self._waiting.pop(number, None)
+
+    def __contains__(self, number: int) -> bool:
+        return number in self._waiting
+
+    def answer(self, number: int, reply: _Reply) -> None:
+        """Pass on a reply. It is dropped if its caller has been cancelled."""
+        if (done := self._waiting.pop(number, None)) is not None:
+            done(reply)
+
+    def fail_all(self) -> None:
+        """Answer all open and all later calls with None."""
+        self._is_lost = True
+        waiting, self._waiting = self._waiting, {}
+        for done in waiting.values():
+            done(None)
 
 
 class Link(asyncio.BufferedProtocol):
@@ -26,6 +79,8 @@ class Link(asyncio.BufferedProtocol):
         self._flushes = False
         self._reading_paused = False
         self._writing_paused = False
+        self._long: deque[Iterator[bytes]] = deque()
+        self.calls: OpenCalls[Any] = OpenCalls()
         self.lost = False
 
     def take_frame(self, kind: int, body: memoryview) -> None:
@@ -33,12 +88,20 @@ class Link(asyncio.BufferedProtocol):
         raise NotImplementedError
 
     def link_lost(self) -> None:
-        """Called once, when the link has been closed or lost."""
-        raise NotImplementedError
+        """Called once, when the link has been closed or lost. The open calls have failed by then."""
 
     def more_to_send(self) -> bytes:
         """Return the next low-priority frame, or b"" if there is none. Called while the transport has room."""
+        while self._long:
+            if data := next(self._long[0], b""):
+                return data
+            self._long.popleft()
         return b""
+
+    def send_long(self, frames: Iterator[bytes]) -> None:
+        """Send `frames` one by one, as the other end reads them. The frames of `send` may pass them."""
+        self._long.append(frames)
+        self.send()
 
     def send(self, *pieces: bytes) -> None:
         """Queue a frame, or its pieces, to be written with all other frames of this pass of the loop."""
@@ -104,7 +167,7 @@ class Link(asyncio.BufferedProtocol):
             for kind, body in self._reader.frames(nbytes):
                 self.take_frame(kind, body)
         except Exception:
-            log.exception("the line between node and worker is broken; please report it")
+            log.exception("closing the link between the node and a child process after an error; please report it")
             self.abort()
 
     def pause_writing(self) -> None:
@@ -118,4 +181,6 @@ class Link(asyncio.BufferedProtocol):
         if not self.lost:
             self.lost = True
             self._outgoing.clear()
+            self._long.clear()
+            self.calls.fail_all()
             self.link_lost()

@@ -13,9 +13,11 @@ import sys
 
 from smtpraft.cli.entry import main
 from smtpraft.node import worker
+from smtpraft.runtime.child import Child
 from smtpraft.runtime.sandbox import child
 
 MARK = b"X-Poison: yes\r\n"
+SANDBOX = "smtpraft.runtime.sandbox"
 
 
 def plant(effect: str, function: str, switch: str) -> None:
@@ -36,15 +38,13 @@ def plant(effect: str, function: str, switch: str) -> None:
 
 
 def pass_on(launcher: list[str]) -> None:
-    """Put `launcher` before the commands with which the product starts an interpreter."""
-    worker_command, spawn = worker.command, os.posix_spawn
+    """Put `launcher` before the commands of workers and fork servers."""
+    start = Child.__init__
 
-    def command() -> tuple[list[str], dict[str, str]]:
-        line, environ = worker_command()
-        return [*launcher, *line], environ
+    def launched(self, command, **options) -> None:
+        start(self, [*launcher, *command] if command[-1] in (worker.__name__, SANDBOX) else command, **options)
 
-    worker.command = command
-    os.posix_spawn = lambda path, line, *rest, **options: spawn(path, [*launcher, *line], *rest, **options)
+    Child.__init__ = launched
 
 
 if __name__ == "__main__":
@@ -57,7 +57,7 @@ if __name__ == "__main__":
             sys.exit(main(arguments))
         case ["-P", "-m", worker.__name__, *arguments]:
             sys.exit(worker.main(arguments))
-        case ["-P", "-c", _, version]:
-            child.main(version)
+        case ["-P", "-m", module, *arguments] if module == SANDBOX:
+            sys.exit(child.main(arguments))
         case unknown:
             sys.exit(f"poisoned.py cannot run {unknown}")

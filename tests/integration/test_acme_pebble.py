@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 from pathlib import Path
 
 import pytest
@@ -95,8 +94,10 @@ async def test_each_failure_of_an_order_has_its_kind_and_remedy(
         if isinstance(progress, PendingChallenges):
             served.update({each.partition(".")[0]: each for each in progress.authorizations})
 
+    monkeypatch.setenv("no_proxy", "*")
+
     async def order(request: OrderRequest, **changes: object) -> IssuedChain | OrderFailure:
-        return await process.run_order({**os.environ, "no_proxy": "*"}, structs.replace(request, **changes), serve)
+        return await process.run_order(structs.replace(request, **changes), serve)
 
     async def fails(kind: FailureKind, words: str, request: OrderRequest, **changes: object) -> None:
         failure = await order(request, **changes)

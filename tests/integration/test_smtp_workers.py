@@ -107,7 +107,7 @@ def test_a_package_that_is_replaced_under_a_running_node_stops_no_mail(tmp_path:
         for pid in pids_of(admin_port):
             os.kill(pid, signal.SIGKILL)
         until_blocking(lambda: ApiClient([]).ask(f"127.0.0.1:{admin_port}", "GET", "/readyz").status == 503)
-        until_blocking(lambda: node.log.count("the node takes its mail itself") == 2, limit_s=60)
+        until_blocking(lambda: node.log.count("the node serves its clients") == 2, limit_s=60)
         assert {row["pid"] for row in workers_of(admin_port)} == {node.process.pid}
         for _ in range(4):
             with smtplib.SMTP("127.0.0.1", smtp_port, timeout=20) as client:
@@ -636,5 +636,5 @@ def test_a_line_that_speaks_nonsense_is_parted_with(start_worker: Any) -> None:
     node = start_worker()
     node.line.sendall(frame(FrameKind.ANSWERS, encode([(99, 0, "000000000R00")])))
     assert node.process.wait(LIMIT_S) == 0
-    assert "the line between node and worker is broken" in node.log_path.read_text()
+    assert "closing the link between the node and a child process" in node.log_path.read_text()
     assert json.dumps("node is gone")[1:-1] in node.log_path.read_text()

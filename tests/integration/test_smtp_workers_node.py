@@ -310,7 +310,7 @@ async def test_what_an_ended_worker_had_under_way_is_told_to_the_log(
         await until(lambda: stage.workers.statistics.connections == 0)
         assert stage.workers.statistics.messages_received == 4
         stage.submitted[0][1](MessageId("000000000R00"), None)
-    assert "queued, but its worker is gone and nobody was told id=000000000R00" in caplog.text
+    assert "its worker ended before the client got the reply id=000000000R00" in caplog.text
     assert any("worker=0 ended status='exit 0'" in record.getMessage() for record in caplog.records)
     assert next(record for record in caplog.records if " ended status" in record.getMessage()).levelname == "ERROR"
 
@@ -370,7 +370,7 @@ async def test_the_node_takes_the_mail_itself_if_no_worker_can_be_started(
     for _ in range(workers.FAILURES_MAX):
         (await stage.meet()).die()
     await until(lambda: stage.workers.is_listening)
-    assert "the node takes its mail itself" in caplog.text
+    assert "the node serves its clients" in caplog.text
     reader, writer = await asyncio.open_connection(host, port)
     writer.write(b"EHLO c\r\nMAIL FROM:<a@b>\r\nRCPT TO:<c@d>\r\nDATA\r\nx\r\n.\r\n")
     await stage.submissions(1)

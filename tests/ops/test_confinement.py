@@ -11,7 +11,7 @@ from typing import Final
 
 import pytest
 
-from smtpraft.runtime.sandbox.child import NICENESS
+from smtpraft.runtime.child import NICENESS
 from tests.manual import ROOT
 from tests.waiting import until_blocking
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 import sys
 import time
 from collections.abc import Collection
@@ -15,8 +16,15 @@ from smtpraft.cli.dns.certified import certificates_in
 from smtpraft.cli.dns.record import DnsRecord, RecordState
 from smtpraft.cli.dns.survey import survey
 from smtpraft.node.monitoring.dnscheck import DnsCheckRequest
+from smtpraft.runtime.child import receive_request, run_as_child, send_reply
 
 LINES_MAX: Final = 50
+
+
+def serve(line: socket.socket) -> None:
+    """Answer the request that the node sends on `line`."""
+    request = msgspec.json.decode(receive_request(line), type=DnsCheckRequest)
+    send_reply(line, msgspec.json.encode(asyncio.run(check(request))))
 
 
 async def check(request: DnsCheckRequest) -> DnsCheckView:
@@ -47,5 +55,4 @@ def _view(record: DnsRecord, domains: Collection[str]) -> DnsRecordView:
 
 
 if __name__ == "__main__":
-    _request = msgspec.json.decode(sys.stdin.buffer.read(), type=DnsCheckRequest)
-    sys.stdout.buffer.write(msgspec.json.encode(asyncio.run(check(_request))))
+    sys.exit(run_as_child(serve, sys.argv[1:]))

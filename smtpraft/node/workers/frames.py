@@ -19,8 +19,7 @@ may pass between them.
 
 CALL and CONTENT belong to a second link, for delivery (`node.outgoing.calls`).
 
-Both ends must run the same release, which RELEASE names. If the package on disk has been replaced, a new worker exits
-with the status `OTHER_RELEASE`. The format of the RELEASE frame must never change.
+Both ends must run the same release, which RELEASE names (`runtime.child`).
 """
 
 from __future__ import annotations
@@ -37,6 +36,7 @@ from smtpraft import __version__
 from smtpraft.config import SmtpSettings
 from smtpraft.dkim.keys import DkimKey
 from smtpraft.errors import NotReplicated, OutcomeUnknown, Stopped
+from smtpraft.runtime.child import RELEASE_FRAME
 from smtpraft.runtime.frames import FrameError, frame
 from smtpraft.smtp.policy import MemberDomains, Terms
 from smtpraft.smtp.statistics import SmtpStatistics
@@ -57,7 +57,7 @@ class FrameKind(enum.IntEnum):
     SETTINGS = 3
     ANSWERS = 4
     DRAIN = 5
-    RELEASE = 6
+    RELEASE = RELEASE_FRAME
     RESPONSE = 7
     DOMAINS = 15
     READY = 16
@@ -133,9 +133,6 @@ class Begin(msgspec.Struct, array_like=True, frozen=True):
     """The file descriptors of the link for delivery and of its permits, if the worker delivers."""
     member_domains: MemberDomains = msgspec.field(default_factory=MemberDomains)
 
-
-OTHER_RELEASE: Final = 76
-"""Exit status of a worker whose node runs another release (EX_PROTOCOL)."""
 
 _STRUCTS: Final = (NodeState, SmtpSettings, DkimKey, ServerCertificate, Certificates, Configuration, Begin, Envelope)
 _FIELDS: Final = [

@@ -22,8 +22,7 @@ import dataclasses
 import logging
 import os
 import socket
-import subprocess
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from time import monotonic
@@ -36,7 +35,6 @@ from smtpraft.node.workers.connection_counts import ConnectionCounts
 from smtpraft.node.workers.frames import (
     MESSAGE,
     NUMBER,
-    OTHER_RELEASE,
     RELEASE,
     AnswerRow,
     Begin,
@@ -52,8 +50,10 @@ from smtpraft.node.workers.listeners import Listeners, close_listeners, open_lis
 from smtpraft.node.workers.rpc import Responder
 from smtpraft.node.workers.verdicts import Generation
 from smtpraft.node.workers.worker import share
+from smtpraft.runtime.child import OTHER_RELEASE, Child
 from smtpraft.runtime.frames import FrameError, frame
 from smtpraft.runtime.link import Link
+from smtpraft.runtime.tasks import Tasks
 from smtpraft.smtp.policy import MemberDomains
 from smtpraft.smtp.server import SmtpServer, listener_name
 from smtpraft.smtp.services import Services
@@ -132,7 +132,7 @@ class _Upload:
 class _LinkToWorker(Link):
     """The node's end of the link to one worker."""
 
-    def __init__(self, workers: SmtpWorkers, number: int, process: subprocess.Popen[bytes]) -> None:
+    def __init__(self, workers: SmtpWorkers, number: int, process: Child) -> None:
         super().__init__(workers.loop)
         self._workers = workers
         self.number = number
@@ -198,7 +198,7 @@ class _LinkToWorker(Link):
 
     def exited_unnoticed(self) -> bool:
         """True if the process has exited while reading from its link is paused, so that no EOF was seen."""
-        return self._reading_paused and self.process.poll() is not None
+        return self._reading_paused and self.process.has_exited()
 
     def silent_s(self, now: float, *, was_asleep: bool) -> float:
         """Return the time since the worker's last report, not counting times when the node was not reading."""
@@ -225,7 +225,7 @@ class _LinkToWorker(Link):
             self._under_way_bytes -= size_bytes
             if self.lost:
                 if message is not None:
-                    log.warning("queued, but its worker is gone and nobody was told id=%s", message)
+                    log.warning("message queued, but its worker ended before the client got the reply id=%s", message)
                 return
             self._answers.append(answer_of(number, message, error))
             if not self.under_way:
@@ -284,7 +284,7 @@ class SmtpWorkers:
         self._member_domains = MemberDomains()
         self._sockets: Listeners = [(listener_name(listening), listening) for listening in sockets]
         self._slots: list[_Slot] = []
-        self._supervisors: list[asyncio.Task[None]] = []
+        self._supervisors = Tasks(log, vital=True, on_failure=lambda _, error: parts.on_failure(error))
         self._polling = contextlib.ExitStack()
         self._listeners: list[Listeners] = []
         self._stopping = False
@@ -368,7 +368,7 @@ class SmtpWorkers:
         self._sent_state = self.parts.state()
         self._slots = [_Slot(number, listeners) for number, listeners in enumerate(found)]
         for slot in self._slots:
-            self._supervisors.append(self._begin_task(self._supervise(slot), f"smtp-worker-{slot.number}"))
+            self._supervisors.start(self._supervise(slot), f"smtp-worker {slot.number}")
         self._polled_at = monotonic()
         self._polling.enter_context(self.parts.polling(self._poll))
         try:
@@ -421,12 +421,10 @@ class SmtpWorkers:
                 slot.link.abort()
         for server in self._servers_here():
             await server.close()
-        if self._supervisors:
-            await asyncio.wait(self._supervisors, timeout=2 * END_S)  # they kill workers that do not exit
+        if running := list(self._supervisors.running):
+            await asyncio.wait(running, timeout=2 * END_S)  # they kill workers that do not exit
         self._polling.close()
-        for task in self._supervisors:
-            task.cancel()
-        await asyncio.gather(*self._supervisors, return_exceptions=True)
+        await self._supervisors.close()
 
     # Called by the links.
 
@@ -447,7 +445,7 @@ class SmtpWorkers:
     def _stop(self) -> None:
         self._stopping = True
         close_listeners(self._listeners)
-        if self._supervisors and not self._stopped.done():
+        if self._slots and not self._stopped.done():
             self._stopped.set_result(None)
 
     def _set_bounds(self) -> None:
@@ -477,14 +475,15 @@ class SmtpWorkers:
                     link.abort()  # the node began to stop while this worker was starting
                 await self._deliver_through(link)
                 await link.gone
-                status = await self._reap(link)
+                code = await link.process.end(END_S)
+                status = f"signal {-code}" if code < 0 else f"exit {code}"
                 if link.report is not None:
                     slot.ended.add(link.report, ended=True)
                 slot.link, slot.listens = None, False
                 self._merged = None
                 self._connection_counts.clear(slot.number)
                 if link.under_way:
-                    log.warning("worker=%d left messages under way count=%d", slot.number, link.under_way)
+                    log.warning("worker=%d ended with unanswered messages count=%d", slot.number, link.under_way)
             if self._is_stopping():
                 return
             lived_s = self.loop.time() - began
@@ -520,7 +519,7 @@ class SmtpWorkers:
     async def _take_over(self, slot: _Slot, status: str) -> None:
         """Serve a worker's listeners in the node's process, whose code is already loaded."""
         log.error(
-            "worker=%d cannot be started status=%r: the node takes its mail itself; after an upgrade restart it",
+            "worker=%d cannot be started status=%r: the node serves its clients; after an upgrade, restart the node",
             slot.number,
             status,
         )
@@ -559,11 +558,18 @@ class SmtpWorkers:
                 outgoing_line, theirs = socket.socketpair()
                 undo.enter_context(outgoing_line)
                 outgoing_fds = (inherited.enter_context(theirs).fileno(), self.parts.outgoing.permits_fd)
-            process, ours = self._launch(slot, outgoing_fds or ())
+            shared_fds = [self._connection_counts.fd, self._generation.fd, *(outgoing_fds or ())]
+            process = Child(
+                self.parts.command,
+                release=RELEASE,
+                environ=self.parts.environ,
+                descriptors=[*shared_fds, *(listening.fileno() for _, listening in slot.listeners)],
+                own_group=False,
+            )
             undo.pop_all()
         link = _LinkToWorker(self, slot.number, process)
         link.outgoing_line = outgoing_line
-        await self.loop.create_unix_connection(lambda: link, sock=ours)
+        await process.connect(link)
         begin = Begin(  # no await from here until the link is in its slot, so no change is missed
             number=slot.number,
             workers=self.settings.workers,
@@ -579,45 +585,11 @@ class SmtpWorkers:
             outgoing=outgoing_fds,
             member_domains=self._member_domains,
         )
-        link.send(frame(FrameKind.RELEASE, RELEASE.encode()))
         link.send(frame(FrameKind.BEGIN, encode(begin)))
         return link
 
-    def _launch(self, slot: _Slot, more_fds: Sequence[int]) -> tuple[subprocess.Popen[bytes], socket.socket]:
-        """Start a process, and return it with the node's end of its socket pair. Blocks for about a millisecond."""
-        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
-        with theirs:
-            try:
-                process = subprocess.Popen(
-                    [*self.parts.command, str(theirs.fileno())],
-                    stdin=subprocess.DEVNULL,
-                    env=self.parts.environ,
-                    pass_fds=[
-                        theirs.fileno(),
-                        self._connection_counts.fd,
-                        self._generation.fd,
-                        *more_fds,
-                        *(listening.fileno() for _, listening in slot.listeners),
-                    ],
-                )
-            except BaseException:
-                ours.close()
-                raise
-        ours.setblocking(False)
-        return process, ours
-
     def _is_stopping(self) -> bool:
         return self._stopping
-
-    async def _reap(self, link: _LinkToWorker) -> str:
-        """Wait for the exit of a worker whose link is closed, killing it if necessary. Return its status as text."""
-        process = link.process
-        deadline = self.loop.time() + END_S
-        while (status := process.poll()) is None:
-            if self.loop.time() > deadline:
-                process.kill()
-            await asyncio.sleep(0.01)
-        return f"signal {-status}" if status < 0 else f"exit {status}"
 
     def _poll(self) -> None:
         """Send changes of the node's state to the workers, and kill any worker that is stuck."""
@@ -656,12 +628,3 @@ class SmtpWorkers:
         for slot in self._slots:
             if slot.link is not None:
                 slot.link.send(data)
-
-    def _begin_task(self, work: Coroutine[object, object, None], name: str) -> asyncio.Task[None]:
-        task = self.loop.create_task(work, name=name)
-        task.add_done_callback(self._task_ended)
-        return task
-
-    def _task_ended(self, task: asyncio.Task[None]) -> None:
-        if not task.cancelled() and (error := task.exception()) is not None:
-            self.parts.on_failure(error)

@@ -1,71 +1,151 @@
 """Lookups that a worker makes in its node: logins, recipients and limits.
 
-`NodePeople` is the client, which a worker's sessions call. `Responder` is the server, in the node.
+`NodePeople` is the client, which a worker's sessions call. `Responder` is the server, in the node. A new lookup
+is a subclass of `NodeCall`, and a method of `NodePeople` that asks it.
 
     REQUEST    number u64 | request       RESPONSE    number u64 | may_cache u8 | result
 
 `may_cache` marks a favourable verdict that holds until the node advances the generation (`verdicts`).
 
-A SASL exchange (`logins.conversation`) runs in the node, and is identified by the number of its first request.
+A SASL exchange (`logins.conversation`) runs in the node, and is identified by a number that the worker chooses.
 """
 
 from __future__ import annotations
 
-import logging
+import operator
 import struct
-from collections.abc import Callable
-from typing import Any, Final, NamedTuple, Protocol
+from collections.abc import Callable, Hashable
+from functools import reduce
+from typing import Any, ClassVar, Final, Generic, Protocol, TypeVar, cast, get_args
 
 import msgspec
 
+from smtpraft.limits.interface import Limits
 from smtpraft.logins.bans import network_of
 from smtpraft.logins.conversation import Conversation, LoginResult, Step
 from smtpraft.node.workers.frames import NUMBER, FrameKind, NodeState, encode
 from smtpraft.node.workers.verdicts import VerdictCache
-from smtpraft.recipients.result import RecipientAnswer
-from smtpraft.runtime.frames import frame
+from smtpraft.recipients.result import RecipientAnswer, Recipients
+from smtpraft.runtime.frames import FrameError, frame
+from smtpraft.runtime.link import OpenCalls
 from smtpraft.smtp.services import People
 
-log = logging.getLogger("smtpraft.smtp.workers.questions")
+_Result = TypeVar("_Result")
+
+GONE_STEP: Final = Step(LoginResult.UNAVAILABLE)
+GONE_FOUND: Final = RecipientAnswer("451 4.3.0 Error: the address cannot be looked up, try again later")
 
 
-class SaslResponse(msgspec.Struct, array_like=True, frozen=True, tag=1):
+class NodeCall(msgspec.Struct, Generic[_Result], array_like=True, frozen=True, tag=True):
+    """A request of a worker. A subclass declares its arguments, the type of its result, and what the node does."""
+
+    on_loss: ClassVar[object] = None
+    """The result if the link to the node is lost."""
+
+    def run(self, node: Responder, done: Callable[[_Result], None]) -> None:
+        """Do the work in the node. Call `done` once, now or later, unless this is a `NodeCall[None]`."""
+        raise NotImplementedError
+
+    def may_cache(self, recipients: Recipients, result: _Result) -> bool:
+        """True if `result` is favourable, and holds until the node advances the generation."""
+        return False
+
+    @property
+    def cache_key(self) -> Hashable:
+        """What a worker's cache holds for a favourable result."""
+        return self
+
+
+class SaslResponse(NodeCall[Step], frozen=True):
     """A client's SASL response. The first request of an exchange also names the mechanism and the client."""
 
     conversation: int
     response: bytes | None
     mechanism: str = ""
     client: str = ""
+    on_loss: ClassVar[object] = GONE_STEP
+
+    def run(self, node: Responder, done: Callable[[Step], None]) -> None:
+        conversation = node.conversations.get(self.conversation)
+        if conversation is None:
+            logins = node.people.logins
+            if not self.mechanism or logins is None or self.mechanism not in logins.mechanisms:
+                done(GONE_STEP)
+                return
+            conversation = node.conversations[self.conversation] = logins.converse(self.mechanism, self.client)
+
+        def answered(step: Step) -> None:
+            if step.outcome is not LoginResult.CHALLENGE:
+                node.conversations.pop(self.conversation, None)
+            done(step)
+
+        conversation.respond(self.response, answered)
 
 
-class SaslAbort(msgspec.Struct, array_like=True, frozen=True, tag=2):
-    """Ends a SASL exchange that the client has abandoned. This request has no response."""
+class SaslAbort(NodeCall[None], frozen=True):
+    """Ends a SASL exchange that the client has abandoned."""
 
     conversation: int
 
+    def run(self, node: Responder, done: Callable[[None], None]) -> None:
+        if (conversation := node.conversations.pop(self.conversation, None)) is not None:
+            conversation.end()
 
-class Find(msgspec.Struct, array_like=True, frozen=True, tag=3):
+
+class Find(NodeCall[RecipientAnswer], frozen=True):
     """A call of `Recipients.find`."""
 
     address: str
     sender: str
+    on_loss: ClassVar[object] = GONE_FOUND
+
+    def run(self, node: Responder, done: Callable[[RecipientAnswer], None]) -> None:
+        if node.people.recipients is None:
+            done(_unchanged(self.address))
+        else:
+            node.people.recipients.find(self.address, self.sender, done)
+
+    def may_cache(self, recipients: Recipients, result: RecipientAnswer) -> bool:
+        return result == _unchanged(self.address) and recipients.is_plain_mailbox(self.address)
+
+    @property
+    def cache_key(self) -> Hashable:
+        return self.address  # a mailbox is plain for every ASCII sender
 
 
-class MaySendAs(msgspec.Struct, array_like=True, frozen=True, tag=4):
+class MaySendAs(NodeCall[bool | None], frozen=True):
     """A call of `Recipients.may_send_as`."""
 
     user: str
     address: str
 
+    def run(self, node: Responder, done: Callable[[bool | None], None]) -> None:
+        if node.people.recipients is None:
+            done(self.user == self.address)
+        else:
+            node.people.recipients.may_send_as(self.user, self.address, done)
 
-class IsValid(msgspec.Struct, array_like=True, frozen=True, tag=5):
+    def may_cache(self, recipients: Recipients, result: bool | None) -> bool:
+        return result is True and recipients.is_own_address(self.user, self.address)
+
+
+class IsValid(NodeCall[bool | None], frozen=True):
     """A call of `Logins.is_valid`."""
 
     user: str
     credential: bytes
 
+    def run(self, node: Responder, done: Callable[[bool | None], None]) -> None:
+        if node.people.logins is None:
+            done(False)
+        else:
+            node.people.logins.is_valid(self.user, self.credential, done)
 
-class MayPass(msgspec.Struct, array_like=True, frozen=True, tag=6):
+    def may_cache(self, recipients: Recipients, result: bool | None) -> bool:
+        return result is True
+
+
+class MayPass(NodeCall[bool | None], frozen=True):
     """A call of `Limits.may_pass`."""
 
     network: str
@@ -73,36 +153,38 @@ class MayPass(msgspec.Struct, array_like=True, frozen=True, tag=6):
     recipient: str
     delay_s: float
 
+    def run(self, node: Responder, done: Callable[[bool | None], None]) -> None:
+        node.limits.may_pass(self.network, self.sender, self.recipient, self.delay_s, done)
 
-class TakeRecipient(msgspec.Struct, array_like=True, frozen=True, tag=7):
+
+class TakeRecipient(NodeCall[int | None], frozen=True):
     """A call of `Limits.take_recipient`."""
 
     is_login: bool
     name: str
     limit: int
 
+    def run(self, node: Responder, done: Callable[[int | None], None]) -> None:
+        node.limits.take_recipient(self.is_login, self.name, self.limit, done)
 
-class GiveBack(msgspec.Struct, array_like=True, frozen=True, tag=8):
-    """A call of `Limits.give_back`. This request has no response."""
+
+class GiveBack(NodeCall[None], frozen=True):
+    """A call of `Limits.give_back`."""
 
     is_login: bool
     name: str
     period: int
     count: int
 
+    def run(self, node: Responder, done: Callable[[None], None]) -> None:
+        node.limits.give_back(self.is_login, self.name, self.period, self.count)
 
-Request = SaslResponse | SaslAbort | Find | MaySendAs | IsValid | MayPass | TakeRecipient | GiveBack
 
 _RESPONSE: Final = struct.Struct(">Q?")
 
-_decode_request: Final = msgspec.msgpack.Decoder(Request).decode
-_decode_step: Final = msgspec.msgpack.Decoder(Step).decode
-_decode_found: Final = msgspec.msgpack.Decoder(RecipientAnswer).decode
-_decode_verdict: Final = msgspec.msgpack.Decoder(bool | None).decode
-_decode_period: Final = msgspec.msgpack.Decoder(int).decode
-
-GONE_STEP: Final = Step(LoginResult.UNAVAILABLE)
-GONE_FOUND: Final = RecipientAnswer("451 4.3.0 Error: the address cannot be looked up, try again later")
+_CALLS: Final[list[Any]] = NodeCall.__subclasses__()
+_decode_call: Final = msgspec.msgpack.Decoder(reduce(operator.or_, _CALLS)).decode
+_DECODE_RESULT: Final = {call: msgspec.msgpack.Decoder(get_args(call.__orig_bases__[0])[0]).decode for call in _CALLS}
 
 
 class Sender(Protocol):
@@ -110,6 +192,9 @@ class Sender(Protocol):
 
     @property
     def lost(self) -> bool: ...
+
+    @property
+    def calls(self) -> OpenCalls[memoryview]: ...
 
     def send(self, *pieces: bytes) -> None: ...
 
@@ -120,9 +205,16 @@ class Responder:
     """Answers the requests of one worker, in the node."""
 
     def __init__(self, people: People, link: Sender) -> None:
-        self._people = people
+        self.people = people
+        self.conversations: dict[int, Conversation] = {}
         self._link = link
-        self._conversations: dict[int, Conversation] = {}
+
+    @property
+    def limits(self) -> Limits:
+        """The node's greylist and limits. Raises ValueError if it has none."""
+        if self.people.limits is None:
+            raise ValueError("this node has no greylist and no limits")
+        return self.people.limits
 
     def take(self, body: memoryview) -> None:
         """Handle a REQUEST frame. The response is sent now or later.
@@ -131,86 +223,20 @@ class Responder:
             ValueError: the body is not a valid request.
         """
         (number,) = NUMBER.unpack_from(body)
-        request = _decode_request(body[NUMBER.size :])
+        call: NodeCall[object] = _decode_call(body[NUMBER.size :])
 
-        def answer(result: Any) -> None:
+        def answer(result: object) -> None:
             if not self._link.lost:
-                head = _RESPONSE.pack(number, self._may_cache(request, result))
+                recipients = None if self.people.subscribe is None else self.people.recipients
+                head = _RESPONSE.pack(number, recipients is not None and call.may_cache(recipients, result))
                 self._link.send(frame(FrameKind.RESPONSE, head + encode(result)))
                 self._link.flush()
 
-        match request:
-            case SaslResponse(conversation=of):
-                self._sasl_step(of, request, answer)
-            case SaslAbort(conversation=of):
-                if (conversation := self._conversations.pop(of, None)) is not None:
-                    conversation.end()
-            case Find(address=address, sender=sender):
-                recipients = self._people.recipients
-                if recipients is None:
-                    answer(_unchanged(address))
-                else:
-                    recipients.find(address, sender, answer)
-            case MaySendAs(user=user, address=address):
-                recipients = self._people.recipients
-                if recipients is None:
-                    answer(user == address)
-                else:
-                    recipients.may_send_as(user, address, answer)
-            case IsValid(user=user, credential=credential):
-                logins = self._people.logins
-                if logins is None:
-                    answer(False)
-                else:
-                    logins.is_valid(user, credential, answer)
-            case MayPass() | TakeRecipient() | GiveBack():
-                self._ask_limits(request, answer)
-
-    def _may_cache(self, request: Request, result: object) -> bool:
-        recipients = self._people.recipients
-        if self._people.subscribe is None or recipients is None:
-            return False
-        match request:
-            case Find():
-                return result == _unchanged(request.address) and recipients.is_plain_mailbox(request.address)
-            case MaySendAs():
-                return result is True and recipients.is_own_address(request.user, request.address)
-            case IsValid():
-                return result is True
-            case _:
-                return False
-
-    def _ask_limits(self, request: MayPass | TakeRecipient | GiveBack, answer: Callable[[Any], None]) -> None:
-        limits = self._people.limits
-        if limits is None:
-            raise ValueError("this node has no greylist and no limits")
-        match request:
-            case MayPass():
-                limits.may_pass(request.network, request.sender, request.recipient, request.delay_s, answer)
-            case TakeRecipient():
-                limits.take_recipient(request.is_login, request.name, request.limit, answer)
-            case GiveBack():
-                limits.give_back(request.is_login, request.name, request.period, request.count)
-
-    def _sasl_step(self, number: int, request: SaslResponse, answer: Callable[[Step], None]) -> None:
-        conversation = self._conversations.get(number)
-        if conversation is None:
-            logins = self._people.logins
-            if not request.mechanism or logins is None or request.mechanism not in logins.mechanisms:
-                answer(GONE_STEP)
-                return
-            conversation = self._conversations[number] = logins.converse(request.mechanism, request.client)
-
-        def done(step: Step) -> None:
-            if step.outcome is not LoginResult.CHALLENGE:
-                self._conversations.pop(number, None)
-            answer(step)
-
-        conversation.respond(request.response, done)
+        call.run(self, answer)
 
     def close(self) -> None:
         """End all SASL exchanges, because the worker has exited."""
-        conversations, self._conversations = self._conversations, {}
+        conversations, self.conversations = self.conversations, {}
         for conversation in conversations.values():
             conversation.end()
 
@@ -218,33 +244,21 @@ class Responder:
 class _RemoteConversation:
     """A worker's proxy for a SASL exchange that runs in the node."""
 
-    def __init__(self, people: NodePeople, mechanism: str, client: str) -> None:
+    def __init__(self, people: NodePeople, number: int, mechanism: str, client: str) -> None:
         self._people = people
+        self._number = number
         self._mechanism = mechanism
         self._client = client
-        self._number = 0
+        self._has_begun = False
 
     def respond(self, response: bytes | None, done: Callable[[Step], None]) -> None:
-        if self._number:
-            request = SaslResponse(self._number, response)
-        else:
-            self._number = self._people.next_number
-            request = SaslResponse(self._number, response, self._mechanism, self._client)
-        self._people.ask(request, _decode_step, done, GONE_STEP)
+        first = () if self._has_begun else (self._mechanism, self._client)
+        self._has_begun = True
+        self._people.ask(SaslResponse(self._number, response, *first), done)
 
     def end(self) -> None:
-        if self._number:
-            self._people.ask(SaslAbort(self._number), _decode_step, None, GONE_STEP)
-
-
-class _Pending(NamedTuple):
-    """A request that waits for its response; see `NodePeople.ask`."""
-
-    request: Request
-    decode: Callable[[Any], Any]
-    done: Callable[[Any], None]
-    gone: object
-    generation: int
+        if self._has_begun:
+            self._people.tell(SaslAbort(self._number))
 
 
 class NodePeople:
@@ -255,8 +269,6 @@ class NodePeople:
         self._link = link
         self._state = state
         self._verdicts = verdicts
-        self._last = 0
-        self._waiting: dict[int, _Pending] = {}
 
     @property
     def mechanisms(self) -> tuple[str, ...]:
@@ -273,14 +285,9 @@ class NodePeople:
         banned = self._state().banned
         return bool(banned) and network_of(client) in banned
 
-    @property
-    def next_number(self) -> int:
-        """The number that the next request will get."""
-        return self._last + 1
-
     def converse(self, mechanism: str, client: str) -> Conversation:
         """Begin a SASL exchange. Nothing is sent before its first response."""
-        return _RemoteConversation(self, mechanism, client)
+        return _RemoteConversation(self, self._link.calls.new_number(), mechanism, client)
 
     def is_plain_mailbox(self, address: str) -> bool:
         """True if the node has said so in its response to a `find`, and that still holds."""
@@ -295,7 +302,7 @@ class NodePeople:
         if self.is_plain_mailbox(address) and sender.isascii() and address.isascii():
             found(_unchanged(address))
         else:
-            self.ask(Find(address, sender), _decode_found, found, GONE_FOUND)
+            self.ask(Find(address, sender), found)
 
     def may_send_as(self, user: str, address: str, found: Callable[[bool | None], None]) -> None:
         """Call `Recipients.may_send_as` in the node."""
@@ -309,53 +316,58 @@ class NodePeople:
         if request in self._verdicts:
             found(True)
         else:
-            self.ask(request, _decode_verdict, found, None)
+            self.ask(request, found)
 
     def may_pass(
         self, network: str, sender: str, recipient: str, delay_s: float, done: Callable[[bool | None], None]
     ) -> None:
         """Call `Limits.may_pass` in the node."""
-        self.ask(MayPass(network, sender, recipient, delay_s), _decode_verdict, done, None)
+        self.ask(MayPass(network, sender, recipient, delay_s), done)
 
     def take_recipient(self, is_login: bool, name: str, limit: int, done: Callable[[int | None], None]) -> None:
         """Call `Limits.take_recipient` in the node."""
-        self.ask(TakeRecipient(is_login, name, limit), _decode_period, done, None)
+        self.ask(TakeRecipient(is_login, name, limit), done)
 
     def give_back(self, is_login: bool, name: str, period: int, count: int) -> None:
         """Call `Limits.give_back` in the node."""
-        self.ask(GiveBack(is_login, name, period, count), _decode_period, None, None)
+        self.tell(GiveBack(is_login, name, period, count))
 
-    def ask(
-        self, request: Request, decode: Callable[[Any], Any], done: Callable[[Any], None] | None, gone: object
-    ) -> None:
-        """Send a request. Calls `done`, if given, with the result, or with `gone` if the link is lost."""
-        if self._link.lost:
-            if done is not None:
-                done(gone)
-            return
-        self._last = number = self._last + 1
-        if done is not None:
-            self._waiting[number] = _Pending(request, decode, done, gone, self._verdicts.generation.current)
-        self._link.send(frame(FrameKind.REQUEST, NUMBER.pack(number) + encode(request)))
-        self._link.flush()  # a client is waiting
+    def ask(self, call: NodeCall[_Result], done: Callable[[_Result], None]) -> None:
+        """Send a request. Calls `done` with the result, or with the call's `on_loss` if the link is lost."""
+        generation = self._verdicts.generation.current
+
+        def answered(response: memoryview | None) -> None:
+            if response is None:
+                done(cast(_Result, call.on_loss))
+                return
+            _, may_cache = _RESPONSE.unpack_from(response)
+            if may_cache:
+                self._verdicts.add(call.cache_key, generation)
+            done(_DECODE_RESULT[type(call)](response[_RESPONSE.size :]))
+
+        number = self._link.calls.new_number()
+        self._link.calls.expect(number, answered)
+        self._send(number, call)
+
+    def tell(self, call: NodeCall[None]) -> None:
+        """Send a request that has no response."""
+        self._send(0, call)
+
+    def _send(self, number: int, call: NodeCall[Any]) -> None:
+        if not self._link.lost:
+            self._link.send(frame(FrameKind.REQUEST, NUMBER.pack(number) + encode(call)))
+            self._link.flush()  # a client is waiting
 
     def take(self, body: memoryview) -> None:
         """Handle a RESPONSE frame.
 
         Raises:
-            KeyError, ValueError: the body is not a valid response to a pending request.
+            ValueError: the body is not a valid response to an open call.
         """
-        number, may_cache = _RESPONSE.unpack_from(body)
-        request, decode, done, _, generation = self._waiting.pop(number)
-        if may_cache:  # a mailbox is plain for every ASCII sender
-            self._verdicts.add(request.address if isinstance(request, Find) else request, generation)
-        done(decode(body[_RESPONSE.size :]))
-
-    def link_lost(self) -> None:
-        """Fail all pending requests, because the link to the node is lost."""
-        waiting, self._waiting = self._waiting, {}
-        for pending in waiting.values():
-            pending.done(pending.gone)
+        (number,) = NUMBER.unpack_from(body)
+        if number not in self._link.calls:
+            raise FrameError(f"a response to request {number}, which does not wait for one")
+        self._link.calls.answer(number, body)
 
 
 def _unchanged(address: str) -> RecipientAnswer:

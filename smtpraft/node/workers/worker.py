@@ -14,8 +14,7 @@ import contextlib
 import logging
 import select
 import socket
-from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Final, Protocol
 
 import msgspec
@@ -45,6 +44,7 @@ from smtpraft.node.workers.rpc import NodePeople
 from smtpraft.node.workers.verdicts import Generation, VerdictCache
 from smtpraft.runtime.frames import HEAD, FrameError, frame
 from smtpraft.runtime.link import Link
+from smtpraft.runtime.tasks import Tasks
 from smtpraft.smtp.policy import MemberDomains
 from smtpraft.smtp.server import SmtpServer
 from smtpraft.smtp.services import People, Services
@@ -85,7 +85,6 @@ class LinkToNode(Link):
         self.people = NodePeople(self, lambda: self.state, verdicts)
         self._last_number = 0
         self._waiting: dict[int, Submission] = {}
-        self._long: deque[bytes] = deque()
 
     async def wait_caught_up(self, line: socket.socket) -> None:
         """Wait until the frames that have come on `line`, the link's socket, are handled."""
@@ -112,14 +111,7 @@ class LinkToNode(Link):
             if len(self._waiting) == 1:
                 self.flush()  # no other message is likely to follow in this pass of the loop
             return
-        self._long.append(frame(FrameKind.LONG, head + encode(mail.envelope)))
-        own = NUMBER.pack(number)
-        for block in mail.content:
-            view = memoryview(block)
-            for at in range(0, len(view), PART_BYTES):
-                self._long.append(frame(FrameKind.PART, b"".join((own, view[at : at + PART_BYTES]))))
-        self._long.append(frame(FrameKind.END, own))
-        self.send()
+        self.send_long(_long_frames(number, head + encode(mail.envelope), list(mail.content)))
 
     def record_refusal(self, refusal: bytes) -> None:
         """Send a refusal to the node's history. It is dropped if the node does not keep up with the link."""
@@ -133,9 +125,6 @@ class LinkToNode(Link):
     def full(self) -> bool:
         """True if the disk has too little space for a message."""
         return self.state.full
-
-    def more_to_send(self) -> bytes:
-        return self._long.popleft() if self._long else b""
 
     def take_frame(self, kind: int, body: memoryview) -> None:
         match kind:
@@ -165,11 +154,19 @@ class LinkToNode(Link):
 
     def link_lost(self) -> None:
         waiting, self._waiting = self._waiting, {}
-        self._long.clear()
-        self.people.link_lost()
         for mail in waiting.values():
             mail.done(None, OutcomeUnknown("the link to the node was lost"))
         self._on_lost()
+
+
+def _long_frames(number: int, envelope: bytes, content: list[bytes]) -> Iterator[bytes]:
+    yield frame(FrameKind.LONG, envelope)
+    own = NUMBER.pack(number)
+    for block in content:
+        view = memoryview(block)
+        for at in range(0, len(view), PART_BYTES):
+            yield frame(FrameKind.PART, b"".join((own, view[at : at + PART_BYTES])))
+    yield frame(FrameKind.END, own)
 
 
 def share(settings: SmtpSettings, workers: int) -> SmtpSettings:
@@ -259,8 +256,8 @@ class Worker:
         await link.wait_caught_up(self._socket)  # BEGIN may be old, and a session keeps its first settings
         await server.start()
         link.send(frame(FrameKind.READY))
-        reports = loop.create_task(self._report(link), name="worker-reports")
-        reports.add_done_callback(self._reports_ended)
+        tasks = Tasks(log, vital=True)
+        tasks.start(self._report(link), "worker-reports")
         try:
             drain_s = await self._drain_s
             if link.lost:
@@ -269,7 +266,7 @@ class Worker:
             if self._deliverer is not None:
                 await self._deliverer.wait_ended()
         finally:
-            reports.cancel()
+            tasks.cancel()
             await server.close()
             link.send(report_frame(server.statistics))
             link.close()
@@ -305,7 +302,3 @@ class Worker:
                     if not has_changed:
                         await self._server.host.wait_activity()
                     await asyncio.sleep(REPORT_S)
-
-    def _reports_ended(self, task: asyncio.Task[None]) -> None:
-        if not task.cancelled() and (error := task.exception()) is not None and not self._drain_s.done():
-            self._drain_s.set_exception(error)

@@ -25,7 +25,6 @@ import select
 import signal
 import socket
 import struct
-import sys
 import time
 import traceback
 from collections.abc import Iterable, Iterator, Sequence
@@ -33,7 +32,7 @@ from io import BufferedIOBase
 from pathlib import Path
 from typing import Final, NoReturn
 
-from smtpraft._version import __version__
+from smtpraft.runtime.child import NODE_SIGNALS, run_as_child, yield_to_node
 
 MIB: Final = 1024 * 1024
 LENGTH: Final = struct.Struct(">I")
@@ -45,13 +44,11 @@ CPU_S_PER_MIB: Final = 0.5
 STALL_S: Final = 15.0
 """A step that uses no processor time for this long waits for something that will not come."""
 STALL_CPU_S: Final = 0.001  # what the check itself may use
-NICENESS: Final = 5  # on a busy machine the node's heartbeats come first
 MEMORY_BYTES: Final = 256 * MIB
 MEMORY_FACTOR: Final = 12
 """A step may allocate `MEMORY_BYTES`, and this many times the size of its input."""
 TRACEBACK_BYTES_MAX: Final = 8192
 DESCRIPTORS_MAX: Final = 4096  # inherited ones have low numbers, and an old kernel closes them one by one
-OOM_SCORE: Final = "/proc/self/oom_score_adj"
 ADDRESS_SPACE: Final = "/proc/self/statm"
 
 
@@ -91,7 +88,7 @@ def serve_forks(control: socket.socket) -> NoReturn:
 
 def _detach(kept: int) -> None:
     """Close what was inherited from the node, except `kept`, and ignore the signals that are meant for the node."""
-    for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+    for number in NODE_SIGNALS:
         signal.signal(number, signal.SIG_IGN)
     gc.freeze()  # no inherited object is collected, so none closes a descriptor that has been reused
     os.closerange(3, kept)
@@ -125,17 +122,6 @@ def _fork_child(data: int, control: socket.socket) -> int:
         _run_steps(socket.socket(fileno=data).makefile("rwb"))
     finally:
         os._exit(1)
-
-
-def yield_to_node() -> None:
-    """Make the kernel prefer the node to this process when processor time or memory is short.
-
-    The node has warned at its start if this is forbidden (`node/confinement.py`).
-    """
-    with contextlib.suppress(OSError):
-        os.nice(NICENESS)
-    with contextlib.suppress(OSError):
-        Path(OOM_SCORE).write_text("1000")
 
 
 class _StallCheck:
@@ -227,8 +213,6 @@ def _write_reply(stream: BufferedIOBase, failure: bytes, result: Sequence[bytes]
     stream.flush()
 
 
-def main(version: str) -> NoReturn:
-    """Be the fork server in a new interpreter, for a node of `version`. Standard input is the control socket."""
-    if version != __version__:
-        sys.exit(f"smtpraft: the package on the disk is {__version__}, the node runs {version}: restart the node")
-    serve_forks(socket.socket(fileno=0))
+def main(arguments: Sequence[str]) -> int:
+    """Be the fork server in a new interpreter. Only its children yield to the node, and it kills them at its end."""
+    return run_as_child(serve_forks, arguments, yields=False, ends_itself=True)

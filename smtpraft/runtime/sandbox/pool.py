@@ -3,7 +3,8 @@
 A step is a module-level function `step(argument, blocks) -> blocks`. It has failed if it raised an exception, exceeded
 its limits (see `child`) or ended its process, twice in a row. One failure proves nothing: an operator or the kernel may
 have killed the child. If no child can be started the caller waits, for that says nothing about the step. Nor does a
-process that stands still, such as a stopped one: no limit of its own can end it, so this side replaces it.
+process that stands still, such as a stopped one: no limit of its own can end it, so this side replaces it. Nor does a
+failure after the package on disk was replaced: the child may have imported a module of the other release.
 """
 
 from __future__ import annotations
@@ -15,14 +16,13 @@ import os
 import pickle
 import signal
 import socket
-import sys
 import threading
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from typing import Final, Protocol, TypeVar
 
-from smtpraft._version import __version__
 from smtpraft.errors import SmtpRaftError
+from smtpraft.runtime.child import Child, command_of, is_package_replaced
 from smtpraft.runtime.sandbox.child import BLOCK_BYTES_MAX, CPU_S_PER_MIB, LENGTH, MIB, STALL_S, serve_forks
 
 log = logging.getLogger("smtpraft.sandbox.pool")
@@ -85,14 +85,13 @@ class ForkServer:
     """The process that forks the children. It is started when the first child is needed, and again if it has ended."""
 
     def __init__(self) -> None:
-        self._control: socket.socket | None = None
-        self._pid = 0
-        self._killed: list[int] = []
+        self._process: Child | _Copy | None = None
+        self._killed: list[Child | _Copy] = []
 
     @property
     def is_started(self) -> bool:
         """True if the process has been started, and not ended from here."""
-        return self._control is not None
+        return self._process is not None
 
     def fork_early(self) -> None:
         """Start it as a copy of this process, which is much quicker than a new interpreter.
@@ -104,14 +103,14 @@ class ForkServer:
         ours, theirs = socket.socketpair()
         with theirs:
             try:
-                self._pid = os.fork()
+                pid = os.fork()
             except OSError:
                 ours.close()
                 return
-            if not self._pid:
+            if not pid:
                 ours.close()
                 serve_forks(theirs)
-        self._control = ours
+        self._process = _Copy(pid, ours)
 
     def request_child(self, data: socket.socket, status: socket.socket) -> None:
         """Ask for a child that serves on `data`; its exit status is written to `status`.
@@ -120,54 +119,58 @@ class ForkServer:
             OSError: the request cannot be made now.
         """
         descriptors = [data.fileno(), status.fileno()]
-        if self._control is not None:
+        if self._process is not None:
             with contextlib.suppress(ConnectionError):
-                socket.send_fds(self._control, [b"."], descriptors, socket.MSG_DONTWAIT)
+                socket.send_fds(self._process.line, [b"."], descriptors, socket.MSG_DONTWAIT)
                 return
             self.close()
         socket.send_fds(self._spawn(), [b"."], descriptors, socket.MSG_DONTWAIT)
 
     def _spawn(self) -> socket.socket:
-        ours, theirs = socket.socketpair()
-        program = "import sys; from smtpraft.runtime.sandbox.child import main; main(sys.argv[1])"
-        with theirs, contextlib.ExitStack() as undo:
-            undo.callback(ours.close)
-            self._pid = os.posix_spawn(
-                sys.executable,
-                [sys.executable, "-P", "-c", program, __version__],
-                os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
-                file_actions=[(os.POSIX_SPAWN_DUP2, theirs.fileno(), 0)],
-            )
-            undo.pop_all()
-        self._control = ours
-        return ours
+        self._process = Child(command_of("smtpraft.runtime.sandbox"), own_group=False)
+        return self._process.line
 
     def close(self) -> None:
         """End the process and its children. It is killed if it takes longer than `END_S`."""
-        if self._control is not None:
-            self._control.close()
-            self._control = None
+        if (process := self._process) is not None:
+            process.line.close()
             with contextlib.suppress(ProcessLookupError):
-                os.kill(self._pid, signal.SIGCONT)
+                os.kill(process.pid, signal.SIGCONT)
             deadline = time.monotonic() + END_S
-            while not _is_reaped(self._pid):
+            while process.reap() is None:
                 if time.monotonic() > deadline:
-                    self._kill()
+                    self.kill()
                     break
                 time.sleep(0.001)
-        self._killed = [pid for pid in self._killed if not _is_reaped(pid)]
+            self._process = None
+        self._killed = [each for each in self._killed if each.reap() is None]
 
     def kill(self) -> None:
         """End the process without waiting. Its children go on until their connections close."""
-        if self._control is not None:
-            self._control.close()
-            self._control = None
-            self._kill()
+        if (process := self._process) is not None:
+            self._process = None
+            process.line.close()
+            process.kill()
+            self._killed = [*(each for each in self._killed if each.reap() is None), process]
 
-    def _kill(self) -> None:
+
+class _Copy:
+    """A fork server that is a copy of this process. It has the methods of a `Child`."""
+
+    def __init__(self, pid: int, line: socket.socket) -> None:
+        self.pid = pid
+        self.line = line
+
+    def kill(self) -> None:
         with contextlib.suppress(ProcessLookupError):
-            os.kill(self._pid, signal.SIGKILL)
-        self._killed = [*(pid for pid in self._killed if not _is_reaped(pid)), self._pid]
+            os.kill(self.pid, signal.SIGKILL)
+
+    def reap(self) -> int | None:
+        try:
+            pid, status = os.waitpid(self.pid, os.WNOHANG)
+        except ChildProcessError:
+            return 0
+        return os.waitstatus_to_exitcode(status) if pid else None
 
 
 class ProcessSandbox:
@@ -186,6 +189,17 @@ class ProcessSandbox:
 
     async def run(self, step: Step[_T], argument: _T, blocks: Sequence[bytes]) -> list[bytes]:
         request = [pickle.dumps((step, argument)), *blocks]
+        while True:
+            try:
+                return await self._try_twice(request)
+            except StepFailed as error:
+                if not is_package_replaced():
+                    raise StepFailed(f"{step.__name__} {error}", error.details) from None
+            log.error("the package on the disk was replaced, so some mail waits: restart the node")
+            while is_package_replaced():  # noqa: ASYNC110
+                await asyncio.sleep(START_AGAIN_S)
+
+    async def _try_twice(self, request: list[bytes]) -> list[bytes]:
         await self._quick.acquire()
         with contextlib.ExitStack() as quick_place:
             quick_place.callback(self._quick.release)
@@ -193,10 +207,7 @@ class ProcessSandbox:
                 quick_place.callback(asyncio.get_running_loop().call_later(SLOW_S, quick_place.close).cancel)
                 with contextlib.suppress(StepFailed):
                     return await self._run_in(self._idle.pop() if self._idle else await self._new_child(), request)
-                try:
-                    return await self._run_in(await self._new_child(), request)
-                except StepFailed as error:
-                    raise StepFailed(f"{step.__name__} {error}", error.details) from None
+                return await self._run_in(await self._new_child(), request)
 
     async def _run_in(self, child: _Child, request: list[bytes]) -> list[bytes]:
         limit_s = CALL_S + 2 * CPU_S_PER_MIB * sum(map(len, request)) / MIB
@@ -329,14 +340,6 @@ async def _timeout(seconds: float) -> AsyncIterator[None]:
             yield
         finally:
             timer.cancel()
-
-
-def _is_reaped(pid: int) -> bool:
-    """True if this child of ours has ended. Its exit status is then collected."""
-    try:
-        return os.waitpid(pid, os.WNOHANG)[0] != 0
-    except ChildProcessError:
-        return True
 
 
 def _ending(code: int) -> str:

@@ -14,17 +14,11 @@ import asyncio
 import contextlib
 import itertools
 import logging
-import os
-import signal
-import socket
-import subprocess
-import sys
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
-from smtpraft import __version__
 from smtpraft.config import ConfigError, SmtpSettings, configured_filters
 from smtpraft.errors import SmtpRaftError
 from smtpraft.filters.frames import (
@@ -45,8 +39,9 @@ from smtpraft.filters.frames import (
     value_frame,
 )
 from smtpraft.filters.interface import ClientFacts
-from smtpraft.runtime.environment import child_environment
-from smtpraft.runtime.link import Link
+from smtpraft.runtime.child import Child, command_of
+from smtpraft.runtime.link import Link, OpenCalls
+from smtpraft.runtime.tasks import Tasks
 from smtpraft.smtp.external.health import FilterHealth
 from smtpraft.smtp.statistics import SmtpStatistics
 
@@ -58,7 +53,6 @@ START_INTERVAL_S_MIN: Final = 0.5
 END_S: Final = 1.0  # a process that has not exited this long after its link closed is killed
 PROBE_INTERVAL_S: Final = 5.0  # each probe is a connection, which a milter may log
 PROBE_INTERVAL_S_MIN: Final = 1.0  # after a failure
-_POLL_S: Final = 0.02
 
 
 class ProcessLost(SmtpRaftError):
@@ -70,11 +64,9 @@ class ProcessLost(SmtpRaftError):
 
 
 class _Request:
-    """A step that waits for its result."""
+    """The progress of a step that waits for its result."""
 
-    def __init__(self, future: asyncio.Future[StepResult | None], now: float) -> None:
-        self.future = future
-        """None if the process is lost. An exception here would form a reference cycle that holds the content."""
+    def __init__(self, now: float) -> None:
         self.active_at = now
         self.is_overdue = False
         self.index: int | None = None
@@ -82,7 +74,9 @@ class _Request:
 
 
 class FilterLink(Link):
-    """The link to one run of the filter process."""
+    """The link to one run of the filter process. A step's call has the number of its session."""
+
+    calls: OpenCalls[StepResult]
 
     def __init__(self, loop: asyncio.AbstractEventLoop, timeout_s: float) -> None:
         super().__init__(loop)
@@ -107,7 +101,7 @@ class FilterLink(Link):
         if self.lost:
             raise ProcessLost("the filter process has ended")
         frames = itertools.chain(part_frames(step.session, content), [value_frame(step)])
-        request = self._requests[step.session] = _Request(self._loop.create_future(), self._loop.time())
+        request = self._requests[step.session] = _Request(self._loop.time())
         if sum(map(len, content)) <= PART_BYTES:
             self.send(*frames)
         else:
@@ -116,7 +110,7 @@ class FilterLink(Link):
         if self._watch is None:
             self._watch = self._loop.call_later(GRACE_S / 2, self._check_times)
         try:
-            result = await request.future
+            result = await self.calls.wait(step.session)
         finally:
             del self._requests[step.session]
         if result is None:
@@ -152,8 +146,7 @@ class FilterLink(Link):
             return
         match decode_from_child(body):
             case StepResult() as result:
-                if (request := self._requests.get(result.session)) and not request.future.done():
-                    request.future.set_result(result)
+                self.calls.answer(result.session, result)
             case AtWork(session, index):
                 if request := self._requests.get(session):
                     request.index, request.active_at, request.is_overdue = index, self._loop.time(), False
@@ -169,17 +162,14 @@ class FilterLink(Link):
             self._watch.cancel()
         if not self.ready.done():
             self.ready.set_result(False)
-        for request in self._requests.values():
-            if not request.future.done():
-                request.future.set_result(None)
         self.ended.set()
 
     def _check_times(self) -> None:
         """Drop the link if a step is overdue at two checks in a row. One check could be due to a pause of our own."""
         self._watch = None
         now = self._loop.time()
-        for request in self._requests.values():
-            if request.is_overdue and not request.future.done():
+        for session, request in self._requests.items():
+            if request.is_overdue and session in self.calls:
                 self.is_blocked = True
                 self.abort()
                 return
@@ -199,7 +189,7 @@ class FilterProcess:
         self._nameservers = list(nameservers)
         self._statistics = statistics
         self._link: FilterLink | None = None
-        self._runs: set[asyncio.Task[None]] = set()
+        self._tasks = Tasks(log, vital=False)  # the next step starts another process
         self._started_at: float | None = None
         self._session_numbers = itertools.count(1)
         self._is_retired = False
@@ -213,7 +203,7 @@ class FilterProcess:
     @property
     def is_running(self) -> bool:
         """True if there is a process, or one is being started."""
-        return bool(self._runs)
+        return bool(self._tasks.running)
 
     def start(self) -> FilterLink:
         """Start the process unless it runs. Return its link, which takes steps once it is `ready`."""
@@ -223,18 +213,14 @@ class FilterProcess:
         loop = asyncio.get_running_loop()
         self._link = link = FilterLink(loop, self._settings.filter_timeout_s)
         # If creating a filter has ended the last process, create it within a step, where it can be named and skipped.
-        run = loop.create_task(self._run(link, is_eager=last is None or last.ready.result()), name="filter-process")
-        self._runs.add(run)
-        run.add_done_callback(self._runs.discard)
+        self._tasks.start(self._run(link, is_eager=last is None or last.ready.result()), "filter-process")
         return link
 
     def watch(self) -> None:
         """Start the process, and probe its filters until it is retired."""
         self.start()
         if self._watching is None and not all(entry.is_optional for entry in self._entries):
-            self._watching = asyncio.get_running_loop().create_task(self._keep_probing(), name="filter-probes")
-            self._runs.add(self._watching)
-            self._watching.add_done_callback(self._watch_ended)
+            self._watching = self._tasks.start(self._keep_probing(), "filter-probes")
 
     def record(self, event: FilterEvent, client: ClientFacts) -> None:
         """Take a filter's verdict as a sign of its health."""
@@ -269,12 +255,7 @@ class FilterProcess:
         self.retire()
         if self._watching is not None:
             await asyncio.wait([self._watching])
-        await asyncio.gather(*self._runs - {self._watching})
-
-    def _watch_ended(self, task: asyncio.Task[None]) -> None:
-        self._runs.discard(task)
-        if not task.cancelled():
-            log.error("filter probes ended by a bug; please report it", exc_info=task.exception())
+        await asyncio.gather(*self._tasks.running, return_exceptions=True)
 
     async def _keep_probing(self) -> None:
         while True:
@@ -325,10 +306,8 @@ class FilterProcess:
             self._started_at = loop.time()
             if link.ended.is_set():
                 return
-            ours, theirs = socket.socketpair()
-            with theirs:
-                await loop.create_unix_connection(lambda: link, sock=ours)
-                process = _spawn(theirs, type(loop).__module__.partition(".")[0])
+            process = Child([*command_of("smtpraft.filters.child", "-u"), type(loop).__module__.partition(".")[0]])
+            await process.connect(link)
             self._statistics.filter_processes += 1
             self.on_statistics()
             level = min(logging.getLogger().level, logging.INFO)
@@ -346,7 +325,7 @@ class FilterProcess:
             link.abort()
             link.connection_lost(None)
             if process is not None:
-                status = await _end(process, 0.0 if link.is_blocked else END_S)
+                status = await process.end(0.0 if link.is_blocked else END_S)
                 if link.is_blocked:
                     log.error("filter process killed pid=%d reason='a filter blocked its event loop'", process.pid)
                 elif is_unexpected:
@@ -371,33 +350,3 @@ async def try_filters(settings: SmtpSettings, nameservers: Sequence[str]) -> lis
     if link.started.problems:
         raise ConfigError(*link.started.problems)
     return link.started.warnings
-
-
-def _spawn(link: socket.socket, loop_name: str) -> subprocess.Popen[bytes]:
-    return subprocess.Popen(
-        [sys.executable, "-P", "-u", "-m", "smtpraft.filters.child", str(link.fileno()), loop_name, __version__],
-        env=child_environment() | {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
-        stdin=subprocess.DEVNULL,
-        pass_fds=[link.fileno()],
-        process_group=0,
-    )
-
-
-def _has_exited(process: subprocess.Popen[bytes]) -> bool:
-    """Unlike `poll`, this does not reap the process, so no other can get the id of its group yet."""
-    return os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None
-
-
-async def _end(process: subprocess.Popen[bytes], wait_s: float) -> int:
-    """Give a process `wait_s` to exit, kill it and whatever it has started, and return its exit status."""
-    try:
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(wait_s):
-                while not _has_exited(process):  # noqa: ASYNC110
-                    await asyncio.sleep(_POLL_S)
-    finally:
-        with contextlib.suppress(ProcessLookupError, PermissionError):
-            os.killpg(process.pid, signal.SIGKILL)
-    while (status := process.poll()) is None:  # noqa: ASYNC110
-        await asyncio.sleep(_POLL_S)
-    return status

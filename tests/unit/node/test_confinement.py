@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from smtpraft.node import confinement
-from smtpraft.runtime.sandbox.child import OOM_SCORE
+from smtpraft.runtime.child import OOM_SCORE
 
 
 def test_a_free_process_gets_no_warning_and_is_not_changed() -> None:

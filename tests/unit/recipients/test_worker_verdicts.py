@@ -14,6 +14,7 @@ from smtpraft.node.workers.rpc import NodePeople, Responder
 from smtpraft.node.workers.verdicts import Generation, VerdictCache
 from smtpraft.recipients.result import RecipientAnswer
 from smtpraft.runtime.frames import HEAD
+from smtpraft.runtime.link import OpenCalls
 from smtpraft.smtp import People
 from smtpraft.spool.recordclient import Records
 from tests.unit.smtp import people
@@ -31,6 +32,7 @@ class Wire:
 
     def __init__(self) -> None:
         self.frames: list[bytes] = []
+        self.calls: OpenCalls[memoryview] = OpenCalls()
 
     def send(self, *pieces: bytes) -> None:
         self.frames.append(b"".join(pieces))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final, Protocol
 
@@ -42,16 +41,8 @@ class OutgoingLink(Link):
     def __init__(self, on_lost: Callable[[OutgoingLink], None]) -> None:
         super().__init__(asyncio.get_running_loop())
         self._on_lost = on_lost
-        self._last_number = 0
-        self._waiting: dict[int, asyncio.Future[calls.CallResult | None]] = {}
-        self._large: deque[Iterator[bytes]] = deque()
         self.sessions: dict[int, Session] = {}
         """The sessions that are open or being opened, by number."""
-
-    def new_number(self) -> int:
-        """Return the number for a call."""
-        self._last_number += 1
-        return self._last_number
 
     def tell(self, call: calls.ToWorker) -> None:
         """Send a call without waiting for its result."""
@@ -61,8 +52,7 @@ class OutgoingLink(Link):
         """Send a call and its message. A large one is sent as the worker reads it, and other calls may pass it."""
         last = calls.call_frame(call)
         if sum(map(len, content)) > SMALL_BYTES:
-            self._large.append(_frames(call.ticket, content, last))
-            self.send()
+            self.send_long(_frames(call.ticket, content, last))
             return
         for block in content:
             self.send(_content_head(call.ticket, len(block)), block)
@@ -76,14 +66,7 @@ class OutgoingLink(Link):
             Abandoned, StepFailed, LookupFailed: as the call has in the worker.
             RuntimeError: the call has hit a bug.
         """
-        if self.lost:
-            raise WorkerLost
-        future: asyncio.Future[calls.CallResult | None] = self._loop.create_future()
-        self._waiting[number] = future
-        try:
-            result = await future
-        finally:
-            del self._waiting[number]
+        result: calls.CallResult | None = await self.calls.wait(number)
         if result is None:
             raise WorkerLost
         match result.raised:
@@ -100,35 +83,22 @@ class OutgoingLink(Link):
 
     def end(self) -> None:
         """Close the link, and treat it as lost at once: a frozen worker would never take the last frames."""
-        self._large.clear()
+        self._long.clear()
         self.flush()
         self.abort()
         self.connection_lost(None)
-
-    def more_to_send(self) -> bytes:
-        while self._large:
-            if data := next(self._large[0], b""):
-                return data
-            self._large.popleft()
-        return b""
 
     def take_frame(self, kind: int, body: memoryview) -> None:
         if kind != FrameKind.CALL:
             raise FrameError(f"a frame of kind {kind} from a worker")
         event = calls.decode_in_node(body)
         if isinstance(event, calls.CallResult):
-            future = self._waiting.get(event.number)
-            if future is not None and not future.done():  # otherwise the caller was cancelled
-                future.set_result(event)
+            self.calls.answer(event.number, event)
         elif (session := self.sessions.get(event.session)) is not None:
             session.take_event(event)
 
     def link_lost(self) -> None:
-        self._large.clear()
         self._on_lost(self)
-        for future in self._waiting.values():
-            if not future.done():
-                future.set_result(None)
         for session in list(self.sessions.values()):
             session.worker_lost()
 

@@ -164,7 +164,7 @@ class WorkerNetwork:
 
     async def _look_up(self, name: str, call_of: Callable[[int], calls.Ask | calls.Fetch]) -> bytes:
         def look_up_in(link: OutgoingLink) -> Awaitable[bytes]:
-            call = call_of(link.new_number())
+            call = call_of(link.calls.new_number())
             link.tell(call)
             return link.wait_result(call.number)
 

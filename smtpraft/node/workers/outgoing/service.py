@@ -28,6 +28,7 @@ from smtpraft.node.workers.outgoing.permits import PermitReader
 from smtpraft.runtime.frames import FrameError
 from smtpraft.runtime.link import Link
 from smtpraft.runtime.sandbox import Sandbox, StepFailed
+from smtpraft.runtime.tasks import Tasks
 
 if TYPE_CHECKING:  # loaded only for `mx:` routes
     from smtpraft.delivery.internet.policy_fetch import PolicyFetcher
@@ -54,7 +55,7 @@ class OutgoingService(Link):
         self._sign_again = sign_again
         self._sessions: dict[int, _Session] = {}
         self._contents: dict[int, list[bytes]] = {}
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = Tasks(log, vital=True, on_failure=lambda *_: self.abort())  # the node replaces the worker
         self._tls_reported: Counter[str] = Counter()
         self._parsing = asyncio.Lock()
         self._ended = asyncio.Event()
@@ -62,7 +63,7 @@ class OutgoingService(Link):
     async def wait_ended(self) -> None:
         """Wait until the link has ended, and all work with it."""
         await self._ended.wait()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await asyncio.gather(*self._tasks.running, return_exceptions=True)
 
     def take_frame(self, kind: int, body: memoryview) -> None:
         if kind == FrameKind.CONTENT:
@@ -99,8 +100,7 @@ class OutgoingService(Link):
     def link_lost(self) -> None:
         for number in list(self._sessions):
             self._close(number, politely=False)
-        for task in self._tasks:
-            task.cancel()
+        self._tasks.cancel()
         self._contents.clear()
         self._ended.set()
 
@@ -108,16 +108,7 @@ class OutgoingService(Link):
         self.send(calls.call_frame(event))
 
     def _start(self, work: Coroutine[None, None, None]) -> asyncio.Task[None]:
-        task = self._loop.create_task(work, name="outgoing")
-        self._tasks.add(task)
-        task.add_done_callback(self._task_ended)
-        return task
-
-    def _task_ended(self, task: asyncio.Task[None]) -> None:
-        self._tasks.discard(task)
-        if not task.cancelled() and (error := task.exception()) is not None:
-            log.error("delivery in a worker ended by a bug; please report it", exc_info=error)
-            self.abort()
+        return self._tasks.start(work, "outgoing")
 
     async def _answer(self, number: int, work: Callable[[], Awaitable[object]]) -> None:
         try:

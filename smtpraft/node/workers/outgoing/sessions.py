@@ -56,7 +56,7 @@ class RemoteConnection(SmtpConnection):
         super().__init__(server, lmtp=lmtp, timeouts=timeouts)
         self.link = link
         self.permits = permits
-        self.number = link.new_number()
+        self.number = link.calls.new_number()
         self.stops = 0
         """How often the worker has left the fast path."""
         self.pipeline: RemotePipeline | None = None
@@ -83,7 +83,7 @@ class RemoteConnection(SmtpConnection):
         self.in_transaction = True
         try:
             call = calls.Transact(
-                link.new_number(),
+                link.calls.new_number(),
                 self.number,
                 ticket,
                 transaction.id,

@@ -157,8 +157,16 @@ def test_a_program_that_is_killed_leaves_no_process_and_no_socket() -> None:
     until_blocking(lambda: not any(map(is_running, pids)))
 
 
-def test_a_fork_server_of_another_release_declines() -> None:
-    program = "from smtpraft.runtime.sandbox.child import main; main('0.0.1')"
-    ended = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
-    assert ended.returncode == 1
-    assert "the node runs 0.0.1: restart the node" in ended.stderr
+async def test_a_failure_is_not_blamed_on_the_input_while_the_package_is_replaced(
+    sandbox, tmp_path, monkeypatch, caplog
+) -> None:
+    monkeypatch.setattr(pool, "START_AGAIN_S", 0.01)
+    (tmp_path / "_version.py").write_text('__version__ = "99.0.0"')
+    with monkeypatch.context() as upgrade:
+        upgrade.setattr("smtpraft._version.__file__", str(tmp_path / "_version.py"))
+        result = asyncio.create_task(sandbox.run(steps.raises, None, ()))
+        await until(lambda: "restart the node" in caplog.text)
+        assert await sandbox.run(steps.upper, b"", [b"a"]) == [b"A"]
+        assert not result.done()
+    with pytest.raises(StepFailed):
+        await result
