@@ -33,7 +33,9 @@ async def main(folder: str, authority_port: str, nameserver_port: str) -> None:
     state = NodeState(ready=True, full=False, term=1, log_level="info", log_format="text")
     parts = NodeParts("a", "asyncio", print, lambda: state, contextlib.nullcontext, *worker.command(), print)
     workers, sandbox = SmtpWorkers(smtp, Services(print, bool), parts), ProcessSandbox(ForkServer())
-    order = OrderRequest(f"https://127.0.0.1:{authority_port}/", "", "", AcmeStore(folder).account_key(), b"")
+    store = AcmeStore(folder)
+    csr = store.read_settings(config).csr()
+    order = OrderRequest(f"https://127.0.0.1:{authority_port}/", "", "", store.account_key(), csr)
     async with asyncio.TaskGroup() as tasks:
         tasks.create_task(run_order(order, print))
         await asyncio.gather(
