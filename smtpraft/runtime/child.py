@@ -219,9 +219,10 @@ def run_as_child(
         _die_with_parent()
     try:
         length, kind = HEAD.unpack(receive_exactly(line, HEAD.size))
-        if kind != RELEASE_FRAME:
-            return _decline(release, "an earlier release")
-        if (theirs := receive_exactly(line, length - 1).decode(errors="replace")) != release:
+        has_release = kind == RELEASE_FRAME
+        theirs = receive_exactly(line, length - 1).decode(errors="replace") if has_release else "an earlier release"
+        if theirs != release:
+            line.detach()  # it closes at the exit: if it closed sooner, the parent might kill us and lose the status
             return _decline(release, theirs)
         if _is_hung_up(line):  # perhaps the parent died before the kernel was asked to watch it
             return os.EX_UNAVAILABLE
