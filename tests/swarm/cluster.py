@@ -72,12 +72,16 @@ class Node:
         return found
 
     def children(self) -> dict[str, list[int]]:
-        """Return the node's other processes by their kind, which is the module that they run."""
+        """Return the node's other processes by their kind: the module that they run, or "sandbox" for its forks."""
+        main = self._process
         found: dict[str, list[int]] = {}
         for pid in self.processes():
             with contextlib.suppress(OSError):
                 words = Path(f"/proc/{pid}/cmdline").read_text()
-                if "\0serve\0" not in words and (module := re.search(r"\bsmtpraft(\.\w+)+", words)):
+                if "\0serve\0" in words:
+                    if main is not None and pid != main.pid:
+                        found.setdefault("sandbox", []).append(pid)
+                elif module := re.search(r"\bsmtpraft(\.\w+)+", words):
                     found.setdefault(module[0], []).append(pid)
         return found
 
