@@ -29,8 +29,6 @@ TOKENS_MAX: Final = 1000
 TOKEN: Final = r"[A-Za-z0-9_-]{1,128}"  # noqa: S105 - a pattern; real tokens have 43 characters
 _AUTHORIZATION: Final = re.compile(rf"({TOKEN})\.{TOKEN}")
 
-AskingNode = Members
-
 
 class Authorizations(Struct):
     """The key authorizations that a member is to serve."""

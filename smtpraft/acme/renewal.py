@@ -18,7 +18,7 @@ from functools import partial
 from typing import Final, assert_never
 
 from smtpraft.acme import schedule
-from smtpraft.acme.challenges import AskingNode, Challenges
+from smtpraft.acme.challenges import Challenges
 from smtpraft.acme.listener import ChallengeListener
 from smtpraft.acme.messages import (
     ChallengeProblem,
@@ -36,6 +36,7 @@ from smtpraft.acme.messages import (
 from smtpraft.acme.process import Report
 from smtpraft.acme.store import AcmeStore, OpenOrder, OrderSettings
 from smtpraft.acme.window import RenewalWindow
+from smtpraft.cluster.base.queries import Members
 from smtpraft.config import Config, ConfigError
 from smtpraft.tls.certificates import ServerCertificate
 from smtpraft.types import NodeId
@@ -57,7 +58,7 @@ class Renewal:
     def __init__(
         self,
         config: Config,
-        node: AskingNode,
+        node: Members,
         run_order: RunOrder,
         ask_window: AskWindow,
         clock: Callable[[], float] = time.time,

@@ -23,8 +23,8 @@ from smtpraft.tls.certificate import NAMES_REPORTED_MAX, client_facing_name
 from smtpraft.tls.certificates import Certificates, doubts, read_certificates
 
 if TYPE_CHECKING:
-    from smtpraft.acme.challenges import AskingNode
     from smtpraft.acme.renewal import Renewal
+    from smtpraft.cluster.base.queries import Members
 
 log = logging.getLogger(__name__)
 
@@ -46,7 +46,7 @@ class ServerCertificates:
         self.problem = ""
         """The error from the last attempt to read the files, or "" if it succeeded."""
 
-    def prepare_acme(self, config: Config, node: AskingNode) -> None:
+    def prepare_acme(self, config: Config, node: Members) -> None:
         """Add the certificate of `[acme]`, if that is enabled. Blocks; call it before any listener is set up.
 
         Raises:

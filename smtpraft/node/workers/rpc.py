@@ -12,6 +12,7 @@ A SASL exchange (`logins.conversation`) runs in the node, and is identified by a
 
 from __future__ import annotations
 
+import logging
 import operator
 import struct
 from collections.abc import Callable, Hashable
@@ -29,6 +30,8 @@ from smtpraft.recipients.result import RecipientAnswer, Recipients
 from smtpraft.runtime.frames import FrameError, frame
 from smtpraft.runtime.link import OpenCalls
 from smtpraft.smtp.services import People
+
+log = logging.getLogger("smtpraft.smtp.workers.questions")
 
 _Result = TypeVar("_Result")
 
@@ -338,6 +341,7 @@ class NodePeople:
 
         def answered(response: memoryview | None) -> None:
             if response is None:
+                log.debug("lookup failed: the link to the node is lost call=%s", type(call).__name__)
                 done(cast(_Result, call.on_loss))
                 return
             _, may_cache = _RESPONSE.unpack_from(response)

@@ -208,7 +208,7 @@ async def test_a_client_that_leaves_is_waited_for_by_nobody(logins: ClusterLogin
         await said_to(conversation, None)
         conversation.end()
     async with asyncio.timeout(5):
-        await asyncio.gather(*logins._tasks, return_exceptions=True)
+        await asyncio.gather(*logins._tasks.running, return_exceptions=True)
 
 
 async def test_clients_take_turns_and_nobody_waits_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:

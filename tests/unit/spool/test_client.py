@@ -170,7 +170,7 @@ async def test_a_lost_part_means_no_message_and_no_leftovers(client: SpoolClient
     node.replicate = loses_one  # type: ignore[method-assign]
     with pytest.raises(NotReplicated, match="a part of the message"):
         await client.accept(ENVELOPE, [bytes(5 * CHUNK_BYTES)], deadline_s=5)
-    await asyncio.gather(*client._tasks)
+    await asyncio.gather(*client._uploads._tasks.running)
     assert ops(bench)[-1] == commands.FORGET_UPLOAD
     assert bench.queue() == []
     assert bench.machine._store.uploaded(A, 0) == []
@@ -218,7 +218,7 @@ async def test_a_cancelled_acceptance_leaves_no_parts(client: SpoolClient, node:
     accepting.cancel()
     with pytest.raises(asyncio.CancelledError):
         await accepting
-    await asyncio.gather(*client._tasks)
+    await asyncio.gather(*client._uploads._tasks.running)
     assert ops(bench)[-1] == commands.FORGET_UPLOAD
 
 
